@@ -83,12 +83,15 @@ class JobHealth:
             await self.report()
 
     async def _collect(self) -> JobProblems:
+        """Count the entries with each problem, and find the backlog's age: the longest wait of due work to start."""
         report = JobProblems({one.value: 0 for one in JobProblem}, {one.value: [] for one in JobProblem}, 0.0)
-        for longest_wait_s in self._reminders.intake.longest_waits.values():
+        for longest_wait_s in self._reminders.intake.longest_waits.values():  # workflow steps that wait for a slot
             report.include_backlog(int(longest_wait_s()))
         async for row in self._not_running():
             problem = self._problem_of(row)
-            if problem in (None, JobProblem.OVERDUE) and not row.failures:
+            # An entry that has failed is late because of its error, which says nothing about the member's capacity.
+            awaits_first_attempt = problem in (None, JobProblem.OVERDUE) and not row.failures
+            if awaits_first_attempt:
                 report.include_backlog((self._reminders.store.now_us - row.due_us) // SECOND_US)
             if problem is not None:
                 report.counts[problem] += 1
@@ -130,6 +133,7 @@ class JobHealth:
         return preferred is not None and preferred.id == cluster.member_id and not await cluster.lookup.find(identity)
 
     async def _entries(self, queue: int) -> AsyncIterator[tuple[StoredReminder, ReminderRow]]:
+        """The first failed and the first pending entries of a queue. Reading only a few pages keeps a report cheap."""
         store, begin = self._reminders.store, 0
         for stored in (await store.page(queue, 0, failed=True)).reminders:
             yield stored, self._row_of(stored)
@@ -140,6 +144,7 @@ class JobHealth:
                 if progress.over:  # finished reminders are last in their queue
                     return
                 row = self._row_of(stored)
+                # The queue is ordered by next attempt. Beyond the longest backoff, none is overdue or being retried.
                 if row.due_us > store.now_us + _BACKOFF_MAX_US:
                     return
                 yield stored, row

@@ -54,14 +54,17 @@ class JobSlots:
     async def _run(
         self, grain_lock: asyncio.Lock, slots: asyncio.Semaphore, job: CallId, call: Callable[[], Awaitable[object]]
     ) -> None:
-        """Call the job, and repeat the call while it may still be running, so that the slot stays taken.
+        """Call the job in one of `slots`, and keep that slot until the job has ended.
 
-        Its status is checked after each wait, during which it may have been cancelled.
+        A long job outlasts the timeout of its request, which is then sent again. It has the same idempotency key, so it
+        waits for the running method instead of starting it twice. The job may be cancelled during any wait.
         """
         try:
             has_waited = grain_lock.locked() or slots.locked()
             async with grain_lock, slots:
-                while not has_waited or await status_of(self._store, job) == "pending":
+                while True:
+                    if has_waited and await status_of(self._store, job) != "pending":
+                        raise RequestCancelledError(f"job {job} is no longer pending")
                     try:
                         await call()
                     except Exception as error:
@@ -70,7 +73,6 @@ class JobSlots:
                         has_waited = True
                     else:
                         return
-                raise RequestCancelledError(f"job {job} is no longer pending")
         finally:
             del self._jobs[job]
 

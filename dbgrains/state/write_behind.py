@@ -118,7 +118,10 @@ class WriteBehind:
             self._next_tick += 1
 
     async def _save(self, session: StateSession) -> None:
-        """The turn of a due grain."""
+        """Write a grain's pending values, and schedule a retry if that fails.
+
+        A failed save counts toward `SAVING_MAX` for another `RETRY_S`, which limits the rate of writes in an outage.
+        """
         self._saving.add(session)
         is_saved = False
         try:

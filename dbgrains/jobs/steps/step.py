@@ -168,6 +168,11 @@ class Step:
         return {self._key.result: RESULT + payload, **records}, copy
 
     def _decode(self, record: bytes) -> object:
+        """Return the result that an earlier attempt has recorded.
+
+        A record starts with a one-byte tag. `RESULT` is followed by the encoded value. `NO_RESULT` is followed by an
+        error message: the step has run, but its result could not be encoded.
+        """
         function = self._journal.get(self._job, self._key.function)
         if function is not None and function.decode() != self._function.name:
             self._replay.warn(
@@ -177,8 +182,9 @@ class Step:
             )
         if record.startswith(NO_RESULT):
             raise NonRetryableError(record[1:].decode())
-        scalar = self._journal.get(self._job, self._key.type)
-        codec = self._codec if scalar is None else self._codec_of(SCALARS[scalar])
+        # If a function without a return annotation has returned a value such as a Decimal, its type is recorded too.
+        type_name = self._journal.get(self._job, self._key.type)
+        codec = self._codec if type_name is None else self._codec_of(SCALARS[type_name])
         return codec.decode(record[1:], self._journal.session.context)
 
     def _codec_of(self, annotation: object) -> StateCodec:

@@ -285,9 +285,11 @@ class ValueInMemory(Generic[T]):
     def start_save(self, value: T) -> Changes:
         """Number and encode a `save(value)` outside a transaction, and return the changes for the caller to write.
 
-        For a `save()` without an argument, `value` is `UNCHANGED`, and the current object is saved with its mutations.
-        The kind of save records whether concurrent calls already see the change (a mutation), or will see it only after
-        the write (a replacement).
+        The kind of save records whether concurrent calls see the change, and so include it in their own saves:
+
+        * `MUTATION`: `items.value.append(x)`, then `items.save()`, whose `value` is `UNCHANGED`. They already see `x`.
+        * `REPLACEMENT`: `count.save(5)`. They see 5 only after the write.
+        * `SAME_VALUE`: `count.save(0)` while the value is 0. The object is the same, but no later save includes this.
         """
         if self.draft is not None:
             self.draft.detach()  # or this could store the uncommitted mutations of another call's transaction
@@ -301,7 +303,7 @@ class ValueInMemory(Generic[T]):
         elif value is not self.current:
             save = self.new_save(value, SaveKind.REPLACEMENT)
         else:  # the argument is the current object, as in `items.save(items.value)`
-            was_assigned = value is not self._known_object
+            was_assigned = value is not self._known_object  # by `items.value = ...`, since the last save
             may_have_changed = was_assigned or _is_unhashable(value)  # an unhashable object is taken to be mutable
             save = self.new_save(value, SaveKind.MUTATION if may_have_changed else SaveKind.SAME_VALUE)
         return self.changes(save, self._encode_save(save))

@@ -479,16 +479,17 @@ class StateWriter:
         """
         if isinstance(error, Exception):  # a cancellation is not a failure of the store
             self._count_failure("error")
-        if self.in_doubt is None and is_database_full(error):
-            # The write was not applied. Settling needs another write, which a full database could reject too. That
-            # would block even the deletion of this grain.
+        is_resend = self.in_doubt is not None  # then its first attempt may be applied, whatever this error is
+        if not is_resend and is_database_full(error):
+            # A full database has certainly not applied the write. Do not settle it: that takes another write, which
+            # could be rejected too, and would then block even the deletion of this grain.
             return
 
         in_doubt = self._describe_doubt(write, changes, has_sql=has_sql)
         self.enter(in_doubt)
         if isinstance(error, StorageUnavailableError):
             error.mark_as_write()
-            if not error.was_sent:  # this attempt never reached the database
+            if not error.was_sent:  # it is settled like any other, but this attempt has had no side effect
                 return
         self._mark_unsafe_to_retry(in_doubt.turn)
 
@@ -527,7 +528,11 @@ class StateWriter:
         return self.build_write(changes)  # again, so that new list items go after those of the earlier write
 
     async def _prepare_retry(self, earlier: InDoubt, retry: Write, changes: Changes) -> Write | None:
-        """Return the request that repeats the write in doubt, or None if that write turns out to be applied."""
+        """Return the request to send when the application repeats a save that got no reply. None if it is stored.
+
+        Normally the write is simply resent. But if an attempt to settle it has got no reply either, the state is
+        `Settling` instead of `InDoubt`, and that attempt must be finished first.
+        """
         has_started_settling = type(self.state) is not InDoubt
         if not has_started_settling:
             return replace(retry, id=earlier.write.id)  # the store applies an id once, so a resend is safe
@@ -535,7 +540,8 @@ class StateWriter:
         # Settling sends an empty write, which may have advanced the version. A resend would then be a conflict.
         if await self.counting_failure(self.settle(is_retry=True)) is Settlement.NOTHING_APPLIED:
             return retry
-        # Settling has appended the list items in memory. The caller applies `changes` next, and must not repeat that.
+        # The earlier write was applied, and `settle` has updated memory. `write` will update it again from `changes`.
+        # That is harmless for a value, but would append each item of a list twice.
         changes.lists.clear()
         return None
 

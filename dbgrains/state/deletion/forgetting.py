@@ -127,7 +127,11 @@ class _Deletion:
     async def run(self, session: StateSession | None) -> None:
         """Delete the grain now, or when its open transaction commits. `session` is None without a state store.
 
-        This collects the deletions in `final_write`, deletes the external data, and saves that write last.
+        The order allows a retry after a failure at any point:
+
+        1. Collect in `final_write` what can be deleted atomically with the state.
+        2. Delete the rest, such as subscriptions and jobs in the outboxes of other grains.
+        3. Save `final_write`. Until then, the state still lists what step 2 must delete.
         """
         self._context.check_fence()
         if session is None:
@@ -201,13 +205,13 @@ class _Deletion:
         that next run. The result maps the entry's name to its new content, and an empty `ReminderWrite` deletes it.
         """
         stored = await self._acknowledged_keyed_job(transaction)
-        if stored is None or transaction is None:
+        if stored is None or transaction is None:  # only a job with a key can have a successor
             return {}
         # An entry's `plan` is the job's definition as JSON, and includes its successor.
         # The transaction may have changed the entry: by adding a successor, or by removing it, which leaves no plan.
         plan = transaction.reminders.get(stored.name, stored).plan
         if not plan or (successor := msgspec.json.decode(plan, type=Plan).successor) is None:
-            return {}
+            return {}  # without a successor, the entry needs no further change
 
         is_due = successor.due_us <= REMINDERS.for_system(self._context.system).store.now_us
         is_from_this_transaction = plan != stored.plan

@@ -132,8 +132,9 @@ class KeyReceipt(Receipt):
             return msgspec.msgpack.decode(stored, type=_Record)
         if run is None:
             return None
-        # The store has no key, so the cache decides: an earlier call may have failed with an unknown outcome. It did
-        # not commit, so a workflow, which retries a step while the outcome is unknown, can be told that it has failed.
+        # No commit with this key is stored. If the cache has an earlier call that failed, say because its commit
+        # timed out, that failure is now certain. `settles_outcome` reports this to a workflow, which would otherwise
+        # keep resending a call that "may have run".
         is_workflow_step = self._requested_retention_s > 0  # only workflows request a retention
         may_run = run.found_no_key(settles_outcome=is_workflow_step)
         if not may_run:  # `found_no_key` has sent the cached error to the callers. Raising only skips the method
@@ -168,8 +169,8 @@ class KeyReceipt(Receipt):
                 result = run.sent_reply
             elif result is None and context._status & KEPT:  # it has kept the sender, in order to reply later
                 return
-        # The commit may be applied even if it raises. So tell the cache that from here on, a duplicate must look the
-        # key up in the store, instead of just getting this call's error.
+        # A commit that times out may still be applied. A duplicate must then get the stored result, not the cached
+        # timeout. So from here on, the cache must let a duplicate look the key up in the store.
         self._allow_retry_after_error()
         self._report(Stored.UNKNOWN)
         self._record = _Record(self._digests, self._encoded(result))
@@ -218,8 +219,12 @@ class KeyReceipt(Receipt):
         return record.reply is not None or (self._method is not None and self._method.result is None)
 
     def _encoded(self, result: object) -> bytes | None:
+        """The reply to store for duplicates. None if the method has no result, or it is unserializable or too large.
+
+        The key is stored even then. A duplicate whose result is missing gets an error, and does not run again.
+        """
         try:
-            if self._method is None:
+            if self._method is None:  # `on_receive` declares no result type, so its reply is encoded as a message
                 reply = msgspec.msgpack.encode(core_cluster(self._turn.cell.system)._serializers.encode(result))
             elif self._method.result is None:
                 return None

@@ -147,8 +147,9 @@ class HandledMessages:
         # If the last write of this record got no reply, find out whether it was applied before trusting our copy.
         await self._session.settle_value(name, may_have_read=is_nested)
         record = self._saved.get(name, _NOTHING_HANDLED)
-        # `record.latest` is the message that was recorded last. If its handler has succeeded, the record need not list
-        # its single calls any longer. That is certain if the handler makes only one call. Otherwise its ack shows it.
+        # First shrink the record: once the handler of its latest message has succeeded, that message's calls need no
+        # tracking. With one call, the commit proves the success. With several, `_track_delivery` remembers each
+        # delivery, and returns the position of the previous one if its handler has succeeded.
         is_latest_finished = self._makes_one_call() or self._track_delivery(name, position) == record.latest
         if is_latest_finished and name in self._saved:
             record = self._saved[name] = record.with_latest_finished()

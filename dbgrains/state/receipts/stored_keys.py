@@ -141,11 +141,14 @@ class StoredKeys:
         self._unloaded_from = _packed(bucket + 1) if self._filter.is_full(bucket) else last_key + b"\0"
 
     def adding(self, key: str, record: bytes, retention_s: float, resends_s: float) -> Changes:
-        """The changes that store `record` under `key`. Its call may be resent for another `resends_s`."""
+        """Return the changes that store `record` under `key`.
+
+        New calls match the key for `retention_s`. Resends of this call can arrive for `resends_s`, so the entry lives
+        for the longer of the two. If that is 60 s, it joins a bucket that may be deleted in 60 to 75 s.
+        """
         now_ms, lifetime_ms = self._now_ms(), _milliseconds(max(retention_s, resends_s))
         expiry_ms = now_ms + _milliseconds(retention_s)
-        # Use a bucket that outlives the key by at most a fraction of its lifetime. A new one gets the latest such time,
-        # so that the following keys can share it.
+        # If no bucket is in this range, a new one gets the latest time, so that the following keys can share it.
         earliest_ms = now_ms + lifetime_ms
         latest_ms = earliest_ms + lifetime_ms // BUCKETS_PER_RETENTION
         unexpired = self._buckets_after(now_ms)

@@ -86,7 +86,11 @@ class Finder:
         cluster.system.on_shutdown(self._tasks.close)
 
     async def find(self, indexes: ClassIndexes, search: FindGrains) -> FoundGrains:
-        """Run a search. ClusterStateError while the index may be incomplete."""
+        """Run a search, and build its index if necessary. Raises ClusterStateError while that may be incomplete.
+
+        An outdated index, built with other upgrade functions, is searched even if its rebuild takes long. An incomplete
+        index would miss grains, so the search fails if its build takes more than `BUILD_WAIT_S`.
+        """
         self._check_supported(indexes, search)
         check_hosts(self._cluster, search.kind, joined([search.version]), ignores_upgrades=True)
         names = (search.name,)
@@ -98,6 +102,7 @@ class Finder:
         if (found := await self._read(search)) is not None:
             return found
 
+        # The index is incomplete, for example because it was added after grains were stored.
         build = self._start_build(indexes, search.kind, names, interval_s=0.0)
         await build.wait(deadline)
         if (found := await self._read(search)) is not None:

@@ -279,19 +279,19 @@ class ClassIndexes:
             for name, state in self.states.items()
             if state._index is not None
         }
-        """The version of each index without its upgrade functions, as in 0.2.0. Searches need only this one."""
-        if is_listed:
+        """By index name, a hash of its name, type and default. A search needs only this to match."""
+        if is_listed:  # `listed=True` adds an index of all grains of the class
             self.base_versions[LISTED] = _version_of(LISTED)
         upgraded = {name: sorted(state._history.steps) for name, state in self.states.items() if state._history.steps}
         self.versions = self.base_versions | {
             name: _version_of(self.base_versions[name], steps) for name, steps in upgraded.items()
         }
-        """The version of each index. An upgrade function changes the values of stored grains, so it changes this."""
+        """The same, but the hash also covers which upgrade functions exist, because they change the indexed values."""
         self.all_versions = joined(self.versions.values())
-        """Stored with each record, so that an index build can find the records that it must update."""
+        """`versions` as one string. It is stored with each record, so that a build can find the outdated records."""
         differing_bases = joined(self.base_versions[name] for name in upgraded)
         self.advertised = self.all_versions + (BASE_MARK + differing_bases if differing_bases else "")
-        """Announced to other members. A build requires the version on every host, and a search the base version."""
+        """Both sets of hashes as one string, by which other members check that this one maintains an index."""
 
     def versions_of(self, names: Iterable[str]) -> str:
         return joined(self.versions[name] for name in names)

@@ -71,11 +71,12 @@ class LatestRuns:
         """Return the runs after the cursor, back to `since_us`. None if the backfill needs another request first."""
         first = _position_in(after) + b"\x00"  # the least position after the cursor's
         until = encode_time(since_us) + b"\xff"  # beyond all positions with that time
-        found = await self._positions_of_few_runs()  # a shortcut for the runs of a single grain
-        if found is None:
-            found = await self._add_times()  # also returns the few runs that it could not backfill
-            if found is None:
+        found = await self._positions_of_few_runs()
+        if found is None:  # the request is not for a single grain with few runs, so read the index
+            not_backfilled = await self._add_times()
+            if not_backfilled is None:  # the backfill has used up this request's time
                 return None
+            found = not_backfilled  # their entries still lack the time, so the reads below would miss them
             for state_range in self._ranges:  # one extra run shows whether there is a next page
                 found += await self._first_positions(state_range, first, until, size + 1)
         # A run may have changed its state between two reads, and is then found twice.

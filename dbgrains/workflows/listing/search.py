@@ -101,9 +101,12 @@ def find_runs(
 ) -> Search[WorkflowRun[Any]]:
     """Search the runs of a workflow in an index, without activating them.
 
-    `state` selects a state, or a *cause* within states: "failing" is the running or waiting runs that have an error.
-    `identity` selects the runs of one grain. Runs are ordered by state and cause, and then by id, or latest first if
-    there are many. Without `result`, results are plain data. `via` is another workflow, whose host runs the search.
+    * `state` is a state such as "waiting", or a filter such as "failing": running or waiting, with an error.
+    * `identity` selects the runs of one grain.
+    * `result` decodes the results of the runs. Without it, they are plain data.
+    * `via` names another workflow, whose host runs the search. That is needed if no member hosts this one.
+
+    Runs with the same state and cause are listed together: by id, or latest first if there are too many to sort.
     """
     decode = result_decoder(result or TypedValue(workflow, Any))
     # A filter such as "failing" selects several ranges of the index. So the search pages through the range of all the
@@ -117,9 +120,8 @@ def find_runs(
 
     if identity is not None:  # the index by owning grain has no times, so it is sorted by id already
         return Search(all_runs, None, find, run_of)
-    # The index by state is sorted by time. Programs rely on the order by id, which `find_in_id_order` restores for a
-    # short result. `RunSearch` skips a run that appears again because its entry has moved during the search.
-    return RunSearch(all_runs, None, partial(find_in_id_order, find, all_runs), run_of)
+    find_sorted = partial(find_in_id_order, find, all_runs)  # this index is by time, but programs rely on id order
+    return RunSearch(all_runs, None, find_sorted, run_of)  # skips a run that appears again because its entry has moved
 
 
 def query_for(workflow: str, state: str, identity: str | None = None) -> FindGrains:

@@ -139,7 +139,9 @@ class _Reader:
                 history.events.append(
                     EventSeen("signal", at, received.name, value[0] if isinstance(value, list) else None)
                 )
-            case Timer() if entry.decision is None or not entry.decision.restored or entry.decision.fired_before:
+            case Timer() if entry.decision is not None and entry.decision.restored and not entry.decision.fired_before:
+                pass  # no timer has fired: this input only hands the method signals that earlier code could not decode
+            case Timer():
                 history.events.append(EventSeen("timer", at))
             case Cancel():
                 history.events.append(EventSeen("cancel", at))

@@ -68,8 +68,8 @@ class Branches:
             return
         is_deferred = any(one in self.deferring_cancellation for one in branches)
         if is_deferred and not any(map(ended_by_cancellation, branches)):
-            # No branch was interrupted, so clear the flag that makes `gather` raise. The task that awaits `gather`
-            # finds it in `deferring_cancellation`, and redelivers the cancellation to itself.
+            # No branch was interrupted, so make `gather` end as if it had never been cancelled. The cancellation is not
+            # lost: a task that has awaited a member of `deferring_cancellation` cancels itself again afterwards.
             cpython.withdraw_cancel_request(gather)
             self.deferring_cancellation.add(gather)
         for one in cancelled.unreported:

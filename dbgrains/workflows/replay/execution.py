@@ -430,7 +430,7 @@ class Execution:
 
     def reject(self, received: Received, problem: str) -> None:
         """Keep a signal that its wait does not return, or drop it under the rule of 0.5.0."""
-        self.waits.note_skipped(received.signal.name)
+        self.waits.note_undecodable(received.signal.name)
         if received.entry in self._recorded.rejected if self._recorded else self.signals.may_keep():
             self._decision.rejected.append(received.entry)
             self.signals.set_aside(received, problem)

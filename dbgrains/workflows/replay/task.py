@@ -47,7 +47,7 @@ class WorkflowTask(asyncio.Task[Any]):
 
     def __init__(self, loop: WorkflowLoop, number: int, work: Coroutine[Any, Any, Any], **options: Any) -> None:
         self._workflow_loop = loop
-        self._withheld = 0
+        self._cancels_hidden_from_asyncio = 0
         """The calls of `cancel` that were not passed on to asyncio. `cancelling` counts them too."""
         self._deferred: list[int] = []
         """For each cancellation that will be redelivered: the value of `cancelling()` before it arrived."""
@@ -149,10 +149,11 @@ class WorkflowTask(asyncio.Task[Any]):
         return self._count_raised() > 0
 
     def redeliver_cancellation(self, cancelling_before: int) -> None:
-        """Cancel this task again once all tasks wait, and no shielded step is in the way.
+        """Schedule a cancellation that was put off so that a step could finish.
 
-        `cancelling_before` is the value of `cancelling()` before the deferred cancellation arrived. If the count is
-        back there by then, the `asyncio.timeout` that sent it has ended and withdrawn it, so nothing is delivered.
+        It arrives once all tasks wait, and no cleanup step delays it. By then it may be obsolete. For example, an
+        `asyncio.timeout` expires during a step, and raises `cancelling()` from 0 (`cancelling_before`) to 1. If the
+        task leaves that block right after the step, the count is 0 again, and nothing is delivered.
         """
         loop = self._workflow_loop
 
@@ -187,7 +188,7 @@ class WorkflowTask(asyncio.Task[Any]):
                 self._end_shield_if_creator_cancels()
             if self.shields.cleanup_steps and self._joins_shielded_tasks(calling_group):
                 # Hide it from asyncio, which would raise once those tasks had ended, and skip the rest of the cleanup.
-                self._withheld += 1
+                self._cancels_hidden_from_asyncio += 1
                 self.redeliver_cancellation(cancelling_before)
                 return True
         # asyncio forwards the cancellation to an awaited task. If a step there defers it, this task must get it later.
@@ -201,7 +202,7 @@ class WorkflowTask(asyncio.Task[Any]):
         """
         if self._deferred and not self._workflow_loop.uses_legacy_cleanup and cpython.timeout_in(cpython.caller()):
             return self._count_raised()
-        return super().cancelling() + self._withheld
+        return super().cancelling() + self._cancels_hidden_from_asyncio
 
     def uncancel(self) -> int:
         """Withdraw one cancellation, and return the number that remain.
@@ -210,13 +211,16 @@ class WorkflowTask(asyncio.Task[Any]):
         Suppose that a timeout in a `finally` block expires while the run is also being cancelled. That cleanup must get
         its TimeoutError and continue. So this reports 0 to such a timeout, and defers the run's cancellation.
         """
-        if self._withheld:
-            self._withheld -= 1  # asyncio has never counted this one
+        if self._cancels_hidden_from_asyncio:
+            self._cancels_hidden_from_asyncio -= 1  # asyncio has never counted this one
         else:
             super().uncancel()
         calling_timeout = cpython.timeout_in(cpython.caller())
-        if calling_timeout is None or calling_timeout not in self.shields.expired:  # not the timeout of a cleanup
-            return self.cancelling()
+        if calling_timeout is None or calling_timeout not in self.shields.expired:
+            return self.cancelling()  # the usual case, as in asyncio
+
+        # The timeout of a cleanup block has withdrawn its own cancellation. Any other that the task had not yet seen
+        # when that timeout started is from outside, and must still arrive after the cleanup.
         count_at_block_start = self.shields.expired.pop(calling_timeout).raised_before
         is_cancelled_from_outside = self.cancelling() > count_at_block_start
         if is_cancelled_from_outside and count_at_block_start not in self._deferred:  # it may be deferred already

@@ -118,20 +118,19 @@ class Timers:
     def _find(self, fired: Fired) -> _Timer:
         """Identify a recorded timer in edited code. Raises MismatchError if that is ambiguous.
 
-        `fired` has the number of its peers and a checksum of their due times, as they were when it fired. For example,
-        if `sleep(60)` was changed to `sleep(30)`, the position still identifies the timer. If a concurrent sleep was
-        added instead, the due time does.
+        `fired` has the number of its peers and a checksum of their due times, which show what was edited:
+
+        * Same number and times: the timers were at most reordered. Match by due time.
+        * Same number, other times: `sleep(60)` has become `sleep(30)`, for example. Match by position.
+        * Another number: a timer was added or removed, so positions have shifted. Match by due time.
         """
         peers = self._peers[fired.kind, fired.function]
         same_time = [one for one in peers.timers if one.due_us == fired.due_us]
         if len(peers.timers) == fired.peers:
-            # No timer was added or removed. If the due times are all as recorded, the timers were at most reordered.
-            # Otherwise a duration was edited, and from now on only positions identify these timers.
-            # The flag stays set, because a later match of the remaining due times would be by chance.
+            # Once a duration has differed, keep matching by position: equal due times would be a coincidence.
             peers.has_new_durations |= not same_time or peers.checksum != fired.checksum
             return peers.timers[fired.position] if peers.has_new_durations else same_time[0]
 
-        # Positions have shifted, so only the due time is left.
         if not same_time:  # its function may have been renamed, or one kind of timeout replaced by another
             # So search all timers, but never take a sleep for a timeout or the reverse. `place` is (kind, function).
             alike = (one for one in self._pending.values() if (one.place[0] == "sleep") == (fired.kind == "sleep"))

@@ -63,7 +63,9 @@ class Waiter(Future):
             if self._awaited in deferring:  # a step has deferred it; otherwise the task's own code has caught it
                 deferring.add(self)
             super().set_result(result)
-        elif self._has_expired_in_cleanup():  # the cleanup must continue after its own timeout
+        elif self._has_expired_in_cleanup():
+            # As in `finally: await wait_for(refund(), 5)`, if the 5 s pass while the run is being cancelled. The block
+            # gets its TimeoutError, so that it can handle that and finish the cleanup.
             deferring.add(self)
             super().set_exception(TimeoutError())
         else:

@@ -27,29 +27,29 @@ class WaitMatcher:
     def __init__(self) -> None:
         self._functions: defaultdict[str, set[str]] = defaultdict(set)
         """The functions that have waited for each name."""
-        self._skipped: set[str] = set()
+        self._undecodable: set[str] = set()
         """The names of the signals that did not decode since the latest check."""
         self._in_journal, self._in_code = _OpenWaits(), _OpenWaits()
 
     def note_wait(self, name: str, function: str) -> None:
         self._functions[name].add(function)
 
-    def note_skipped(self, name: str) -> None:
-        self._skipped.add(name)
+    def note_undecodable(self, name: str) -> None:
+        self._undecodable.add(name)
 
     def check(self, recorded: Decision, replayed: Decision, unconsumed: str | None) -> bool:
-        """Compare the waits after one input. Returns True if they seem unchanged, and raises MismatchError if not.
+        """Raise MismatchError if the current code ends its waits differently after one input than the journal did.
 
         `recorded` is what the method did with the input originally, and `replayed` is what the current code did. Call
         this once for each input, in order, because it tracks the waits that are still open on both sides.
 
-        Entries of 0.4.0 record too little for certainty. A difference there returns False, which is only a warning.
-        `unconsumed` is the name of the input, if that is a signal which no wait has returned.
+        The result matters only for entries of 0.4.0, which record too little for certainty. A suspected difference
+        there returns False, for a warning. `unconsumed` is the input's name, if it is a signal that no wait has taken.
         """
         ended_in_journal = self._in_journal.advance(recorded)  # the number of waits that ended, by signal name
         ended_in_code = self._in_code.advance(replayed)
         ended_only_in_journal = ended_in_journal - ended_in_code
-        undecodable, self._skipped = self._skipped, set()
+        undecodable, self._undecodable = self._undecodable, set()
         if recorded.is_exact:  # written after 0.4.0
             self._raise_if_changed(recorded, replayed, ended_only_in_journal)
             return True

@@ -165,15 +165,18 @@ class StepSlot:
     """
 
     def __init__(self, limits: WorkflowLimits, run: object, *, is_function: bool) -> None:
+        """`is_function` is False for a call of a grain, to which `steps_max` does not apply."""
         self._limits, self._run, self._is_function = limits, run, is_function
         self._needs: list[tuple[Permits, object]] = [(limits.runs, run)]
+        """The semaphores to acquire, in order, each with an owner. Attempts with the same owner share one permit."""
         if is_function and limits.steps is not None:
-            self._needs.insert(0, (limits.steps, object()))
+            unique_owner = object()
+            self._needs.insert(0, (limits.steps, unique_owner))
         self.loop = asyncio.get_running_loop()
         self.created_at = self.loop.time()
         self.is_queued = False
         """True while the attempt waits to start."""
-        self._started_at = inf
+        self._started_at = inf  # so that an attempt that has not started never counts as slow
         self._loans = 0
         self._is_closed = False
 

@@ -69,8 +69,10 @@ class Retention:
             for parent in (record.parent, *record.other_parents):
                 earlier.parents.pop(parent, None)
         if retains_result and record.ending is not None:
-            # `readers` omits a parent that gets the result in its own journal. `_unfinished` adds each parent's seed.
-            results[record.seed] = Retained(record.ending, dict.fromkeys(record.readers, _SEED_UNKNOWN))
+            # `readers` are the parents that called `start`, and may ask for the result later. A parent's key can be
+            # reused too, so `_unfinished` looks up its seed, to tell it from a later run with the same id.
+            seeds_by_parent = dict.fromkeys(record.readers, _SEED_UNKNOWN)
+            results[record.seed] = Retained(record.ending, seeds_by_parent)
         needed = {
             seed: replace(result, parents=parents)
             for seed, result in results.items()

@@ -136,8 +136,9 @@ class CallStep:
         if epochs.are_exact:
             attempt.epoch = epochs.current
         reply = await self.cell.cluster._request_detached(identity, method.kind, message, timeout_s, headers)
-        # Other stores start an epoch at every outage, so a replay is often needless. Read their epoch after the reply,
-        # and only for calls known to commit a deduplicated write: the start of a run, or a transactional method.
+        # Other stores must treat every outage as a failover, so the call may be resent although nothing was lost. Allow
+        # that only where a duplicate is harmless: the start of a run, or a transactional method. Their epoch is read
+        # after the reply, so that an outage which the call has survived causes no resend.
         if not epochs.are_exact and (self.starts_run or skips_duplicates(cluster, method.kind, method.attribute)):
             attempt.epoch = epochs.current
         payload = b"" if method.result is None else method.result.pack(in_name_of(self.cell, method.value, reply))

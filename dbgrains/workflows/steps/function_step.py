@@ -169,8 +169,9 @@ class _Dependencies(AsyncExitStack):
 def _signature_of(name: str, call: partial[Any]) -> Signature:
     """Describe a step's call, so that a replay can find it in the journal, which stores only hashes of the arguments.
 
-    Objects that are not data, such as the function or an HTTP client, cannot be hashed. Their `id`s go into `opaque`,
-    which is never stored. It only reveals concurrent steps that differ although their hashes are equal.
+    In `step("pay", charge, client, 25)`, only 25 is data that can be hashed. The `id`s of `charge` and `client` are
+    collected in `opaque` during the encoding. They are never stored, and only reveal concurrent steps that differ
+    although their hashes are equal. The variables that a lambda captures get a separate hash, for a warning.
     """
     function = call.func
     opaque = [id(function.__self__), id(function.__func__)] if isinstance(function, MethodType) else [id(function)]
