@@ -124,6 +124,8 @@ class Timer:
             self._send()
 
     def _send(self) -> None:
+        """Send the timer's message on behalf of its owner. An invalid message becomes a dead letter."""
+        # A graceful shutdown waits for a grain's messages to itself. This flag exempts those of timers.
         self._owner.system.in_timer = True
         try:
             if self._requests:
@@ -132,8 +134,8 @@ class Timer:
                 self._owner.send(self._target, self._message, headers=self._headers)
         except MessageError as error:
             self._owner.system.dead_letters.add(self._target, self._message, None, self._headers, error)
-        except FencedError:
-            if self._interval_s is None:
+        except FencedError:  # the owner may not send without a valid lease
+            if self._interval_s is None:  # a one-shot timer tries again, whereas a recurring one skips this tick
                 self._handle = self._owner.system.loop.call_later(FENCED_RETRY_S, self._fire)
                 self._active.add(self)
         finally:

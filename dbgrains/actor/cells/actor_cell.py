@@ -126,6 +126,8 @@ class ActorCell(LifecycleCell):
         deadline = None
         if isinstance(sender, ReplyTo):
             target_sender = self._sender_for_forward(sender, kept_by_handler=kept_by_handler)
+            # If `target` reports "not started", the caller would retry, and this actor would handle the request twice.
+            # The wrapper rewrites such errors.
             sender = PassedOnReply.of(self.describe(), target_sender, self._copy_response)
             deadline = getattr(sender.sender, "deadline", None)  # local and remote callers have one
         sending.send(self, self.props.sender_middleware, target, self._message, sender, headers, deadline)
@@ -172,10 +174,12 @@ class ActorCell(LifecycleCell):
         """
         sender = self._keep_sender()
         status = self._status
-        if status & RUNNING:  # `apply` may also be called between turns
-            # Remember the turn's original caller, so that it gets the error if the turn fails. A lifecycle step has no
-            # caller, and after an earlier `apply` the current sender is not the original one.
-            is_original_sender = not status & (SYSTEM_TURN | APPLIED)
+        is_in_turn = status & RUNNING  # `apply` may also be called between turns
+        if is_in_turn:
+            # Remember the turn's original caller, so that it gets the error if the turn fails.
+            is_lifecycle_step = status & SYSTEM_TURN  # which has no caller
+            is_already_replaced = status & APPLIED
+            is_original_sender = not (is_lifecycle_step or is_already_replaced)
             if is_original_sender and isinstance(sender, ReplyTo) and not status & RESPONDED:
                 self._rare_state().replaced_sender = sender
             self._status |= APPLIED

@@ -320,12 +320,16 @@ class Cell(Process):
     def _wait_for_capacity(
         self, item: Queued, box: Mailbox, admitted: asyncio.Future[None] | None = None
     ) -> WaitEntry[Queued]:
-        """Add a message to the wait queue of a full mailbox. See `WaitingLine.add` for `admitted`."""
+        """Let a message wait for space in a full mailbox. The wait queue is created on first use.
+
+        A sender that blocks passes the future `admitted`. It completes when the message enters the mailbox, and fails
+        if the deadline passes or too many messages wait in this process. Without it, `reject` gets those errors.
+        """
         line = box.line
         if line is None:
 
             def reject(item: Queued, error: OverloadedError) -> None:
-                box.gave_up(item)
+                box.gave_up(item)  # for the mailbox's statistics
                 self._reject(item, error)
 
             def describe() -> FullQueue:
@@ -335,7 +339,8 @@ class Cell(Process):
             box.open_line(line)
         until = _waits_until(item)
         size = held_bytes(item[0])
-        return line.add(item, until=until, size=size, admitted=admitted, always_waits=self._is_sender_limited(item))
+        is_exempt_from_limit = self._is_sender_limited(item)
+        return line.add(item, until=until, size=size, admitted=admitted, always_waits=is_exempt_from_limit)
 
     def _is_sender_limited(self, item: Queued) -> bool:
         """True if the sender limits the number of such messages, so the process-wide wait limit does not apply."""

@@ -352,7 +352,7 @@ class LifecycleCell(TurnCell, Supervising):
         is_cancelled_by_system = isinstance(error, asyncio.CancelledError) and workers.cancels(asyncio.current_task())
         write = _log.debug if is_cancelled_by_system else _log.warning  # the canceller has logged the reason
         write(event, **about, message=repr_of(message), error=repr_of(error))
-        self._reraise_exit(error)
+        self._schedule_exit_if_signal(error)
 
     # --- failure ------------------------------------------------------------------------------------------
 
@@ -368,7 +368,7 @@ class LifecycleCell(TurnCell, Supervising):
         if not is_failure(error):  # such as Ctrl-C: the process is exiting, so stop without asking the supervisor
             if message is STARTED:  # leave the starting phase, in which a stop would skip the Stopped turn
                 self._suspend()
-            self._reraise_exit(error)
+            self._schedule_exit_if_signal(error)
             self.stop_cell()
         elif self._status & ENDED:  # already stopping, so the supervisor has nothing to decide
             event, about = "actor failed while stopping", {"actor": self.describe()}
@@ -393,7 +393,7 @@ class LifecycleCell(TurnCell, Supervising):
     def _suspend(self) -> None:
         self._enter(Phase.START_FAILED if self._status & UNSTARTED else Phase.FAILED)
 
-    def _reraise_exit(self, error: BaseException) -> None:
+    def _schedule_exit_if_signal(self, error: BaseException) -> None:
         """Raise a signal's KeyboardInterrupt or SystemExit in the event loop, so that the process exits."""
         if is_exit_by_signal(error):
             self._system.loop.call_soon(_raise, error)

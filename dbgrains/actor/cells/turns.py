@@ -409,7 +409,7 @@ class TurnCell(Cell):
             if self._status & (SYSTEM | BLOCKED):  # no user message may run now
                 has_system_messages = self._status & SYSTEM  # such as Stop or Restart, which run even without a lease
                 if not has_system_messages and not self._may_start_or_park():
-                    break
+                    break  # suspended, stopping or without a lease: there is no lifecycle step to run either
                 # Drop our references to the last sender. Deferred senders are tracked weakly, so one that the handler
                 # has only read, and not stored, must be freed before a stop looks for pending replies.
                 item = self._message = self._sender = self._headers = None
@@ -434,7 +434,7 @@ class TurnCell(Cell):
                     self._close_mailbox_turn()
         workers.turns += turns_max - turns_left
         if waiting is None:
-            self._end_turn()
+            self._end_turn()  # releases the cell; after a turn that waits, `resume` does that
         return waiting
 
     def _run_message(self, item: Queued) -> Waiting | None:
@@ -455,9 +455,11 @@ class TurnCell(Cell):
             if self._system._load.is_shedding and self._try_shed(item):  # rejected because of overload
                 return None
             if type(sender) is BatchReply:
-                message = self._prepare_batch(message, sender)
-            sender.begins()
-        if self._rare is not None or type(headers) is FencedHeaders:  # otherwise there is nothing to track
+                message = self._prepare_batch(message, sender)  # makes its responses check the lease
+            sender.begins()  # from now on, a timeout reports that the request may have run
+        # Update the idle time and timers. That matters only with `_rare` fields, or for a message from the actor to
+        # itself, which has `FencedHeaders`.
+        if self._rare is not None or type(headers) is FencedHeaders:
             self._track_activity(message, headers)
         self._message = message
         self._sender = sender

@@ -62,7 +62,15 @@ class RouterCell(ActorCell):
     earlier messages are queued in its own mailbox, as they are while it starts or changes its routees.
     """
 
-    __slots__ = ("_catching_up", "_count", "_owns_routees", "_strategy", "is_retiring", "posted_end", "routees")
+    __slots__ = (
+        "_count",
+        "_owns_routees",
+        "_strategy",
+        "_waiting_senders",
+        "is_retiring",
+        "routees",
+        "terminated_to_route",
+    )
 
     def __init__(self, call: SpawnCall, strategy: Strategy, *, owns_routees: bool) -> None:
         super().__init__(call.system, call.props, call.id, call.parent)
@@ -71,13 +79,12 @@ class RouterCell(ActorCell):
         self._owns_routees = owns_routees
         self._count = 0
         """The number of messages routed so far, for strategies such as `RoundRobin`."""
-        self._catching_up = 0
-        """The number of senders in `_catch_up`. They resume one iteration late, and new senders must not overtake them.
-        """
+        self._waiting_senders = 0
+        """The number of senders that wait for the router to handle earlier messages. New ones wait too."""
         self.is_retiring = False
         """True once a pool has poisoned its routees. A restart does not reset it."""
-        self.posted_end: Terminated | None = None
-        """The last `Terminated` that came as a user message, not from a watch. It is routed like any other message."""
+        self.terminated_to_route: Terminated | None = None
+        """The last `Terminated` that was sent as an ordinary message. Unlike one from a watch, it removes no routee."""
         self.routees = Routees()
         """Immutable, and replaced on each change. A routee is removed as soon as it is found to have stopped."""
 
@@ -114,13 +121,16 @@ class RouterCell(ActorCell):
         headers: Headers | None = None,
         deadline: float | None = None,
     ) -> None:
-        """Apply the backpressure of the chosen routee's mailbox. A broadcast does not wait."""
+        """Route a message, and make its sender wait while the chosen routee's mailbox is full.
+
+        Only the sender can wait for that, not the router's own turn. So if the router is not ready, a one-way message
+        with a deadline is not queued: its sender waits for the router, and then routes it. A broadcast does not wait
+        for the routees.
+        """
         can_route_directly = not self._needs_turn(message)
-        has_earlier_messages = not can_route_directly or self._catching_up > 0  # queued, or waiting as below
+        has_earlier_messages = not can_route_directly or self._waiting_senders > 0
         is_one_way_to_routee = not isinstance(sender, ReplyTo) and not isinstance(message, _FOR_ROUTERS)
         if has_earlier_messages and is_one_way_to_routee and deadline is not None:
-            # If the message were queued, the router's turn would route it, and that turn cannot wait for a full
-            # mailbox. So the sender waits here for the earlier messages, and then routes its own.
             can_route_directly = await self._catch_up(deadline)
         chosen = self._choose(message) if can_route_directly else None
         if isinstance(chosen, TurnCell):  # a local actor
@@ -136,7 +146,7 @@ class RouterCell(ActorCell):
         """Wait until the router has handled its queued messages. Returns True if it can route directly again."""
         response = Future(self._system, self, CatchUp, deadline - self._system.now())
         super().post_user(CatchUp(), response, None, deadline)
-        self._catching_up += 1
+        self._waiting_senders += 1
         try:
             await response
         except RequestTimeoutError as error:
@@ -144,12 +154,12 @@ class RouterCell(ActorCell):
         except DbgrainsError:
             return False
         finally:
-            self._catching_up -= 1
+            self._waiting_senders -= 1
         return not self._is_fenced()
 
     def _run_message(self, item: Queued) -> Waiting | None:
         if isinstance(item[0], Terminated):
-            self.posted_end = item[0]
+            self.terminated_to_route = item[0]
         return super()._run_message(item)
 
     def _needs_turn(self, message: object) -> bool:

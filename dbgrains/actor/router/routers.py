@@ -129,14 +129,16 @@ class GroupActor:
                 context.unwatch(pid)
                 self._added_again.discard(pid)
                 return self.listed()
-            case GetRoutees() | CatchUp():
+            case GetRoutees() | CatchUp():  # the sender of `CatchUp` only waits for earlier messages to be handled
                 return self.listed()
             case BroadcastMessage(message):
                 self._route(cell.broadcast, message)
-            case Terminated(pid) if context.message is not cell.posted_end:
+            case Terminated(pid) if context.message is not cell.terminated_to_route:
                 if pid in self._added_again:
                     self._added_again.remove(pid)
-                    context.watch(pid)  # fires immediately if no actor has that name
+                    # This may be about an earlier remote actor of the same name. Watch again to find out: if the
+                    # current one has stopped too, another `Terminated` follows.
+                    context.watch(pid)
                 else:
                     cell.remove_routee(pid)
             case Stopping() | Stopped():

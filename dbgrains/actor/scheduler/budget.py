@@ -64,7 +64,7 @@ class TimeBudget:
     def move(self) -> None:
         """Drop all queued work, because the system has moved to a new event loop."""
         for slices in self._waiting:
-            slices.line.clear()
+            slices.pieces.clear()
             slices.is_waiting = False
         self._waiting.clear()
         self._is_scheduled = self._is_running = False
@@ -77,15 +77,15 @@ class TimeBudget:
         try:
             while waiting:
                 slices = waiting.popleft()
-                if not slices.line:  # it was closed while it waited
+                if not slices.pieces:  # it was closed while it waited
                     slices.is_waiting = False
                     continue
                 # `is_waiting` stays set while the piece runs, so a piece that adds work cannot enqueue `slices` twice.
-                piece = slices.line.popleft()
+                piece = slices.pieces.popleft()
                 try:
                     piece()
                 finally:  # the event loop reports an exception, and the other pieces still run
-                    slices.is_waiting = bool(slices.line)
+                    slices.is_waiting = bool(slices.pieces)
                     if slices.is_waiting:
                         waiting.append(slices)
                 if self._stopwatch() >= self._ends_at:
@@ -98,20 +98,32 @@ class TimeBudget:
 
 
 class Slices:
-    """One component's queue of bulk work, and its queue of paced callers."""
+    """Keeps one component from blocking the event loop. Its bulk work is queued as `pieces`, short functions that run
+    as time allows. Its callers are delayed if too many start in one event-loop iteration.
+    """
 
-    __slots__ = ("_begun", "_budget", "_callers", "_in_order", "_spread", "_system", "is_waiting", "line")
+    __slots__ = (
+        "_budget",
+        "_delayed_callers",
+        "_in_order",
+        "_spread_futures",
+        "_started_count",
+        "_system",
+        "is_waiting",
+        "pieces",
+    )
 
     def __init__(self, system: ActorSystem) -> None:
         self._system = system
         self._budget = system.time_budget
-        self.line: deque[Callable[[], object]] = deque()
+        self.pieces: deque[Callable[[], object]] = deque()
         self.is_waiting = False
         """True while the time budget serves this queue."""
-        self._spread: dict[asyncio.Future[None], None] = {}
+        self._spread_futures: dict[asyncio.Future[None], None] = {}
         """The futures of unfinished `spread` calls."""
-        self._callers: deque[Callable[[], object]] = deque()
-        self._begun = 0
+        self._delayed_callers: deque[Callable[[], object]] = deque()
+        """For each delayed caller, the function that lets it start. Oldest first."""
+        self._started_count = 0
         """The number of callers that have started in this event-loop iteration."""
         self._in_order = 0
         """The number of callers of `wait_in_order` that have not resumed yet."""
@@ -120,7 +132,7 @@ class Slices:
 
     def add(self, piece: Callable[[], object]) -> None:
         """Queue `piece`. A piece that leaves work undone should add itself again."""
-        self.line.append(piece)
+        self.pieces.append(piece)
         if not self.is_waiting:
             self.is_waiting = True
             self._budget.begin(self)
@@ -131,8 +143,8 @@ class Slices:
         The returned future is done when the generator has finished. `close` cancels it.
         """
         ended: asyncio.Future[None] = self._system.loop.create_future()
-        self._spread[ended] = None
-        ended.add_done_callback(self._spread.pop)
+        self._spread_futures[ended] = None
+        ended.add_done_callback(self._spread_futures.pop)
 
         def piece() -> None:
             if ended.done():
@@ -161,11 +173,11 @@ class Slices:
 
     def close(self) -> None:
         """Drop the queued pieces, and release all waiting callers."""
-        self.line.clear()
-        for ended in list(self._spread):
+        self.pieces.clear()
+        for ended in list(self._spread_futures):
             ended.cancel()
-        while self._callers:
-            self._callers.popleft()()
+        while self._delayed_callers:
+            self._delayed_callers.popleft()()
 
     # --- callers ------------------------------------------------------------------------------------------
 
@@ -173,10 +185,10 @@ class Slices:
         """True if a caller may start in this event-loop iteration. If not, it must await `wait_for_capacity` first."""
         if self._system.loop.is_closed():
             return True  # the caller will find that the cluster has stopped
-        if self._callers:
+        if self._delayed_callers:
             return False
         self._count_caller()
-        return self._begun <= BEGUN_MAX
+        return self._started_count <= BEGUN_MAX
 
     def wait_for_capacity(self) -> asyncio.Future[None]:
         """Return a future that is done when the caller may start."""
@@ -199,22 +211,22 @@ class Slices:
 
     def let_in(self, begin: Callable[[], object]) -> None:
         """Call `begin` when the caller may start. This is the callback form of `wait_for_capacity`."""
-        self._callers.append(begin)
+        self._delayed_callers.append(begin)
         self._count_caller()
 
     def _count_caller(self) -> None:
-        if not self._begun:
+        if not self._started_count:
             self._system.loop.call_soon(self._next_iteration)
-        self._begun += 1
+        self._started_count += 1
 
     def _next_iteration(self) -> None:
         """Release only as many callers as the workers can keep up with. More would time out in the ready queue."""
-        self._begun = 0
+        self._started_count = 0
         spare_capacity = BEGUN_MAX - self._system.workers.ready_count
         release_max = max(spare_capacity, BEGUN_MIN)  # a long ready queue must not starve the callers
-        for _ in range(min(len(self._callers), release_max)):
+        for _ in range(min(len(self._delayed_callers), release_max)):
             self._count_caller()
-            self._callers.popleft()()
+            self._delayed_callers.popleft()()
 
 
 def _end_wait(turn: asyncio.Future[None]) -> None:

@@ -132,9 +132,12 @@ class WaitingTurnRunner(TurnRunner):
     def finish(self, yielded: Any, error: BaseException | None = None) -> Generator[Any, Any, Any]:
         """Await the rest of a turn that is suspended on the future `yielded`, and return the turn's result.
 
-        This is `await turn` written by hand, so that every step runs in the turn's context: pass the future up to the
-        task, then resume the turn, or throw into it what the task has thrown here, such as a cancellation. A plain
-        `await` would resume the turn with the context variables of the *worker*, the task that runs many turns.
+        A plain `await turn` would resume the turn with the context variables of the worker task, which many turns
+        share. So this loop does what `await` does, but in the turn's own context:
+
+        1. Yield the future to the task, which waits for it.
+        2. Resume the turn. If the task has thrown an exception here, such as a cancellation, throw it into the turn.
+        3. Repeat with the next future that the turn yields, until it has finished.
 
         `error` is only for the rare GeneratorExit case below. It is thrown into the turn without waiting first.
         """

@@ -64,8 +64,8 @@ class Runnable(Protocol):
 
 class Worker:
     """A reusable task that runs turns (calls of an actor's handler). While it is parked, it waits for `wakeup`. A
-    caller may start a turn *inline*, in its own stack but posing as this task. If that turn waits, this worker takes it
-    over.
+    caller may start a turn *inline*: it calls the handler directly, while `asyncio.current_task()` returns this task.
+    If the handler suspends, this worker runs the rest of it.
     """
 
     __slots__ = ("after_turn", "inline_cell", "is_awake", "loop", "runner", "shares_slice", "task", "wakeup", "yielded")
@@ -73,9 +73,10 @@ class Worker:
     def __init__(self, pool: WorkerPool, loop: asyncio.AbstractEventLoop, start: StartContext) -> None:
         self.inline_cell: Runnable | None = None
         """The owner of a turn that was started on this worker's behalf, and that the worker must take over."""
-        self.after_turn: Callable[[], None] | None = None
         self.yielded: Any = None
         """The future that this turn awaits, or None if it has only yielded to the event loop."""
+        self.after_turn: Callable[[], None] | None = None
+        """Called once when the current turn ends, for example to release its Django connections."""
         self.is_awake = False
         """True if this worker is serving the ready queue, or will in this event-loop iteration."""
         self.shares_slice = False
@@ -93,8 +94,8 @@ class Worker:
         """Return the cell of the waiting inline turn, and an awaitable for the rest of that turn. None if there is
         none.
 
-        The turn suspended in its caller's stack, so this task has never seen what it `yielded`: a future, or None for
-        `sleep(0)`. The awaitable yields that again, this time to the task.
+        `await future` works by yielding the future to the running task, and `sleep(0)` by yielding None. An inline turn
+        has yielded to its caller instead, which saved the value in `yielded`. The awaitable passes it to this task.
         """
         cell, yielded = self.inline_cell, self.yielded
         if cell is None:
@@ -187,10 +188,11 @@ class WorkerPool:
     # on to the turn.
 
     def begin(self, cell: Runnable, handler: Callable[[Any], Any], argument: Any) -> Any:
-        """Start a turn inline: run `handler(argument)` until it returns or waits.
+        """Call `handler(argument)` now, as an eager task would, so that a turn that never suspends needs no scheduling.
 
-        Returns the result, or `WAITS`. In that case a worker takes over, and calls `cell.resume` at the end. The
-        handler runs as that worker's task, so that an `asyncio.timeout` in it cannot cancel the caller.
+        Returns the result, or `WAITS` if the handler suspends. A worker then runs the rest, and calls `cell.resume`.
+        The handler sees that worker as its `current_task()` from the start. Otherwise an `asyncio.timeout` in it would
+        cancel the caller's task.
         """
         worker = self._next_worker()
         task, runner, loop = worker.task, worker.runner, worker.loop
@@ -201,7 +203,7 @@ class WorkerPool:
         _enter_task(loop, task)
         self._nested += 1
         try:
-            result = runner.run(runner.send, (handler, argument))  # inlined `first_step`
+            result = runner.run(runner.send, (handler, argument))  # until it returns or suspends (`first_step`)
         except BaseException:
             runner.reset()
             self._parked.append(worker)

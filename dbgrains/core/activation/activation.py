@@ -79,10 +79,13 @@ class GrainCell(ActorCell):
         """None unless work is in progress outside the mailbox: see `running_turns`."""
         self.token = granted.token
         """The fencing token: larger than that of every earlier activation of the grain."""
+        # The fence suspends the grain while its lease is invalid. A single-node lookup provides no `gate`.
         fence = None if granted.gate is None else fence_for(hosted.kind, granted.gate)
         super().__init__(hosted.activator.system, hosted.props, fence=fence)
         self.created_at = self.last_used
         """The time of the activation, on the system's coarse clock."""
+        # If the previous activation left requests unhandled, this one must report when they run, to rule out an endless
+        # loop of reactivations. Turns make that report only if the cell's optional fields exist, so allocate them.
         if identity in hosted.starts_without_turn:  # inlined `_needs_activity_hook`
             self._rare_state()
 
@@ -547,7 +550,7 @@ class GrainCell(ActorCell):
 
     def stop_after(self, error: BaseException) -> None:
         """Stop the activation after an interleaved turn was interrupted by an exception such as KeyboardInterrupt."""
-        self._reraise_exit(error)
+        self._schedule_exit_if_signal(error)
         self.stop_cell()
 
     def _on_failure(self, reason: BaseException, message: object) -> None:

@@ -70,7 +70,9 @@ def _deliver_once(cell: GrainCell, message: object, sender: ReplyTo, headers: He
     sent_digest = headers.get(DIGEST_HEADER)
     is_job = key.startswith(JOB_KEY_PREFIX)
     digest = message.digest(sent_digest) if isinstance(message, CallMessage) and not is_job else sent_digest
-    may_have_run = UNSURE_HEADER in headers  # the caller retries an attempt whose outcome is unknown
+    # If an earlier attempt may have run, the cache must reach back to that attempt. Otherwise it rejects the retry,
+    # because it may have evicted the key, and the call would run twice.
+    may_have_run = UNSURE_HEADER in headers
 
     caches = cell.hosted.idempotency_caches
     cache = caches.get(cell.identity)
@@ -92,7 +94,7 @@ def _deliver_once(cell: GrainCell, message: object, sender: ReplyTo, headers: He
             cell.note_use()  # resets the grain's idle time, although no method runs
         return
     if OUTBOX_HEADER in headers and isinstance(cell.actor, InlineGrainActor):
-        # A job's turn awaits the database. A grain whose methods never suspend has an actor that cannot await.
+        # A job stores its completion, so it suspends even if its method does not. Switch to an actor that can wait.
         WaitingGrainActor.replace_inline_actor(cell, cell.actor)
     # The run replaces the sender, and passes the reply to all duplicates. It has no deadline: theirs may be later.
     cell.post_user(message, new_run, headers, None)

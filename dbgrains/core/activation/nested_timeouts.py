@@ -85,7 +85,11 @@ class TurnLimit:
         """The turns that wait for the end of a possible outage. Each waits no longer than its caller."""
 
     def try_reject(self, now: float, left_s: float) -> bool:
-        """True if a turn with `left_s` until its deadline must not start. A rejection keeps the limit from expiring."""
+        """True if a new turn would probably time out behind the running ones. Its caller waits for another `left_s`.
+
+        For example, turns have been failing after 1 s, and 50 have succeeded recently. A caller with 1 s left
+        is then rejected if 50 turns are running, and a caller with 0.5 s if 25 are. A rejection prolongs the limit.
+        """
         if len(self._queue) < LENGTH_MIN:  # keep a few turns running, to notice when the overload ends
             return False
         # The timeouts predict nothing for a caller that has far more time than the failed callers had.
@@ -93,8 +97,7 @@ class TurnLimit:
         if not is_like_failed_callers:
             return False
 
-        # Little's law: if 50 turns have succeeded in the last second, a queue of 50 clears in a second. A caller that
-        # has only half as much time as the failed turns ran can afford only half of that queue.
+        # Little's law: the queue clears in time if it is shorter than the number of turns that succeed in that time.
         time_share = left_s / max(left_s, self._fails_after_s)
         length_max = self._count_recent_successes(now) * time_share
         if len(self._queue) < length_max:

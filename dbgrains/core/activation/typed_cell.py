@@ -161,7 +161,8 @@ class TypedCell(GrainCell):
         Only the turn that holds the mailbox may do that. Any other code would replace another caller's message.
 
         After this, `respond` goes to the captured sender, but a grain method's return value still goes to the method's
-        own caller. The base class saves that caller and sets `APPLIED`; `APPLIED_IN_METHOD` sends it the return value.
+        own caller. So if `put()` applies a captured request, `respond(item)` replies to that request,
+        and `return True` to the caller of `put`.
         """
         if self._is_background_task:
             raise ConfigError(
@@ -180,7 +181,7 @@ class TypedCell(GrainCell):
             if method.oneway:
                 self.respond(method.accepted)  # a one-way caller only waits for this acknowledgement
             elif self._sender is not None and self._status & RUNNING:
-                # After an earlier `apply` in this turn, `_sender` is no longer the method's own caller.
+                # `APPLIED` means that an earlier `apply` in this turn has already replaced `_sender`.
                 is_own_caller = not self._status & APPLIED
                 if is_own_caller:
                     self._status |= APPLIED_IN_METHOD  # when the turn ends, that caller gets the return value
@@ -239,9 +240,14 @@ class TypedCell(GrainCell):
     ) -> None:
         """Receive a message. Most go to the mailbox, but those that must not wait for the current turn bypass it.
 
-        A `try_` function returns True if it has started or rejected the call, which then must not be queued. This is a
-        hot path, so a cheap check comes before each of them. The bits of `_status` are ordered for that: it is below
-        `MAY_WAIT` for an idle grain that never suspends, equal for an idle one that can, and above for a busy one.
+        Three kinds of message can bypass it: `@reentrant` calls, calls that a running method awaits, and stream
+        messages. A `try_` function returns True if it has started or rejected the call.
+
+        This is a hot path, so the grain's state is read with one comparison:
+
+            _status < MAY_WAIT     idle, and its methods never suspend
+            _status == MAY_WAIT    idle, and its methods can suspend
+            _status > MAY_WAIT     busy or blocked
         """
         if isinstance(message, CallMessage):
             method = message.method
@@ -313,8 +319,8 @@ class TypedCell(GrainCell):
     ) -> WaitEntry[Queued]:
         """Put a message in the wait queue of a full mailbox. `admitted` completes when it enters the mailbox.
 
-        A one-way call is not acknowledged while it waits, which applies backpressure to its caller. It comes from
-        `post_user`, which passes no `admitted`, so it gets a future of its own.
+        The caller of a one-way method only waits for an acknowledgement. To slow that caller down, the acknowledgement
+        is withheld until the call enters the mailbox. `one_way_line` tracks these withheld acknowledgements.
         """
         _, sender, headers, _ = item
         if type(sender) is not OnewaySender:
@@ -325,7 +331,8 @@ class TypedCell(GrainCell):
         # `enter_line` withholds the acknowledgement. It must come first, because the entry copies the sender's
         # deadline, and a one-way sender only has a deadline while it is blocking its caller.
         sender.enter_line(headers)
-        entry = super()._wait_for_capacity(item, box, admitted=self._system.loop.create_future())
+        admitted = self._system.loop.create_future()  # one-way calls come from `post_user`, which passes none
+        entry = super()._wait_for_capacity(item, box, admitted=admitted)
         turns.one_way_line.add(sender, headers or {}, entry)  # acknowledges the call once it is admitted
         return entry
 

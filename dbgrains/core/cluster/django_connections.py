@@ -73,10 +73,13 @@ class TurnConnections:
         """The wrappers of earlier turns whose connections are open and reset, by alias."""
 
     def run(self, function: Callable[[], T]) -> T:
+        """Run one query or `sync_to_async` function of the current turn."""
         if self._is_in_turn:
             _clean_up(_close_if_broken)
         else:
             self._begin_turn()
+        # Concurrent writers fail on SQLite, so calls take turns. The lock's holder may be waiting for this very call,
+        # as in a `post_save` receiver that calls a grain. So after a timeout, run without the lock.
         is_locked = self._uses_sqlite and _SQLITE_LOCK.acquire(timeout=SQLITE_WAIT_S)
         try:
             return function()
@@ -117,22 +120,23 @@ class TurnConnections:
                     handler[alias] = self._adopt(handler[alias])
 
     def _adopt(self, connection: Any) -> Any:
-        """Prepare a new wrapper, and return the one that the turn should use."""
+        """Prepare a new `DatabaseWrapper`, Django's connection object, and return the one that the turn should use."""
         settings = connection.settings_dict
         if connection.vendor == "sqlite":
             self._uses_sqlite |= connection.alias == "default"
-            if connection.is_in_memory_db():
+            if connection.is_in_memory_db():  # the data lives in the connection, so all turns share the first one
                 connection.inc_thread_sharing()
                 return _IN_MEMORY.setdefault((connection.alias, str(settings["NAME"])), connection)
         if connection.vendor == "postgresql" and settings["OPTIONS"].get("pool"):
-            # Steps and requests can empty Django's pool, and a turn that holds its last connection would deadlock with
-            # its own nested call. The threads are a pool already, so they keep connections of their own.
+            # Bypass Django's pool. Workflow steps and web requests can empty it, and a turn with its last connection
+            # would deadlock with its own nested call. The query threads are a pool already.
             options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
             connection.settings_dict = settings | {"OPTIONS": options, "CONN_MAX_AGE": None}
-        # Watch the statements for state that a reconnect would lose, except those that run while Django sets up a
-        # connection or cursor. `_connect` reuses an earlier turn's connection. Only this wrapper object is patched.
+        # `_observe` notices SQL whose effect a reconnect would lose, such as `SET`. `_run_setup` exempts the SQL that
+        # runs while Django opens a connection or cursor, because that would run again.
         connection.execute_wrappers.append(self._observe)
-        connection.connect = partial(self._run_setup, partial(self._connect, connection, connection.connect))
+        reuse_or_connect = partial(self._connect, connection, connection.connect)
+        connection.connect = partial(self._run_setup, reuse_or_connect)
         connection.cursor = partial(self._run_setup, connection.cursor)
         self._connections.append(connection)
         return connection

@@ -89,10 +89,11 @@ class _TurnExecutor(Executor):
         return self._threads.submit(session, partial(function, *args, **kwargs))
 
     def _find_session(self, task: _Task) -> Session:
-        """Assign a session to a task at its first query, or to a worker at the first query of its current turn.
+        """Choose the session for a task that has none yet.
 
-        Tasks of one turn or workflow step must end up in the same session, whichever queries first. So the session is
-        registered for the task that runs the turn or step, where the others find it.
+        If a grain method runs two queries with `asyncio.gather`, both child tasks must use the method's session. So the
+        first one to query also registers the session for the method's own task, where the other finds it. The same
+        applies to the tasks of a workflow step.
         """
         system = self._system()
         if system is None or system.loop is not task.get_loop():  # such as `asyncio.run` in a synchronous step
@@ -100,6 +101,7 @@ class _TurnExecutor(Executor):
 
         if (turn := _running_turn()) is not None:
             turn_task = task if system.workers.is_worker(task) else _task_of(turn) or task
+            # When connections are scarce, nested calls go first, because their callers may be holding connections.
             new_session = Session(_priority_of(turn), partial(_inherited_priority_of, turn))
             session = self._assign_if_absent(turn_task, new_session, system)
         elif (step_task := _running_step_task()) is not None:

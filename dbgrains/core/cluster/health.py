@@ -174,10 +174,10 @@ class Watchdog:
         self._stalled_after_s = stalled_after_s
         self._report = report
         self._names = names
-        self._marked_at = 0.0
+        self._loop_alive_at = 0.0
         self._collecting_s = 0.0
         """The total duration of garbage collections at the last timestamp."""
-        self._found: tuple[float, str, str, str] | None = None
+        self._captured_stall: tuple[float, str, str, str] | None = None
         """The timestamp before the last detected stall, and the kind, identity and stack found for it."""
         self._timer: asyncio.TimerHandle | None = None
         self._ended = threading.Event()
@@ -185,8 +185,8 @@ class Watchdog:
 
     def start(self) -> None:
         self._loop_thread = threading.get_ident()
-        self._marked_at = time.monotonic()
-        self._mark(asyncio.get_running_loop())
+        self._loop_alive_at = time.monotonic()
+        self._record_loop_alive(asyncio.get_running_loop())
         thread = threading.Thread(target=self._watch, name="dbgrains watchdog", daemon=True)
         debuggers.keep_running(thread)
         thread.start()
@@ -198,12 +198,16 @@ class Watchdog:
             self._timer.cancel()
             self._timer = None
 
-    def _mark(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _record_loop_alive(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Periodically record that the event loop runs, and report a stall if the previous record is too old.
+
+        During the stall, the watchdog thread may have stored the blocking grain and its stack in `_captured_stall`.
+        """
         now = time.monotonic()
-        blocked_s = now - self._marked_at
+        blocked_s = now - self._loop_alive_at
         if blocked_s > self._stalled_after_s:
-            found = self._found
-            if found is not None and found[0] == self._marked_at:  # otherwise it describes an earlier stall
+            found = self._captured_stall
+            if found is not None and found[0] == self._loop_alive_at:  # otherwise it describes an earlier stall
                 _, kind, identity, stack = found
                 self._report(LoopStalled(blocked_s, kind, identity, stack))
             elif self._is_garbage_collection(blocked_s):
@@ -211,9 +215,9 @@ class Watchdog:
                 self._report(LoopStalled(blocked_s, "", "", "", is_garbage_collection=True))
             else:
                 self._report(LoopStalled(blocked_s, "", "", ""))
-        self._marked_at = now
+        self._loop_alive_at = now
         self._collecting_s = throttle.collecting_s()
-        self._timer = loop.call_later(MARK_INTERVAL_S, self._mark, loop)
+        self._timer = loop.call_later(MARK_INTERVAL_S, self._record_loop_alive, loop)
 
     def _is_garbage_collection(self, blocked_s: float) -> bool:
         return is_caused_by_collection(blocked_s, throttle.collecting_s() - self._collecting_s)
@@ -223,15 +227,15 @@ class Watchdog:
         limit_s = self._stalled_after_s
         wait_s = interval_s = min(limit_s, DEBUGGER_CHECK_S)
         while not self._ended.wait(wait_s):
-            marked_at = self._marked_at
-            blocked_s = time.monotonic() - marked_at
+            alive_at = self._loop_alive_at
+            blocked_s = time.monotonic() - alive_at
             if blocked_s >= interval_s and debuggers.is_stopped(self._loop_thread):
-                self._found = (marked_at, "", "", "")
+                self._captured_stall = (alive_at, "", "", "")
                 self._allow_debugging()
             elif blocked_s >= limit_s:
-                is_captured = self._found is not None and self._found[0] == marked_at
+                is_captured = self._captured_stall is not None and self._captured_stall[0] == alive_at
                 if not is_captured and not self._is_garbage_collection(blocked_s):
-                    self._try_capturing_stack(marked_at)
+                    self._try_capturing_stack(alive_at)
             wait_s = min(interval_s, limit_s - blocked_s) if blocked_s < limit_s else interval_s
 
     def _allow_debugging(self) -> None:
@@ -240,15 +244,15 @@ class Watchdog:
         if HardFence.disarm() and is_first_stop:
             log.warning("stopped in a debugger: the hard fence is off until the process restarts", **self._names)
 
-    def _try_capturing_stack(self, marked_at: float) -> None:
+    def _try_capturing_stack(self, alive_at: float) -> None:
         """No error may end the thread. The frames hold the application's objects, and change while they are read."""
-        self._found = (marked_at, "", "", "")
+        self._captured_stall = (alive_at, "", "", "")
         try:
-            self._capture_stack(marked_at)
+            self._capture_stack(alive_at)
         except Exception as error:  # noqa: BLE001  the stall is reported without its stack
             log.error("event loop stalled", **self._names, stack=f"unavailable: {error!r}")
 
-    def _capture_stack(self, marked_at: float) -> None:
+    def _capture_stack(self, alive_at: float) -> None:
         """Find and log the turn that blocks the loop.
 
         This is a separate function so that the watchdog thread does not keep that turn's frames alive.
@@ -258,9 +262,9 @@ class Watchdog:
             return
         kind, identity = _turn_of(frame)
         stack = "".join(traceback.format_stack(frame)[-FRAMES_MAX:])
-        if marked_at == self._marked_at:  # the loop did not resume while the stack was read
-            self._found = (marked_at, kind, identity, stack)
-            for_s = round(time.monotonic() - marked_at, 2)
+        if alive_at == self._loop_alive_at:  # the loop did not resume while the stack was read
+            self._captured_stall = (alive_at, kind, identity, stack)
+            for_s = round(time.monotonic() - alive_at, 2)
             log.error("event loop stalled", **self._names, for_s=for_s, kind=kind, identity=identity, stack=stack)
 
 

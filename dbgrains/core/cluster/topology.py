@@ -93,9 +93,11 @@ class TopologyListener:
         node.activator.members_changed()
         for plugin in node.plugins:
             plugin.topology_changed(change)
-        if node.ordered_provider is None:  # otherwise the provider installs the views, in `Node.members_seen`
-            # A cluster without a provider has one member and one view. The number 0 marks a view as unordered.
-            node.install_view(View(1 if node.orders_views else 0, change.topology))
+        # A *view* is a member list with a version number. A provider that numbers its lists installs them itself.
+        if node.ordered_provider is None:
+            is_single_node = node.orders_views  # here, that is only true without any provider
+            version = 1 if is_single_node else 0  # a single node's list never changes, and 0 means unordered
+            node.install_view(View(version, change.topology))
         for member in change.left:
             self._member_left(member, now)
         for member in change.joined:

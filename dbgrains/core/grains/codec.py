@@ -171,6 +171,7 @@ class TypedArguments:
         return positional
 
     def invoker(self, function: Callable[..., Any]) -> Callable[[object, BytesCall], Any]:
+        """Return a function that decodes the arguments of a call, and calls the method `function` with them."""
         decoders, required_count = self._decoders, self.required_count
 
         def invoke(grain: object, call: BytesCall) -> Any:
@@ -178,12 +179,12 @@ class TypedArguments:
             if not payload and not required_count:
                 return function(grain)
             try:
-                args = decoders[payload[0]](payload)
+                args = decoders[payload[0]](payload)  # in msgpack, the first byte has the number of arguments
             except Exception:  # noqa: BLE001  decoded again, for a better error
                 args = self._unpack(payload)
             return function(grain, *args)
 
-        return _in_name_of_the_grain(invoke) if self.has_references else invoke
+        return _with_references_bound_to_grain(invoke) if self.has_references else invoke
 
     @property
     def decode_in_parts(self) -> Callable[[bytes], Awaitable[tuple[Any, ...]]] | None:
@@ -230,7 +231,7 @@ def _is_scalar(annotation: Any) -> bool:
     return annotation in (*_PLAIN, *_ZONED)
 
 
-def _in_name_of_the_grain(invoke: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+def _with_references_bound_to_grain(invoke: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
     """Wrap `invoke`, so that grain references in the arguments call on behalf of the receiving grain."""
     return lambda grain, call: in_name_of(grain.context, invoke, grain, call)
 
@@ -328,13 +329,16 @@ class Parameter:
         return bool(sharing_test(self.annotation, self.name, {}))
 
     def check(self) -> str:
-        """Return a warning about a mistake that 0.1.0 accepted, or an empty string.
+        """Validate the annotation and the default. Returns a warning if a constraint is not enforced, or else "".
 
-        Raises TypeError if the annotation is not serializable, or the default does not match it.
+        For example, the default of `count: PositiveInt = 0` violates its constraint. Version 0.1.0 accepted that, so
+        the constraint is removed from `self.annotation`. Raises TypeError if the annotation is not serializable, or the
+        default has another type.
         """
         codec = AnnotationCodec(self.annotation)
-        if self.required or codec.unchecked:
-            return codec.unchecked
+        warning = codec.unchecked  # why its constraints cannot be checked; empty if they can
+        if self.required or warning:
+            return warning
         try:
             codec.decode(codec.pack(self.default))
         except BrokenConstraintError as error:
@@ -406,10 +410,12 @@ def may_be_shared(annotation: Any) -> Callable[[Any], bool]:
 
 
 def sharing_test(annotation: Any, value: str, names: dict[str, Any], within: tuple[type, ...] = ()) -> str:
-    """Source code that tests whether the expression `value` can be shared. Empty if no value of `annotation` can.
+    """Generate a Python condition that is true if `value` is immutable, so that a local call can skip encoding it.
 
-    Objects that the source needs are added to `names`. `within` lists the enclosing classes; recursive classes are
-    never shared.
+    For the annotation `int` and the `value` "x", that is the like of `x.__class__ is int`. A union joins the tests of
+    its members with `or`, and a frozen class those of its fields with `and`. Returns "" if no value can qualify.
+
+    Objects that the condition refers to are added to `names`. `within` lists the enclosing classes, to stop recursion.
     """
     plain, tests = [], []
     for cls in _members(annotation):

@@ -251,9 +251,12 @@ class GrainKind(ClusterKind):
         """The grain classes seen so far. A factory function reveals its classes only when it returns instances."""
 
     def check_states(self, cluster: HostCluster) -> None:
+        """Check at startup that `cluster` can store this kind's state, and has the reminders for `forget_after`."""
         if self._base.__dbgrains_states__ is not None:
             self._base.__dbgrains_states__.check_cluster(self._base, cluster)
-        elif self._base in self.classes:  # a factory function may return a subclass that has state
+        elif self._base in self.classes:
+            # A `@transaction` fails without state. Warn only if grains are known to have exactly this class, because a
+            # factory function may return a subclass that has state.
             _warn_of_transactions(self._base)
         if self.forget_after is not None and not cluster._stores_reminders():
             raise ConfigError(f"kind {self.name!r}: forget_after needs reminders")

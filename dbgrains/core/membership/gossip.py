@@ -261,14 +261,16 @@ class ConsensusCheck:
                     future.set_result(None)
 
     def _agreement(self, state: State, members: Collection[str]) -> Agreement | None:
-        read, value_of = self._read, self._value_of
-        if read is not None:
-            return agreement(state, members, self.keys, lambda value: read(value_of(value)))
+        """Return the decoded values on which all `members` agree, or None if there is no consensus."""
+        extract, decode = self._read, self._value_of
+        if extract is not None:  # the application compares only a part of each value
+            return agreement(state, members, self.keys, lambda value: extract(decode(value)))
+        # Compare the encoded values first. If they are equal, only one member's values need to be decoded.
         if (found := agreement(state, members, self.keys)) is not None:
-            return Agreement(tuple(map(value_of, found.values)))
+            return Agreement(tuple(map(decode, found.values)))
 
         def decoded_or_raw(raw: object) -> object:
-            value = value_of(raw)
+            value = decode(raw)
             return raw if value is None else value
 
         # Equal values can differ in encoding (dict order), so compare decoded values where decoding succeeds.

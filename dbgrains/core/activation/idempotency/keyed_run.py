@@ -197,7 +197,8 @@ class KeyedRun(ReplyTo):
         - It has failed. This run only had to check whether it committed despite the error. It did not, so the callers
           get the cached error, and the method does not run.
 
-        With `settles_outcome`, a cached storage error changes from "may have run" to a definite failure. A workflow
+        If the earlier run lost its database connection during the commit, its error says "may have run". The missing
+        key proves that nothing was committed, and `settles_outcome` makes that error a definite failure. A workflow
         would otherwise retry until the cached error expires, and then repeat the side effects of the failed run.
         """
         self.stored = Stored.NOTHING
@@ -210,7 +211,8 @@ class KeyedRun(ReplyTo):
             self._earlier = None
             return True
         earlier._record_not_committed(settles_outcome=settles_outcome)
-        earlier._replay_outcome(sender=self, has_lease=True)  # fails this run, and with it all its callers
+        # This run takes the place of a caller: it receives the cached error, and passes it on to its own callers.
+        earlier._replay_outcome(sender=self, has_lease=True)
         return False
 
     def _record_not_committed(self, *, settles_outcome: bool) -> None:
@@ -317,9 +319,9 @@ class KeyedRun(ReplyTo):
         self.ended_at = self._cache.now()
         has_committed = self.stored in (Stored.REPLY, Stored.RESULT)
         if has_committed:
-            # Duplicates must go to the state store, because a database failover may undo the commit. Usually they find
-            # the reply there. But if decorators wrap the transaction, the store has only its raw result, so the reply
-            # that they made of it is cached as well.
+            # A duplicate always checks the state store, because a database failover may undo the commit. It finds:
+            # - REPLY: the complete reply, so nothing needs to be cached.
+            # - RESULT: the return value before the method's decorators changed it, so the reply must be cached.
             needs_cached_reply = self.stored is Stored.RESULT
             is_cached = needs_cached_reply and self._error is None
             self._cache.forget(self.key)  # replaces the outcome of an earlier run, such as an error despite its commit

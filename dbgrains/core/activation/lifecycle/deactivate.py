@@ -86,10 +86,11 @@ class ActivationStopper:
         self._releases_inline = handling_of(lookup.release) is Handling.ASYNC_CANNOT_WAIT
         self.deferred = DeferredReleases(activator, lookup)
         self.lost_work = LostWork(activator)
+        """Tracks whether a shutdown has lost pending saves or `on_stopping` hooks."""
         self.summary = LogSummary(log)
         self._slices = Slices(activator.system)
         """Spreads the timeouts of thousands of activations, which expire together, over event-loop iterations."""
-        self._hooks_logged: set[str] = set()
+        self._kinds_warned_of_skipped_hook: set[str] = set()
         self._outage_began_at = self._outage_seen_at = -inf
         """When `wait_for_lease` first and last saw the lease in doubt."""
         self.follow_ups_until = -inf
@@ -99,6 +100,7 @@ class ActivationStopper:
         self._draining: dict[PendingActivation, float] = {}
         """The draining activations that have postponed their stop, and since when."""
         self._waiting_count = 0
+        """The stopping activations inside `only_waiting`, which do not keep a shutdown from stopping others."""
 
     @property
     def working_count(self) -> int:
@@ -399,11 +401,11 @@ class ActivationStopper:
     def _warn_of_skipped_hook(self, cell: GrainCell) -> None:
         """Warn once per kind if a fenced grain has `on_stopping` but no `on_stopped`: it may leak connections."""
         grain = getattr(cell.actor, "grain", None)
-        if cell.kind in self._hooks_logged or not isinstance(grain, GrainBase):
+        if cell.kind in self._kinds_warned_of_skipped_hook or not isinstance(grain, GrainBase):
             return
         cls = type(grain)
         if cls.on_stopping is not GrainBase.on_stopping and cls.on_stopped is GrainBase.on_stopped:
-            self._hooks_logged.add(cell.kind)
+            self._kinds_warned_of_skipped_hook.add(cell.kind)
             log.warning(
                 "on_stopping is left out", member=self._system.id, kind=cell.kind, identity=cell.identity,
                 help="the grain lost its lease and must not save; close connections and files in on_stopped",
@@ -417,11 +419,13 @@ class ActivationStopper:
         `_released` then handles the parked requests. A leaving member may defer the release, and a *fenced* grain has
         already lost its grant.
         """
-        if self._activator.closed and self.deferred.is_supported and cell.hosted.active.get(cell.identity) is cell:
-            self.remove_active(cell)  # it has stopped inline, so no request waits for it
+        is_member_leaving = self._activator.closed  # the reason, or None
+        if is_member_leaving and self.deferred.is_supported and cell.hosted.active.get(cell.identity) is cell:
+            # The grain is still listed as active, so it has stopped synchronously, and no request waits for it.
+            self.remove_active(cell)  # its grant is released later, together with the others
             return
         pending = self._make_pending(cell)
-        if pending is None or pending.phase is Phase.RELEASING:
+        if pending is None or pending.phase is Phase.RELEASING:  # its release has finished, or is in progress
             return
         hosted = cell.hosted
         is_fenced = pending.phase is Phase.FENCED
@@ -438,7 +442,7 @@ class ActivationStopper:
         hosted.idempotency_caches.close(cell.identity)
         if is_fenced:
             pending.set_timer(None)
-            self._reject_ordered(pending, cell)
+            self._reject_ordered(pending, cell)  # topic messages: another member may have handled later ones
             self._released(pending)
             return
         self._advance(pending, Phase.RELEASING)

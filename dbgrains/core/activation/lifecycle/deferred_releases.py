@@ -26,6 +26,8 @@ log = get_logger("dbgrains.activation.lifecycle.deferred_releases")
 
 
 class DeferredReleases:
+    """The grains that a leaving member has stopped but still owns, because releasing them one by one is slow."""
+
     def __init__(self, activator: Activator, lookup: IdentityLookup) -> None:
         self._activator = activator
         self._lookup = lookup
@@ -41,7 +43,10 @@ class DeferredReleases:
         self._tokens[cell.hosted.name][cell.identity] = cell.token
 
     def try_release_for(self, request: Queued, hosted: HostedKind, identity: str) -> bool:
-        """Release the grant of this identity, and then redirect `request`. Returns False if there is no such grant."""
+        """Give up ownership of a stopped grain that is called again, and then redirect `request` to another member.
+
+        That member could not activate the grain before the release. Returns False if no release was deferred for it.
+        """
         token = self._tokens[hosted.name].pop(identity, None)
         if token is None:
             return False

@@ -124,10 +124,13 @@ def _start_soon(cell: TypedCell, message: CallMessage, sender: Sender, headers: 
 
 
 def _start(cell: TypedCell, turn: Turn, message: CallMessage) -> None:
-    """Run the method, unless the activation, its lease or the caller has gone since the call was admitted."""
+    """Run the method, unless the activation, its lease or the caller has gone since the call was admitted.
+
+    In those cases, `turn.resume` ends the turn, with a rejection as the result for its caller.
+    """
     sender = turn.caller
     if isinstance(sender, ReplyTo):
-        sender.begins()
+        sender.begins()  # the call no longer counts as queued
     if cell._status & STOPPED or cell.system.workers.is_closed:
         turn.resume(cell.rejection(), None)
     elif isinstance(sender, ReplyTo) and sender.abandoned and not sender.has_response:
@@ -135,6 +138,6 @@ def _start(cell: TypedCell, turn: Turn, message: CallMessage) -> None:
     elif cell._is_fenced():
         turn.resume(fenced_before_start(cell), None)
     else:
-        turn.caller = cell._fenced_sender(sender)
+        turn.caller = cell._fenced_sender(sender)  # checks the lease again when the method replies
         actor: WaitingGrainActor = cell.actor
         actor.run_interleaved(cell, turn, message)

@@ -29,7 +29,11 @@ if TYPE_CHECKING:
 
 
 def prepare_kind(kind: ClusterKind, interceptors: Sequence[Interceptor]) -> ClusterKind:
-    """Return `kind` itself, ready to be hosted, or a copy that applies the interceptors."""
+    """Return `kind` with the `Props` that create its grains and apply the cluster's interceptors.
+
+    Several clusters may share one kind, but have different interceptors. So those are applied to a copy. Without
+    interceptors the result suits every cluster, and `kind` is prepared in place, once.
+    """
     if isinstance(kind, GrainKind) and not interceptors:
         if not isinstance(kind.props.producer, GrainProducer):
             kind.props = kind.props.with_producer(GrainProducer(kind, ()))

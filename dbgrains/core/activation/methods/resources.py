@@ -133,9 +133,9 @@ class _InOwnTask:
     ) -> bool | None:
         """Exit the manager, wherever it is still open. Returns True if it has suppressed `error`.
 
-        Normally `_task` holds it. That task raises `error` inside the manager, and returns the exception that comes
-        out, if any. If all tasks were cancelled, the manager is in `_left_open` instead. If it has exited early, as a
-        task group does when a child fails, it never sees `error`.
+        - Normally it is open in `_task`, which exits it with `error`, and returns the exception that comes out, if any.
+        - If all tasks were cancelled, it is in `_left_open`, and is exited here.
+        - If it has exited early, as a task group does when a child fails, it never sees `error`.
         """
         is_open_in_task = not self._task.done()
         if is_open_in_task:

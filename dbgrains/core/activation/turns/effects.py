@@ -71,11 +71,9 @@ def record_failure(turn: CountsEffects | SharedEffects, error: BaseException, *,
         return
     if was_counted and has_changed_nothing(error):
         turn.effects -= 1  # it was counted in advance, and is now known to have had no effect
-    # It is not known here which task is the turn's own. So remember the current one in `failed_in`, for `has_effects`
-    # to compare when it runs in the turn's task. If that overwrites a different task, count the effect now: at least
-    # one of the two is not the turn's own.
+    # Only `has_effects` runs in the turn's own task for certain, so store the failed task for it to compare.
     if _has_failed_in_other_task(turn):
-        turn.effects += 1
+        turn.effects += 1  # two different tasks have failed, so at least one is not the turn's own
     turn.failed_in = asyncio.current_task()
 
 

@@ -189,12 +189,13 @@ def responsible_turns(context: Any) -> Collection[Turn | SharedEffects]:
     if turn is not None and not turn.is_over:
         return (turn,)
 
-    # This is a background task, or the turn that holds the mailbox has not set `CURRENT_TURN`. Both count against it.
+    # The running code is either a background task, or a turn that holds the mailbox but has not set `CURRENT_TURN`.
+    # In both cases, the turn that holds the mailbox is responsible.
     is_activation = hasattr(context, "_running_turns")
     is_mailbox_held = is_activation and context._status & RUNNING
     if is_mailbox_held:
         turn = context._record_mailbox_turn()
-    found = () if turn is None else (turn,)
+    found = () if turn is None else (turn,)  # with a free mailbox: the finished turn that started this task, if any
 
     # Only a background task also counts against the interleaved turns. They all watch one counter, `SharedEffects`.
     turns: RunningTurns | None = context._running_turns if is_activation else None

@@ -46,14 +46,14 @@ class Freezer:
         self._baseline: Baseline | None = None
         """None until activations are frozen."""
         self._seconds_per_block = 0.0
-        """Predicts a thaw. It is measured at the first freeze of activations, and again at each thaw."""
+        """The collection time per allocated memory block, which predicts the pause of the next thaw."""
         self._marker = [object()]
-        """Created after each freeze. If it is frozen nevertheless, the application has called `gc.freeze`."""
-        self._is_overruled = False
+        """Detects a `gc.freeze` by the application: it is recreated after each of ours, so ours never freeze it."""
+        self._saw_application_freeze = False
         gc.collect()
         self._freeze()
         self._collected_at = time.process_time()
-        self._fixed = _measure_heap()
+        self._heap_at_start = _measure_heap()
 
     @property
     def is_due(self) -> bool:
@@ -73,9 +73,9 @@ class Freezer:
         if took_s >= FREEZE_AFTER_S:
             self._freeze()
             if self._baseline is None:  # the first freeze: the heap has no frozen garbage yet
-                self._baseline = Baseline.of(self._fixed, heap, activations)
+                self._baseline = Baseline.of(self._heap_at_start, heap, activations)
                 # This collection has visited what was allocated since the start. Its speed predicts a thaw's pause.
-                self._seconds_per_block = GARBAGE_COST * took_s / max(1.0, heap.blocks - self._fixed.blocks)
+                self._seconds_per_block = GARBAGE_COST * took_s / max(1.0, heap.blocks - self._heap_at_start.blocks)
         if self._baseline is None:
             return _NO_GROWTH
         # If an activation now takes less memory than the baseline assumes, the baseline was too high, so lower it.
@@ -95,7 +95,7 @@ class Freezer:
         freed, took_s = _timed_collection()
         self._seconds_per_block = took_s / max(1.0, blocks)
         self._freeze()
-        self._baseline = Baseline.of(self._fixed, _measure_heap(), activations)
+        self._baseline = Baseline.of(self._heap_at_start, _measure_heap(), activations)
         return freed
 
     def close(self) -> None:
@@ -108,9 +108,9 @@ class Freezer:
 
     def _has_application_frozen(self) -> bool:
         """`gc.get_referrers` visits only the objects that are not frozen, and those are few."""
-        if not self._is_overruled:
-            self._is_overruled = not any(found is self._marker for found in gc.get_referrers(self._marker[0]))
-        return self._is_overruled
+        if not self._saw_application_freeze:
+            self._saw_application_freeze = not any(found is self._marker for found in gc.get_referrers(self._marker[0]))
+        return self._saw_application_freeze
 
     def _freeze(self) -> None:
         gc.freeze()

@@ -18,7 +18,8 @@ TICKS_MISSING_S: Final = 5.0
 
 
 class Throttle:
-    """Raises the first threshold after an unproductive collection in a member's thread. A later tick restores it.
+    """Postpones Python's next garbage collection after one in a member's thread has freed little. It raises the first
+    value of `gc.set_threshold`, and the members' periodic `tick` restores it.
 
     Python still starts every collection and chooses its generation, so `gc.disable()` applies, and an idle process does
     not collect. Thresholds other than Python's defaults are the application's, and are never changed.
@@ -34,8 +35,10 @@ class Throttle:
         self._started_s = 0.0
         """The CPU time of the collecting thread when the latest collection started."""
         self._young_durations_s = deque([0.0], maxlen=3)
+        """The CPU time of the latest collections of generation 0, which determines how long to postpone the next."""
         self._stopwatch = Stopwatch()
         self._in_member_threads = ThreadCallback()
+        """The entry in `gc.callbacks` that calls `_on_collection`, but only in threads that run a member."""
 
     def add(self, member: object) -> None:
         """Call this in the thread of the member's event loop."""
