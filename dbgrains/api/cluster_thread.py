@@ -270,8 +270,10 @@ class ClusterThread:
             with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
                 try:
                     serving = new_task(serve(), loop=self._loop)
+                    # `sys.exit()` in a caller's coroutine stops the event loop. That caller's thread gets the
+                    # SystemExit, so resume the loop for all other calls.
                     while not serving.done():
-                        with suppress(SystemExit):  # from a coroutine of `run`; re-raised in the waiting thread
+                        with suppress(SystemExit):
                             self._loop.run_until_complete(serving)
                     serving.result()
                 finally:

@@ -120,12 +120,14 @@ class _PostgresGuard:
         cluster = self._cluster
         await self._records.open()
         if mark is None:
+            # There is only one database. Check that all members coordinate through the same class, such as
+            # "PostgresProvider".
             coordinator = type(storage_of(cluster.lookup) or cluster.provider or cluster.lookup).__name__
             await self._records.claim(coordinator, previous=None)  # only the first member creates the record
             await self._read_record(coordinator)  # raises if it names another coordinator
             return
         record = await self._match_record_and_mark(mark)
-        # A record that is being renewed shows a member with another Redis that this cluster is still running.
+        # Keep renewing the record. A member that starts with the wrong Redis then sees that this cluster is running.
         tasks = TaskSet(log, "failed to renew the cluster record")
         tasks.spawn(self._renew_forever(mark, record), "dbgrains cluster record")
         cluster._hooks.on_close.append(tasks.close)
@@ -151,16 +153,7 @@ class _PostgresGuard:
             record = await self._read_record(REDIS)
             if record is not None and found == record.mark:
                 return record
-            # The mark is empty, DATA_IN_REDIS for a cluster that has run without PostgreSQL, or "<record id>/<epoch>".
-            # Reject the two mismatches that waiting cannot resolve.
-            if found == DATA_IN_REDIS and has_members:
-                raise self._error(f"its running members keep their data in Redis. Remove postgres=, or {_MOVE}")
-            refers_to_postgres = found not in (NO_MARK, DATA_IN_REDIS)
-            if refers_to_postgres and (record is None or not found.startswith(record.id)):
-                raise self._error(
-                    "its data is in another PostgreSQL database. Correct postgres=. If you have moved or deleted the "
-                    f"data, stop all members, and run in Redis: {mark.reset_command}"
-                )
+            self._reject_permanent_mismatch(mark, found, record, has_members=has_members)
             may_be_adding_postgres = record is None or found == DATA_IN_REDIS
             if may_be_adding_postgres:
                 await self._check_existing_data(mark)
@@ -174,15 +167,32 @@ class _PostgresGuard:
         # An abandoned record would have aged by now. So its members are alive, but restore their mark elsewhere.
         raise self._error("its running members use another Redis. Correct redis=, or stop them first")
 
+    def _reject_permanent_mismatch(
+        self, mark: DataMark, found: str, record: ClusterRecord | None, *, has_members: bool
+    ) -> None:
+        """Raise if the mark `found` in Redis shows a mistake that waiting cannot resolve.
+
+        A mark is empty, DATA_IN_REDIS for a cluster that has run without PostgreSQL, or "<record id>/<epoch>".
+        """
+        if found == DATA_IN_REDIS and has_members:
+            raise self._error(f"its running members keep their data in Redis. Remove postgres=, or {_MOVE}")
+        refers_to_postgres = found not in (NO_MARK, DATA_IN_REDIS)
+        if refers_to_postgres and (record is None or not found.startswith(record.id)):
+            raise self._error(
+                "its data is in another PostgreSQL database. Correct postgres=. If you have moved or deleted the "
+                f"data, stop all members, and run in Redis: {mark.reset_command}"
+            )
+
     async def _check_existing_data(self, mark: DataMark) -> None:
         """Raise if adding `postgres=` would make existing data unwritable or hide it.
 
         Data that is in both databases is assumed to have been imported.
         """
-        # Stored fencing tokens reveal the previous coordinator: a cluster without Redis issues far larger ones. With
-        # the smaller tokens from Redis, every write to those grains would be rejected.
+        # A write is rejected if its fencing token is below the stored one. Clusters without Redis use tokens above
+        # `REDIS_TOKEN_MAX`, so a member with Redis could never write the grains that they have saved.
         if await self._records.sample_token() > REDIS_TOKEN_MAX:
             raise self._other_coordinator(own=REDIS, found="a member list")
+        # With `postgres=`, data is read only from PostgreSQL. So each type of data in Redis must be there too.
         for data in _DATA:
             if await self._records.has_rows(data.table):
                 continue

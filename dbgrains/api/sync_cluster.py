@@ -240,8 +240,10 @@ class SyncCluster:
             )
 
     def _start_thread(self, thread: ClusterThread, *, will_be_closed: bool) -> None:
-        """Start the thread. While the process exits, a member starts only in a `with` block (`will_be_closed`), because
-        an exit handler that is registered so late would never shut it down.
+        """Start the thread. `will_be_closed` means that a `with` block will shut the cluster down.
+
+        Otherwise an exit handler does that. It is too late to register one while the process exits, so a member is then
+        rejected. A client may still start, because it has no grains to deactivate.
         """
         is_exiting = is_process_exiting()
         if is_exiting and not (self._is_client or will_be_closed):

@@ -77,9 +77,15 @@ def http_status(error: DbgrainsError) -> int:
     if isinstance(error, GrainError) and error.code != GrainError.code:
         return HTTPStatus.NOT_IMPLEMENTED if error.code == "not_implemented" else HTTPStatus.UNPROCESSABLE_ENTITY
     if isinstance(error, ActorFailedError):
-        raised = error.raised
-        outcome = Outcome.MAY_HAVE_RUN if error.outcome is Outcome.MAY_HAVE_RUN or raised is None else raised.outcome
-        status = HTTPStatus.INTERNAL_SERVER_ERROR if raised is None else _status_of(raised, outcome)
+        cause_class = error.raised  # None unless the method failed with a dbgrains error
+        outcome = (
+            Outcome.MAY_HAVE_RUN
+            if error.outcome is Outcome.MAY_HAVE_RUN or cause_class is None
+            else cause_class.outcome
+        )
+        status = HTTPStatus.INTERNAL_SERVER_ERROR if cause_class is None else _status_of(cause_class, outcome)
+        # Only an outage or a timeout keeps its status. An invalid request that the method made is not the client's
+        # fault.
         status = status if status in _TRANSIENT else HTTPStatus.INTERNAL_SERVER_ERROR
     else:
         status = _status_of(type(error), error.outcome)

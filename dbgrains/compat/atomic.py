@@ -87,19 +87,22 @@ class AtomicBlock(Block):
             finally:
                 self._outer._connecting.release()
         if error is None and self._changes.size:
-            # If a task has run this block beyond the end of the outer one, the save below is a write of its own. So
-            # apply the changes in other databases first, as a commit does.
-            if self._session.block is None:
+            # Usually, `save` only adds to the outer block. But a background task may finish this block after the outer
+            # one has ended. `save` then writes immediately, so changes in other databases must come first, as in a
+            # commit.
+            has_outer_block_ended = self._session.block is None
+            if has_outer_block_ended:
                 await self._changes.apply_external()
             await self._session.save(self._changes)
 
     def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
         """Schedule the rollback of the block's `saves`, and warn of the mutations that it will not undo."""
         super()._failed(error, saves)
-        # Outside methods, mutations usually survive a write with an unknown outcome, so that a timer can save them
-        # again. A redelivered topic message would repeat them instead, so its mutations are always rolled back.
-        is_message = self._handles_topic_message()
-        self._session.roll_back_after(error, saves, even_outside_methods=is_message and bool(saves))
+        # If the write of a timer has an unknown outcome, its mutations usually stay in memory for the next save. A
+        # topic message is redelivered instead. Its handler would then append the same item twice, for example, so its
+        # mutations are always rolled back.
+        is_topic_message = self._handles_topic_message()
+        self._session.roll_back_after(error, saves, even_outside_methods=is_topic_message and bool(saves))
         if self._outer is not None:  # leave the warnings to the outermost block, which may still succeed
             *_, outermost = self._blocks()
             outermost._failed_saves += saves
@@ -107,8 +110,10 @@ class AtomicBlock(Block):
         is_outdated_reminder = isinstance(error, ReminderOutdatedError)  # a duplicate, or rescheduled or cancelled
         if not is_outdated_reminder:
             is_reminder_or_job = self._turn is not None and is_queue_call(self._turn)
-            self._warn_of_mutations([*saves, *self._failed_saves], will_be_retried=is_message or is_reminder_or_job)
-        if is_message:
+            self._warn_of_mutations(
+                [*saves, *self._failed_saves], will_be_retried=is_topic_message or is_reminder_or_job
+            )
+        if is_topic_message:
             # The scheduled rollback runs between turns. But this turn may handle more messages, which would save these
             # changes, so roll back now.
             self._session.roll_back_values()
@@ -132,14 +137,14 @@ class AtomicBlock(Block):
         context = self._session.context
         is_reentrant = self._turn is not None and self._turn.mode is TurnMode.FREE
         other_turn_is_running = bool(context._status & RUNNING) and context._mailbox_turn is not self._turn
-        retry_may_precede_rollback = will_be_retried and is_reentrant and other_turn_is_running
-        still_in_memory: list[ValueInMemory[Any]] = [
+        retry_may_precede_rollback = will_be_retried and is_reentrant and other_turn_is_running  # case 2
+        not_rolled_back: list[ValueInMemory[Any]] = [
             value
             for value in values_used(self._session)
             if (retry_may_precede_rollback or not value.needs_rollback) and value.has_unsaved_changes
         ]
-        stored_by_later_save = [save.of for save in saves if save.is_overtaken]
-        for value in still_in_memory + stored_by_later_save:
+        stored_by_later_save = [save.of for save in saves if save.is_overtaken]  # case 3
+        for value in not_rolled_back + stored_by_later_save:
             self._warn_once(
                 "mutations of a failed atomic step may be applied twice"
                 if will_be_retried

@@ -85,8 +85,9 @@ class RedisGrainState(SavedValue[T]):
                 "RedisGrainState(self.context, int)"
             )
         identity = str(context.cluster_identity)
-        # A grain has one stored record with one version. If its class declares states, their session writes that
-        # record, and this value joins it as the field `UNNAMED`. Otherwise it gets a session of its own, below.
+        # All state of a grain is in one stored record, which a *session* reads and writes. A class that declares state
+        # already has a session, and this value must share it, or their writes would conflict. The value is stored in
+        # the record's field `UNNAMED`.
         session = session_of(getattr(getattr(context, "actor", None), "grain", None))
         if session is not None and session.keeps_unnamed:
             raise ConfigError(
@@ -102,7 +103,7 @@ class RedisGrainState(SavedValue[T]):
                 f"state of {identity}: got durability={durability!r}, but its class declares states, which are saved "
                 "with it and wait for no replica. Pass `durability` to Cluster(...) instead"
             )
-        if session is None:
+        if session is None:  # the class declares no state, so this value gets its own session
             store = store_with_records(context, storage, durability)
             session = _LenientSession(cast("Any", context), store)  # a test may pass a fake context
         codec = VersionedCodec("RedisGrainState", type, TypeHistory(None, None))

@@ -64,10 +64,13 @@ def member_cluster(
     """Create the `Cluster` of a process that hosts counters. `lookup` applies only to Redis alone."""
     config = ClusterConfig(node_name=node_name, lease=LEASE, hard_fence=hard_fence)
     counters = Counter.kind(keep_keys=timedelta(minutes=1))
+    # With PostgreSQL, `Cluster` chooses the components. With Redis alone, they are assembled here for the `lookup`.
     if redis_url is None or postgres_url is not None:
         return Cluster(name, kinds=[counters], redis=redis_url, postgres=postgres_url, remote=remote, config=config)
     extensions: list[Extension] = [Topics(RedisSubscriberStore(redis_url))]
     if lookup != "db":
+        # These lookups keep no ownership records in Redis, so the counters need a store that checks fencing tokens
+        # itself.
         states = TokenStates(redis_url, name)
         extensions.append(states)
         counters = TokenCounter.kind(lambda: TokenCounter(states))

@@ -62,13 +62,18 @@ _CODES: Final[tuple[tuple[type[DbgrainsError], grpc.StatusCode], ...]] = (
 
 
 def code_of(error: DbgrainsError) -> grpc.StatusCode:
-    """Return the status code for a call that failed with `error`."""
+    """Return the status code for a call that failed with `error`.
+
+    Clients commonly retry UNAVAILABLE, so a call that is known to have run never gets it, unless the grain chose it.
+    """
     if isinstance(error, GrainError) and error.code != GrainError.code:
         return _OWN_CODES.get(error.code, grpc.StatusCode.FAILED_PRECONDITION)
     if isinstance(error, ActorFailedError):
         may_be_transient = error.retryable or error.outcome is Outcome.MAY_HAVE_RUN
         return grpc.StatusCode.ABORTED if may_be_transient else grpc.StatusCode.UNKNOWN
-    for cls, code in () if isinstance(error, StorageUnavailableError) else _CODES:  # it may also be a ConfigError
+    # A database that refuses a login can raise an error that is also a ConfigError, but the request is not at fault.
+    codes_by_class = () if isinstance(error, StorageUnavailableError) else _CODES
+    for cls, code in codes_by_class:
         if isinstance(error, cls) and not (code is grpc.StatusCode.UNAVAILABLE and error.outcome is Outcome.RAN):
             return code
     if isinstance(error, MessageError) and error.outcome is Outcome.NOT_STARTED:

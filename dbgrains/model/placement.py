@@ -235,7 +235,16 @@ class Rendezvous:
     owner that is still a member needs to be compared only with the new members.
     """
 
-    __slots__ = ("_joined", "_known", "_owners", "_scorers", "_staying", "_weights", "members", "slots")
+    __slots__ = (
+        "_new_scorers",
+        "_owners",
+        "_previous_owners",
+        "_scorers",
+        "_unchanged_members",
+        "_weights",
+        "members",
+        "slots",
+    )
 
     def __init__(
         self,
@@ -255,13 +264,15 @@ class Rendezvous:
             for m in self.members
             if (weight := self._weights[m.id]) > 0
         ]
+        # Each slot's winning cost and member are cached on first use.
         self._owners: dict[int, tuple[float, Member] | None] = {}
-        self._known: dict[int, tuple[float, Member] | None] = {}
-        self._staying: dict[str, Member] = {}
+        # Reuse the results of `base`, an earlier topology: only new or reweighted members can beat an owner that stays.
+        self._previous_owners: dict[int, tuple[float, Member] | None] = {}
+        self._unchanged_members: dict[str, Member] = {}
         if base is not None and base.slots == slots:
-            self._known = base._owners
-            self._staying = {m.id: m for m in self.members if base._weights.get(m.id) == self._weights[m.id]}
-        self._joined = [scorer for scorer in self._scorers if scorer[2].id not in self._staying]
+            self._previous_owners = base._owners
+            self._unchanged_members = {m.id: m for m in self.members if base._weights.get(m.id) == self._weights[m.id]}
+        self._new_scorers = [scorer for scorer in self._scorers if scorer[2].id not in self._unchanged_members]
 
     def owner_of(self, key: str) -> Member | None:
         hasher = _FOLD.copy()
@@ -282,9 +293,9 @@ class Rendezvous:
         text = b"%d" % slot
         best: tuple[float, Member] | None = None
         scorers = self._scorers
-        known = self._known.get(slot)
-        if known is not None and (stays := self._staying.get(known[1].id)) is not None:
-            best, scorers = (known[0], stays), self._joined
+        known = self._previous_owners.get(slot)
+        if known is not None and (stays := self._unchanged_members.get(known[1].id)) is not None:
+            best, scorers = (known[0], stays), self._new_scorers
         for prefix, weight, member in scorers:
             hasher = prefix.copy()
             hasher.update(text)

@@ -60,8 +60,10 @@ class FakeKubernetes(FakeServer):
         del self.entries[name]
 
     def _rejection(self, request: web.Request, verb: str) -> web.Response | None:
+        """Return the error response for a request, or None to serve it."""
         if request.headers.get("Authorization") != f"Bearer {TOKEN}":
             return _status(401, "Unauthorized")
+        # Only `create` reports an unknown namespace. A listing of it, for example, is just empty.
         if request.match_info["namespace"] != self.namespace and verb != "create":
             return None
         if verb not in self.verbs:

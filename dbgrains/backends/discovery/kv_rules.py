@@ -297,10 +297,11 @@ def explain_change(snapshot: Snapshot, own: OwnRegistration) -> RegistrationChan
     if stored is not None:
         if stored.address != own.address:
             return Duplicate()
-        # `beats` counts our writes. A higher count is a write whose response we missed. Otherwise writes were undone.
+        # Each of our writes stores a higher serial number in `beats`. If the last acknowledged one was 7, then 8 is a
+        # write whose response we missed, and 6 means that the registry was rolled back.
         return LateWrite() if stored.beats > own.acknowledged else DataLoss()
 
-    # The registration is gone. If the list was recreated too, data was lost.
+    # The registration is gone. A list with another generation was recreated, which happens after data loss.
     if snapshot.list is not None and snapshot.list.generation != own.generation:
         # Numbers of different generations are not comparable. If a newer member is alive, it will displace us again.
         return DataLoss()
@@ -319,7 +320,8 @@ def explain_change(snapshot: Snapshot, own: OwnRegistration) -> RegistrationChan
         return DataLoss()
     # Evictions remove one member at a time, and the evicting member stays registered.
     missing = snapshot.list.members.keys() - snapshot.registrations.keys()
-    return DataLoss() if len(missing) > 1 or not snapshot.registrations else Removed()
+    is_more_than_eviction = len(missing) > 1 or not snapshot.registrations
+    return DataLoss() if is_more_than_eviction else Removed()
 
 
 class Standing(Enum):
@@ -369,10 +371,10 @@ def next_list(
     """
     members = {id: registration.member for id, registration in sorted(snapshot.registrations.items())}
     old = snapshot.list
-    # A list below `last` was rolled back. One that another member has recreated must exceed `last`, or one number
-    # would stand for two lists.
-    number_min = last if old is not None and old.generation == own_generation else last + 1
-    if old is None or old.number < number_min or old.generation == outdated:
+    # One number must never stand for two lists. Suppose that we have seen list 7. In the same generation, 6 means that
+    # the registry was rolled back. In another generation even 7 is too low, because it may have other members.
+    lowest_valid_number = last if old is not None and old.generation == own_generation else last + 1
+    if old is None or old.number < lowest_valid_number or old.generation == outdated:
         largest = max(last, 0 if old is None else old.number)
         # The clock keeps numbers increasing even if no surviving member remembers the largest.
         return SharedList(new_generation, max(largest + 1, now_ms), settled=False, members=members)

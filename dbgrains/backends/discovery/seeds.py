@@ -165,7 +165,8 @@ class _Poller:
         wait_s = lease.ttl_s + FOUND_WITHIN_POLLS * poll_interval_s
         self._discovery_ends_at = services.clock.now() + wait_s
         if not services.uses_views:
-            # Leases prevent duplicate activations, so we join now. We stop later if the members have other settings.
+            # Leases prevent duplicate activations, so there is no need to wait. This call starts a timer instead: if
+            # most of the members that have found us by then have incompatible settings, this process stops.
             services.expect_members(wait_s + poll_interval_s)
             return
         log.warning("no member found, waits to be found by one", **log_fields(services), for_s=wait_s)
@@ -174,22 +175,22 @@ class _Poller:
             await self.poll()
 
     async def poll(self) -> bool:
-        """Run one round of polls, and report the members. Always returns True, which keeps the refresh loop running.
+        """Ask every known member and every seed for its members, and report the result to the cluster.
 
-        Known members are polled by id. A seed or former peer address is *unidentified* if we know of no member there,
-        and its poll goes to whichever process listens at it.
+        A member is polled by its id. If we know of no member at the address of a seed or a former peer, that address is
+        polled with `ANY_ID`, which any process accepts. Always returns True, which keeps the refresh loop running.
         """
         me = self._services.member
         listed = {member.id: member for member in self._services.topology.members if member.id != me.id}
-        known = self._contacts | listed
-        # If a member refused the last poll, a new process may have its address. That address counts as unidentified.
-        identified = [member for member in listed.values() if member.id not in self._failures.refused_ids]
+        polled_by_id = self._contacts | listed
+        # If a member refused the last poll, a new process may have its address.
+        still_at_address = [member for member in listed.values() if member.id not in self._failures.refused_ids]
         self._failures = _Failures()
         await self._addresses.resolve_seeds(self._failures)
-        self._addresses.drop_stale_seed_ids([me, *identified])
-        unidentified = [Member(ANY_ID, address) for address in self._addresses.unidentified(me, identified)]
+        self._addresses.drop_stale_seed_ids([me, *still_at_address])
+        polled_by_address = [Member(ANY_ID, address) for address in self._addresses.unidentified(me, still_at_address)]
 
-        await self._poll_transitively([*known.values(), *unidentified])
+        await self._poll_transitively([*polled_by_id.values(), *polled_by_address])
         self._report_members()
         self._warn_if_alone()
         return True

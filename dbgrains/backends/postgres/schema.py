@@ -248,7 +248,11 @@ END LOOP;"""
 
 
 def _revoke_sql(names: Iterable[str]) -> str:
-    """PUBLIC includes the API's roles. On a server without them, nothing is revoked."""
+    """Return SQL that hides these tables from Supabase's public API, whose roles get access to every new table.
+
+    Every role also has the privileges of PUBLIC, so those are revoked too. On a server without Supabase's roles, the
+    loop finds no rows and revokes nothing.
+    """
     return f"""\
 -- Deny access through Supabase's API.
 FOR item IN

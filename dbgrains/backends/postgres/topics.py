@@ -221,9 +221,11 @@ class PostgresSubscriberStore:
         return self._cluster, check_topic(topic)
 
     async def open(self, topic: str) -> OpenedTopic:
+        """Start a new epoch, which fences the topic's earlier activations, and read its subscribers."""
         row_key = self.row_key(topic)
         async with self.pool.transaction() as connection:
             epoch, sequence = await connection.fetchrow(_OPEN, *row_key)
+            # `close` stores the last sequence number. Clear it, so that a crash does not leave an outdated one.
             await connection.execute(f"UPDATE dbgrains_topics SET sequence = 0 WHERE {_OF_TOPIC}", *row_key)
             rows = await connection.fetch(
                 f"SELECT subscriber, guarantee FROM dbgrains_subscribers WHERE {_OF_TOPIC}", *row_key
@@ -383,16 +385,19 @@ class PostgresMessageLog:
         ends = await self._rows(_ENDS, topic, measured.last.epoch, measured.last.sequence)
         if not ends:
             return None, _NOTHING
-        first_epoch, first_sequence, first_count, last_epoch, last_sequence, last_at_ms, has_measured_last = ends[0]
+        first_epoch, first_sequence, first_count, last_epoch, last_sequence, last_at_ms, last_measured_exists = ends[0]
         first, last = Position(first_epoch, first_sequence), Position(last_epoch, last_sequence)
-        # Start over if measured rows were deleted, or if expiry has emptied the first row, which keeps its position.
-        is_cache_stale = measured.first != first or not has_measured_last or first_count == 0
+        # The cached size covers the rows from `measured.first` to `measured.last`. It is wrong if either row is gone,
+        # or if the first row has expired and remains only as an empty placeholder.
+        is_cache_stale = measured.first != first or not last_measured_exists or first_count == 0
         if is_cache_stale:
             measured = _NOTHING
         if measured.last < last:
-            [(until, size_bytes)] = await self._rows(_MEASURE, topic, measured.last.epoch, measured.last.sequence)
-            if until is not None:
-                measured = _Measured(first, Position(*until), measured.size_bytes + size_bytes)
+            [(newly_measured_last, size_bytes)] = await self._rows(
+                _MEASURE, topic, measured.last.epoch, measured.last.sequence
+            )
+            if newly_measured_last is not None:
+                measured = _Measured(first, Position(*newly_measured_last), measured.size_bytes + size_bytes)
         self._remember(topic, measured)
 
         # A row holds a batch of messages, and has the sequence number of the last one.
@@ -424,6 +429,10 @@ class PostgresMessageLog:
         return {key: Position(epoch, sequence) for key, epoch, sequence in rows}
 
     async def move(self, topic: str, epoch: int, positions: Mapping[str, Position | None], keep_s: float) -> Changed:
+        """Store how far each subscriber has read, if `epoch` is the topic's current one. None deletes a position.
+
+        `keep_s` is unused, because rows have no TTL that would need extending.
+        """
         moved = {key: position for key, position in positions.items() if position is not None}
         found = await self._value(
             _MOVE,

@@ -141,12 +141,14 @@ class RedisProvider:
                 services.cluster_name, timeout_s=lease.storage_timeout_s, reads_only=services.is_client
             )
             if services.uses_views and not services.is_client:
-                # Renew at once, so that our vote stops the blocked member's renewals sooner.
+                # The member list assigns the grains, so a dead member's grains are unavailable until it is unlisted.
+                # Renewals carry our votes to evict members, so renew as soon as we declare one dead.
                 services.on_block(lambda _: self._refreshing.refresh_soon())
-                await self._wait_until_reached(services, client)
+                await self._wait_until_reached(services, client)  # do not own grains that no peer can call
             await self._renew(services, client)
         except BaseException:
-            await self.stop(graceful=self._reported is not None)
+            has_joined = self._reported is not None
+            await self.stop(graceful=has_joined)  # a graceful stop deregisters
             raise
         self._refreshing.start(services, lambda: self._renew(services, client))
 
@@ -339,6 +341,8 @@ class RedisProvider:
         self._generation = generation
 
         members = self._readable(services, rows)
+        # After data loss, members register again one by one. Keep reporting the slower ones for a while, or they would
+        # seem to have left.
         if view == _UNNUMBERED and now < self._keep_until:
             members |= self._yet_to_register_again(members)
         members = dict(sorted(members.items()))
@@ -347,7 +351,8 @@ class RedisProvider:
         is_outdated = view < self._view  # a client has read from a server that is behind
         if has_unreadable_row or is_outdated:
             view = _UNNUMBERED
-        if members != self._reported or view > self._view:
+        has_changed = members != self._reported or view > self._view
+        if has_changed:
             self._reported = members
             self._view = max(self._view, view)
             services.members_seen(tuple(members.values()), view)

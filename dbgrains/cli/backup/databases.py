@@ -252,10 +252,12 @@ class PostgresExportBackend:
         self.has_snapshots = states.keeps(self.reminders)
 
     async def open(self, *, is_new: bool) -> None:
+        """Connect for an import (`is_new`), or for an export, which raises ConfigError if the cluster has no data."""
         await (self.states.pool.open() if is_new else self._open_for_reading())
         await self.reminders.start(self.states.cluster)
         if is_new:
             return
+        # One grain or one topic proves that the cluster name is right.
         async for _ in self.grains(""):
             return
         if isinstance(self.topics, PostgresTopics):

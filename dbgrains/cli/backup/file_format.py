@@ -214,11 +214,13 @@ class ExportWriter:
         a position in the file and the digest up to there.
         """
         first = self._file.readline(_HEAD_BYTES_MAX)
-        if msgspec.json.encode(head).startswith(first):  # nothing, or only a part of the first line
+        is_head_unfinished = msgspec.json.encode(head).startswith(first)  # also true for an empty file
+        if is_head_unfinished:
             self.roll_back_to((0, self._digest))
             self._write(head)
             return
         found = _head(self._path, first)
+        # Only the format version may differ.
         if msgspec.structs.replace(found, dbgrains_export=head.dbgrains_export) != head:
             raise ConfigError(f"{self._path}: this is an export of {_described(found)}; expected another file name")
         self._digest.update(_normalized(first.removeprefix(codecs.BOM_UTF8)))
@@ -232,7 +234,7 @@ class ExportWriter:
             if keeps_grains and not part.more:  # a large grain has several lines, and this is its last
                 self._names.add(_name_digest(key_form(part.kind, part.identity)))
                 resume_point = self.checkpoint()
-        self.roll_back_to(resume_point)
+        self.roll_back_to(resume_point)  # truncates the file, and restores the digest
         if found != head:  # an earlier release has started this file in its own format, so start over
             self._names.clear()
             self.roll_back_to((0, hashlib.sha256()))

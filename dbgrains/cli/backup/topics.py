@@ -40,6 +40,7 @@ async def export_topics(database: TopicDatabase, writer: ExportWriter) -> None:
 
 
 async def _parts(database: TopicDatabase, name: str, active: Collection[str]) -> AsyncIterator[ExportedTopic]:
+    """Yield a topic's subscribers and their positions, and then its retained messages, page by page."""
     log = database.store.log
     stored = await database.subscribers(name)
     positions = await log.positions(name)  # before the summary, so that no cursor is beyond the exported log
@@ -47,6 +48,8 @@ async def _parts(database: TopicDatabase, name: str, active: Collection[str]) ->
     subscribers = _of_grains(stored.guarantees)
     if not subscribers and summary is None:
         return
+    # The import will act as a new activation of the topic, so it needs an epoch above all earlier ones. Epochs follow
+    # the clock, in milliseconds.
     epoch = max(int(time.time() * 1000), stored.epoch, summary.last.epoch if summary else 0) + 1
     yield ExportedTopic(
         name,

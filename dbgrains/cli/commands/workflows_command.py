@@ -176,9 +176,11 @@ def _selection(
     older_than: str | None,
     command: Command | None = None,
 ) -> Selection:
+    """Translate the options into a filter for runs. `command` is the repair to apply, or None to list the runs."""
     if command and "" in (state, identity):  # such as an unset shell variable
         raise typer.BadParameter("--state or --identity is empty; to select all runs, omit it")
     try:
+        # Without --state, a repair selects its default states, and a listing selects all.
         states = DEFAULT_STATES[command] if command and not state else (state_named(state or ""),)
     except ConfigError as error:
         raise typer.BadParameter(str(error)) from None
@@ -190,8 +192,10 @@ def _selection(
         started_before=None if older_than is None else parse_past_time("--older-than", older_than, now),
         since=None if since is None else parse_past_time("--since", since, now),
         latest_first=command is None or since is not None,
-        # Repairing an outage must not charge the cards that were declined.
+        # A declined run, such as a refused payment, also has the state "failed". Retrying the runs that an outage has
+        # failed must not retry it.
         skips_declined=command == "retry_failed" and state == "failed",
+        # `cache` prints the notice only once.
         report_sorting=cache(partial(say, "Sorting the runs of an earlier release, once...", stderr=True)),
     )
 

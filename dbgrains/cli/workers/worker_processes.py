@@ -86,11 +86,13 @@ class WorkerProcesses:
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._signalled)
         watching = None if reload_folder is None else asyncio.create_task(self._watch(reload_folder))
+        # Nothing is written to this pipe. It closes when the supervisor dies, which makes the workers exit.
         pipe, our_end = os.pipe()
         try:
             with _restoring_terminal() if self._stdin is None else nullcontext():
                 reloads = watching is not None
-                await asyncio.gather(*(self._keep_running(one, pipe, reloads=reloads) for one in self.query_ports))
+                worker_numbers = self.query_ports.keys()
+                await asyncio.gather(*(self._keep_running(one, pipe, reloads=reloads) for one in worker_numbers))
         finally:
             os.close(pipe)
             os.close(our_end)

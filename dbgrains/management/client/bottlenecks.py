@@ -54,19 +54,22 @@ def find_bottlenecks(turns: Iterable[TurnRow], median_s: Mapping[tuple[str, str]
     for turn in turns:
         by_grain[turn.kind, turn.identity].append(turn)
     # By bottleneck: the turns of other grains that wait for it, and its own longest turn with that turn's cycle.
-    waits: defaultdict[tuple[str, str], list[TurnRow]] = defaultdict(list)
-    causes: dict[tuple[str, str], tuple[TurnRow | None, list[str]]] = {}
-    for same in by_grain.values():
-        for turn in same:
+    waiting_turns: defaultdict[tuple[str, str], list[TurnRow]] = defaultdict(list)
+    longest_turns: dict[tuple[str, str], tuple[TurnRow | None, list[str]]] = {}
+    for turns_of_grain in by_grain.values():
+        for turn in turns_of_grain:
             if turn.is_reentrant:
                 continue
-            grain, cause, ring = _follow_awaits(turn, by_grain)
-            known = causes.get(grain, (None, []))[0]
-            if known is None or (cause is not None and cause.runs_for_s > known.runs_for_s):
-                causes[grain] = cause, ring
+            grain, blocking_turn, cycle = _follow_awaits(turn, by_grain)
+            longest = longest_turns.get(grain, (None, []))[0]
+            if longest is None or (blocking_turn is not None and blocking_turn.runs_for_s > longest.runs_for_s):
+                longest_turns[grain] = blocking_turn, cycle
             if (turn.kind, turn.identity) != grain:
-                waits[grain].append(turn)
-    found = [_bottleneck(grain, *cause, waits[grain], median_s) for grain, cause in causes.items()]
+                waiting_turns[grain].append(turn)
+    found = [
+        _bottleneck(grain, blocking_turn, cycle, waiting_turns[grain], median_s)
+        for grain, (blocking_turn, cycle) in longest_turns.items()
+    ]
     return sorted(found, key=lambda one: by_age(one, one.longest_s))
 
 

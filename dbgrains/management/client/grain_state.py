@@ -38,25 +38,26 @@ async def inspect_state(inspector: Inspector, view: GrainView) -> StateView:
     """
     owner_id = view.member_id or view.record.member_id
     hosts = [member for member in inspector.members if view.kind in member.kinds]
-    hosts.sort(key=lambda member: member.id != owner_id)
-    problem = ""
+    hosts.sort(key=lambda member: member.id != owner_id)  # the owner comes first
+    first_failure = ""
     for member in hosts[:ASKED_MAX]:
         if member.id == owner_id and view.report is None:
-            problem = f"{view.error or 'its member sent no report'}."  # it failed to respond a moment ago
+            first_failure = f"{view.error or 'its member sent no report'}."  # it failed to respond a moment ago
             continue
         try:
             report = await inspector.ask(member, ReportState(view.kind, view.identity), StateReport)
         except AccessDeniedError as error:
             return DeniedState(f"{error}.")
         except ClusterStateError as error:
-            if not isinstance(error, ClusterNotRunningError):
+            has_refused = not isinstance(error, ClusterNotRunningError)  # as with `operator_states=False`
+            if has_refused:
                 return StateView(f"{error}.")  # do not bypass a denial through another member
-            problem = problem or f"{error}."
+            first_failure = first_failure or f"{error}."
         except DbgrainsError as error:
-            problem = problem or f"{member.id} sent no report: {error}."
+            first_failure = first_failure or f"{member.id} sent no report: {error}."
         else:
-            return StateView(_source(report, member, problem), report.states)
-    return StateView(problem or f"No member hosts {view.kind}.")
+            return StateView(_source(report, member, first_failure), report.states)
+    return StateView(first_failure or f"No member hosts {view.kind}.")
 
 
 def _source(report: StateReport, member: Member, problem: str) -> str:

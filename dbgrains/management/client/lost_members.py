@@ -37,23 +37,23 @@ def find_lost_members(events: Iterable[SharedEvent], present: Collection[str], n
     Gossip can reach some members late. So a member has not failed if any member saw it announce its shutdown, and only
     the first report that a member has joined is used.
     """
-    found: dict[str, LostMember] = {}
-    replaced: set[str] = set()  # those of `found` that another member has joined for
-    mentioned: set[str] = set()  # a join of one of these is a repeated report
+    failed: dict[str, LostMember] = {}
+    replaced: set[str] = set()  # failed members for which a replacement has joined
+    already_seen: set[str] = set()  # a join of one of these is a repeated report
     events = sorted(events, key=lambda event: event.at)
-    announced = {event.about for event in events if event.what == "left" and event.text != LEFT_SILENTLY}
+    left_gracefully = {event.about for event in events if event.what == "left" and event.text != LEFT_SILENTLY}
     for event in events:
         if event.what in ("joined", "joined again"):
-            missing = next((id_ for id_ in found if id_ not in replaced), None)
-            if missing is not None and event.about not in mentioned:
-                replaced.add(missing)
+            first_unreplaced = next((id_ for id_ in failed if id_ not in replaced), None)
+            if first_unreplaced is not None and event.about not in already_seen:
+                replaced.add(first_unreplaced)
         elif event.what == "unblocked" or event.about in present:  # it was only suspected, or has come back
-            found.pop(event.about, None)
-        elif event.what == "blocked" or (event.text == LEFT_SILENTLY and event.about not in announced):
+            failed.pop(event.about, None)
+        elif event.what == "blocked" or (event.text == LEFT_SILENTLY and event.about not in left_gracefully):
             # It was declared dead, or it vanished from the provider without announcing a shutdown.
-            before = found.get(event.about)
+            before = failed.get(event.about)
             if before is None or before.reason == LEFT_SILENTLY:  # an eviction has a better reason
-                found[event.about] = LostMember(id=event.about, at=event.at, reason=event.text, is_replaced=False)
-        mentioned.add(event.about)
-    lately = [one for one in found.values() if one.at > now - SHOWN_S]
-    return [msgspec.structs.replace(one, is_replaced=one.id in replaced) for one in reversed(lately)]
+                failed[event.about] = LostMember(id=event.about, at=event.at, reason=event.text, is_replaced=False)
+        already_seen.add(event.about)
+    recent = [one for one in failed.values() if one.at > now - SHOWN_S]
+    return [msgspec.structs.replace(one, is_replaced=one.id in replaced) for one in reversed(recent)]

@@ -271,26 +271,33 @@ def merged(
 
 def shared_events(events: dict[str, list[EventRow]]) -> list[SharedEvent]:
     """Merge the events of all members, newest first. An event that several members report appears once."""
-    # An occurrence is its first report and the ordered set of its reporters. `found` has the latest of each event.
-    found: dict[tuple[str, str], tuple[EventRow, dict[str, None]]] = {}
-    done: list[tuple[EventRow, dict[str, None]]] = []
+    # An occurrence is its first report and the ordered set of its reporters. The same event can occur repeatedly.
+    # `latest` points to its last item in `occurrences`, to which further reporters are added.
+    latest: dict[tuple[str, str], tuple[EventRow, dict[str, None]]] = {}
+    occurrences: list[tuple[EventRow, dict[str, None]]] = []
     reported = [(event, reporter) for reporter, rows in events.items() for event in rows]
     for event, reporter in sorted(reported, key=lambda pair: pair[0].at):
         key = (event.what, event.about)
-        if key in found:
-            first_report, reporters = found[key]
+        if key in latest:
+            first_report, reporters = latest[key]
             # Only reports from different members are merged.
             is_new = event.at - first_report.at > SAME_EVENT_S or reporter in reporters
             if not is_new:
                 reporters[reporter] = None
                 continue
-        found[key] = event, {reporter: None}
-        done.append(found[key])
+        latest[key] = event, {reporter: None}
+        occurrences.append(latest[key])
     return [
         SharedEvent(
-            event.at, event.what, event.about, event.text, event.times, list(tellers)[:TELLERS_MAX], len(tellers)
+            event.at,
+            event.what,
+            event.about,
+            event.text,
+            event.times,
+            list(reported_by)[:TELLERS_MAX],
+            len(reported_by),
         )
-        for event, tellers in reversed(done[-EVENTS_MAX:])
+        for event, reported_by in reversed(occurrences[-EVENTS_MAX:])
     ]
 
 

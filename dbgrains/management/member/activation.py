@@ -62,11 +62,14 @@ _PHASES: Final = {
 
 
 def report_activation(hosted: HostedKind | None, identity: str, now: float, storage: str) -> ActivationReport:
+    """Describe a grain on this member, whether it is active, being activated or absent."""
     cell = None if hosted is None else hosted.cell(identity)
     pending = None if hosted is None else hosted.pending.get(identity)
     failure = None if hosted is None else hosted.recent_failure(identity, now)
     if isinstance(failure, MovedError):  # it has migrated, not failed
         failure = None
+    # A message can wait in three places: for the activation (`parked`), in the mailbox, or for space in a full mailbox
+    # (`mailbox.line`). The last are counted, but not listed.
     parked = [] if pending is None else list(pending.parked)
     if cell is None:
         return ActivationReport(
@@ -76,9 +79,9 @@ def report_activation(hosted: HostedKind | None, identity: str, now: float, stor
             failure="" if failure is None else text_of(failure),
             storage=storage,
         )
-    fence, box = cell.fence, cell.box
-    waiting = list(islice(chain(box or (), parked), ROWS_MAX))
-    in_line = 0 if box is None or box.line is None else len(box.line)
+    fence, mailbox = cell.fence, cell.box
+    waiting = list(islice(chain(mailbox or (), parked), ROWS_MAX))
+    waiting_for_space = 0 if mailbox is None or mailbox.line is None else len(mailbox.line)
     return ActivationReport(
         state=_state_of(cell, pending),
         token=cell.token,
@@ -87,7 +90,7 @@ def report_activation(hosted: HostedKind | None, identity: str, now: float, stor
         idle_s=max(0.0, now - cell.idle_since) if cell.is_idle else 0.0,
         turns=_turns_of(cell, now),
         waiting=[_waiting_row(item, cell.name_of(item[0]), now) for item in waiting],
-        waiting_count=waiting_count(cell) + len(parked) + in_line,
+        waiting_count=waiting_count(cell) + len(parked) + waiting_for_space,
         failure="" if failure is None else text_of(failure),
         storage=storage,
     )
@@ -125,6 +128,8 @@ def _state_of(cell: GrainCell, pending: PendingActivation | None) -> str:
         return _PHASES[pending.phase]
     if status & UNSTARTED:
         return "starting"
+    # Operators see other words than the flags use. PARKED means that the grain has work but no valid lease, and
+    # SUSPENDED that it has failed and waits for its supervisor.
     if status & PARKED or not cell.may_act:
         return "suspended"
     if status & SUSPENDED:

@@ -42,14 +42,14 @@ class MessageLogSuite:
 
     async def test_batches_come_back_in_their_order_from_any_position(self, make_store: MakeStore) -> None:
         async with self.opened(make_store) as (log, epoch, _):
-            batches = [batch(3, 3, data=b"a\0\xff"), batch(4), batch(9, 5)]
+            batches = [batch(last=3, count=3, data=b"a\0\xff"), batch(last=4), batch(last=9, count=5)]
             for one in batches:
                 assert await log.append("orders", epoch, one, KEEP_S) is Changed.DONE
 
             for after, expected in ((0, batches), (2, batches), (3, batches[1:]), (5, batches[2:]), (9, [])):
                 assert list(await log.read("orders", Position(EPOCH, after), MUCH)) == expected
             assert list(await log.read("orders", Position(EPOCH - 1, 99), MUCH)) == batches
-            assert await log.look("orders") == LogSummary(1, Position(EPOCH, 9), 9, 11)
+            assert await log.look("orders") == LogSummary(first=1, last=Position(EPOCH, 9), at_ms=9, size_bytes=11)
             assert await log.look("others") is None
 
     async def test_a_batch_that_is_written_again_is_there_once(self, make_store: MakeStore) -> None:
@@ -108,9 +108,11 @@ class MessageLogSuite:
             assert await left_after(MUCH, 0) == (500, 10)
 
     async def test_a_moment_leads_to_what_came_from_then_on(self, make_store: MakeStore) -> None:
+        """Reading from the position that `find` returns for a timestamp gives exactly the batches from that time on."""
         async with self.opened(make_store) as (log, epoch, _):
             assert await log.find("orders", 5) == Position(0, 0)
             last = 0
+            # The batches have 1 to 7 messages and span several epochs. Up to three share a timestamp.
             for number in range(1, 40):
                 last += number % 7 + 1
                 position = Position(EPOCH + number // 8 * 12_345, last)

@@ -134,6 +134,7 @@ class OrderedProviderConformance:
         await until(lambda: services.view.tag == b.view.tag)
 
     async def test_a_member_knows_how_long_nobody_leaves_it_out(self, scene: ProviderScene) -> None:
+        """A member may run grains while its `registration.is_open`. That must end before the others unlist it."""
         if not scene.factory.can_expire:
             pytest.skip("registrations do not expire here")
         a, b = await scene.join("a"), await scene.join("b")
@@ -200,8 +201,9 @@ class OrderedProviderConformance:
     async def test_after_a_loss_no_numbered_list_leaves_out_a_member_that_may_act(
         self, scene: ProviderScene, left: str
     ) -> None:
+        """Data loss in the registry must not unlist a live member, even briefly. `left` is the data that survives."""
         a, b = await voters(scene, "ab")
-        picture = await snapshot_of(scene, left)
+        snapshot_without_c = await snapshot_of(scene, left)
         c = await scene.join("c")
         await until(lambda: ids(a) == ids(b) == ids(c) == {"a", "b", "c"})
         before = a.view
@@ -210,7 +212,7 @@ class OrderedProviderConformance:
             one.on_view(views.append)
             one.reports.clear()
 
-        await restore(scene, picture)
+        await restore(scene, snapshot_without_c)
 
         await until(lambda: a.view.number > before.number and a.view.tag == b.view.tag == c.view.tag)
         assert a.losses == b.losses == c.losses == []
@@ -254,20 +256,21 @@ class OrderedProviderConformance:
     async def test_a_process_that_was_lost_does_not_wait_for_members_that_have_ended(
         self, scene: ProviderScene, monkeypatch: pytest.MonkeyPatch
     ) -> None:
+        """A joining process waits until members can reach it. A crashed member must not make it wait forever."""
         if not scene.factory.can_expire:
             pytest.skip("registrations do not expire here")
         [a] = await voters(scene, "a")
         await scene.leave(a, graceful=False)
-        lost = scene.services("lost")
-        lost.uses_views = True
+        joining = scene.services("lost")
+        joining.uses_views = True
 
-        async def only_if_there_is_nobody(members: Sequence[Member]) -> bool:
+        async def is_reached_once_no_member_is_listed(members: Sequence[Member]) -> bool:
             return not members
 
-        monkeypatch.setattr(lost, "is_reached_by", only_if_there_is_nobody)
+        monkeypatch.setattr(joining, "is_reached_by", is_reached_once_no_member_is_listed)
 
-        async with asyncio.timeout(2 * lost.config.lease.ttl_s):
-            await scene.start(lost)
+        async with asyncio.timeout(2 * joining.config.lease.ttl_s):
+            await scene.start(joining)
 
     async def test_a_process_that_nobody_reaches_is_not_listed_until_it_is_reached(self, scene: ProviderScene) -> None:
         [a] = await voters(scene, "a")

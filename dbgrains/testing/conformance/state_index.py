@@ -117,16 +117,17 @@ class IndexedStoreSuite:
         assert await store.find(BY_B, all_of(BY_B), 1) is None
 
     async def test_a_record_is_added_to_an_index_unless_it_has_just_been_written(self, activate: Activate) -> None:
+        """Indexing an existing record requires its current version, and changes neither that nor its write ID."""
         store = await self.open_store(activate)
         activation, its_store = await activate(grain("x"))
         write = Write({"a": b"x"})
-        await its_store.write(activation, 0, write)
+        await its_store.write(activation, 0, write)  # from version 0 to 1
 
         assert not await store.add_to_indexes(activation, 0, IndexWrite(BOTH, {"a": b"late"}))
         assert await store.add_to_indexes(activation, 1, IndexWrite(BOTH, {"a": b"1", "b": None}))
 
         assert await store.find(BY_A, all_of(BY_A), 10) == [entry_of("order/x", "a", b"1")]
-        assert await looked_at(store) == (1, [])
+        assert await looked_at(store) == (1, [])  # one record was scanned, and none lacks an index
         assert (await its_store.write(activation, 0, write)).code is SaveCode.OK  # a retry after a lost reply
         opened = await its_store.open(activation)
         assert (opened.version, opened.write_id, opened.index_versions) == (1, write.id, BOTH)
@@ -169,6 +170,7 @@ class IndexedStoreSuite:
 
     @pytest.mark.parametrize("seed", range(3))
     async def test_any_writes_leave_the_entries_that_a_sorted_list_has(self, activate: Activate, seed: int) -> None:
+        """After random writes, a full read, a paged read and a range read of each index must match a dict."""
         chance = random.Random(seed)
         store = await self.open_store(activate)
         names = [f"{number}/ä" for number in range(12)]
@@ -203,4 +205,5 @@ class IndexedStoreSuite:
             assert list(await store.find(index, KeyRange(first, until), 100) or ()) == [
                 entry for entry in expected if first <= entry < until
             ]
+        # Each entry contains its grain's encoded identity. `[1:]` drops the slash after the empty kind.
         assert {identity_in(entry) for entry in expected} <= {key_form("", name)[1:] for name in names}

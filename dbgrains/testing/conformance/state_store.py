@@ -237,6 +237,7 @@ class StateStoreSuite:
         assert list(await store.read(activation, "m", keys[-2:])) == [None, b""]
 
     async def test_more_old_entries_are_dropped_than_come(self, activate: Activate) -> None:
+        """A write with `drops_before` removes up to `SCAN_MAX` more entries than it adds, so that a backlog shrinks."""
         activation, store = await activate()
         keys = [number.to_bytes(2, "big") for number in range(3 * SCAN_MAX)]
         for version, first in ((0, 0), (1, SCAN_MAX)):
@@ -251,7 +252,7 @@ class StateStoreSuite:
     async def test_a_page_of_large_entries_ends_with_its_bytes(self, activate: Activate) -> None:
         activation, store = await activate()
         keys = [bytes([number]) for number in range(7)]
-        value = b"x" * (PAGE_BYTES // 3)
+        value = b"x" * (PAGE_BYTES // 3)  # three are just below the limit, so a page ends with the fourth
         for version, key in enumerate(keys):
             await store.write(activation, version, Write(maps={"m": MapWrite({key: value})}))
 
@@ -267,6 +268,7 @@ class StateStoreSuite:
             assert found == (keys[::-1] if backwards else keys)
             assert not self.ends_pages_by_bytes or max(map(len, pages)) == 4
 
+        # `read` may also stop at the size limit, but must return at least one value.
         values = await store.read(activation, "m", [b"none", *keys])
         assert values[0] is None
         assert len(values) > 1

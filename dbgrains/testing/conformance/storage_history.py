@@ -39,9 +39,10 @@ class HistoryRules(Rules):
 
     async def test_a_repeated_claim_is_answered_while_the_shard_is_closed(self, scene: Scene) -> None:
         a = await scene.node("a")
+        # Member a again, with a `gap_s` so short that the 0.05 s below count as an outage, which pauses new grants.
         strict = await scene.node("a", quarantine_s=LONG_S, gap_s=0.01, joined=False)
         strict.generation = a.generation
-        [first] = await a.claim_as(("k/a", 3))
+        [first] = await a.claim_as(("k/a", 3))  # 3 is the request number, by which a retry is recognized
         await scene.factory.advance(0.05)
 
         [again, other] = await strict.claim_as(("k/a", 3), ("k/b", 4))
@@ -126,6 +127,7 @@ class HistoryRules(Rules):
         assert await a.storage.lookup(0, ["k/a"]) == [Record("b", token, b.address, True)]
 
     async def test_a_record_with_a_newer_token_is_not_overwritten(self, scene: Scene) -> None:
+        """After data loss, two members restore the same record. Once b's lease has expired, a higher token wins."""
         before = await scene.node("b")
         token = await before.own("k/a")
         await scene.factory.flush()
@@ -167,11 +169,12 @@ class HistoryRules(Rules):
         a, b = await scene.node("a"), await scene.node("b")
         token = await a.own("k/a")
         await scene.factory.restart()
+        # Member a again, but with a long quarantine. It still has the generation from before the restart.
         strict = await scene.node("a", quarantine_s=LONG_S, joined=False)
         strict.generation = a.generation
 
         reply = await patiently(strict.renew)
-        b.generation = reply.generation
+        b.generation = reply.generation  # as if b had noticed the restart too
 
         assert reply.code is LeaseCode.REGEN
         assert reply.generation > a.generation
@@ -202,7 +205,8 @@ class HistoryRules(Rules):
 
         after = await a.renew()
 
-        # Tokens follow the clock, so any recently granted token that was lost is below this floor.
+        # Tokens follow the clock, in microseconds. The restart may have lost some grants, so new tokens must skip one
+        # quarantine (8 s) beyond the time of the last request, although the clock now shows an earlier time.
         assert after.token_floor >= round((before.now + 8) * 1e6)
 
     async def test_an_unfinished_reassertion_keeps_the_shard_closed_but_not_for_ever(self, scene: Scene) -> None:
@@ -243,18 +247,24 @@ class HistoryRules(Rules):
         assert isinstance(await b.claim_one(), Claimed)
 
     async def test_a_member_that_was_dead_before_the_silence_is_not_waited_for(self, scene: Scene) -> None:
+        """After `gap_s` without requests, a shard grants nothing until the live members have renewed."""
         a = await scene.node("a")
         await scene.node("dead", ttl_s=0.02)
         await scene.factory.advance(0.05)
         await a.renew()
+        # Member a again, with a `gap_s` so short that the next 0.1 s count as an outage.
         strict = await scene.node("a", gap_s=0.05, quarantine_s=LONG_S)
         await scene.factory.advance(0.1)
 
         reply = await strict.renew()
 
-        assert reply.open_at <= reply.now
+        assert reply.open_at <= reply.now  # grants are not paused
 
     async def test_a_clock_set_back_lets_no_lease_and_no_closure_outlast_its_time(self, scene: Scene) -> None:
+        """The step puts the end of a's lease, and that of the shard's first quarantine, far into the future.
+
+        Each must be cut to its configured length: 10 s for the lease, and 20 s for the quarantine.
+        """
         if not scene.factory.can_step_clock:
             pytest.skip("the clock of this database cannot be set")
         a, b = await scene.node("a", ttl_s=10), await scene.node("b", ttl_s=LONG_S, quarantine_s=20)

@@ -176,6 +176,7 @@ class SubscriberStoreSuite:
     async def test_a_restore_that_broke_off_somewhere_never_passes_for_a_whole_list(
         self, make_store: MakeStore, cluster: str
     ) -> None:
+        """Cancel `restore` after 1, 2, 4, ... event-loop iterations. The list must be complete, or reported as LOST."""
         many = [TopicSubscription(ClusterIdentity("user", str(number))) for number in range(2500)]
         async with _Started(make_store, cluster) as store:
             steps, is_whole = 1, False
@@ -187,6 +188,7 @@ class SubscriberStoreSuite:
                 restoring.cancel()
                 await asyncio.wait((restoring,))
 
+                # An empty change only checks whether the list is valid.
                 if await store.change(topic, 5, [], []) is Changed.LOST:
                     assert await store.restore(topic, 5, many) is Changed.DONE
 

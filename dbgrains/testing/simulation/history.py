@@ -281,7 +281,11 @@ _State: TypeAlias = tuple[int, Hashable]
 
 
 def is_linearizable(operations: Sequence[Operation], model: Model) -> bool | None:
-    """Return whether the operations are linearizable, or None if that is undecided after `STEPS_MAX` steps."""
+    """Return whether the operations are linearizable, or None if that is undecided after `STEPS_MAX` steps.
+
+    This is a depth-first search for a sequential order in which `model` gives the observed responses. Each step appends
+    one operation. An operation without a response may never have run, so the order need not include it.
+    """
     ordered = sorted(operations, key=lambda one: one.began)
     # `answered` and `placed` are sets of operations, in which bit n stands for `ordered[n]`.
     answered = sum(1 << number for number, one in enumerate(ordered) if one.is_answered)
@@ -289,7 +293,8 @@ def is_linearizable(operations: Sequence[Operation], model: Model) -> bool | Non
     stack: list[_State] = [(0, model.initial)]
     while stack:
         placed, state = stack.pop()
-        if placed & answered == answered:
+        are_all_answered_placed = placed & answered == answered
+        if are_all_answered_placed:
             return True
         if (placed, state) in seen:
             continue
@@ -304,7 +309,8 @@ def is_linearizable(operations: Sequence[Operation], model: Model) -> bool | Non
         for number in range(first_unplaced, len(ordered)):
             if ordered[number].began > first_end:
                 break
-            if not placed >> number & 1:
+            is_placed = placed >> number & 1
+            if not is_placed:
                 first_end = min(first_end, ordered[number].ended)
                 possible.append(number)
         for number in possible:

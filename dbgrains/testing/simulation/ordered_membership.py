@@ -86,8 +86,11 @@ class LeasedProvider:
         self._reported = asyncio.Event()
 
     async def start(self, services: ClusterServices) -> None:
+        """Start renewing, and wait for the first member list."""
         self._services = services
         if services.uses_views and not services.is_client:
+            # The list assigns the grains. So send our vote as soon as we declare a member dead, and do not register
+            # before the other members can reach this one.
             services.on_block(lambda _: self._renewals.run_soon())
             while not await self._is_reached(services):
                 await asyncio.sleep(services.config.lease.renew_interval_s)

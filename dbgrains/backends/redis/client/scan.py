@@ -43,13 +43,16 @@ async def _layout(servers: Sequence[RedisClient]) -> list[object]:
     slots = 0
     for server in servers:
         info = await server_info(server) or {}
+        # A restart changes `run_id`, and a failover changes `role` or `master_replid2`.
         layout.append([info.get(name) for name in ("run_id", "role", "master_replid2")])
         if server.in_cluster:
             nodes = as_text(await server.command("CLUSTER", "NODES")).splitlines()
-            own = next(line for line in nodes if "myself" in line.split()[2])
-            if "->-" in own:
+            # Each line describes a node: id, address, flags and, at the end, its slots. "[42->-ID]" means that slot 42
+            # is migrating to another node.
+            own_line = next(line for line in nodes if "myself" in line.split()[2])
+            if "->-" in own_line:
                 raise _incomplete("slots are moving")
-            for primary in primaries_of(own, (server.target.host, server.target.port)):
+            for primary in primaries_of(own_line, (server.target.host, server.target.port)):  # at most one
                 layout.append(primary)
                 slots += sum(last - first + 1 for first, last in primary.ranges)
     if servers[0].in_cluster and slots != SLOTS:

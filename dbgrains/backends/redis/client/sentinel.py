@@ -91,16 +91,17 @@ class SentinelClient(RedisClient):
         responses = await asyncio.gather(*(self._ask(target, queue) for target, queue in self._sentinels))
         now = asyncio.get_running_loop().time()
         choice = choose_primary(self._choice, [response for response in responses if response is not None], now)
-        # A primary with a higher failover epoch is already chosen. One without, as after the Sentinels were reset, is
-        # only a candidate: they must agree on it for a while, and we check it before we follow it.
+        # A normal failover raises the epoch, and `choose_primary` has then already chosen the new primary. After a
+        # reset of the Sentinels, epochs prove nothing. `agreed` then returns the server that most of them have reported
+        # for a while, and we verify it before we switch.
         candidate = choice.agreed(now)
         if candidate is not None:
-            naming = [
+            reporting_sentinels = [
                 queue for (_, queue), response in zip(self._sentinels, responses, strict=True) if response == candidate
             ]
-            if not (problem := await self._problem_with(candidate, naming)):
+            if not (problem := await self._problem_with(candidate, reporting_sentinels)):
                 choice = PrimaryChoice(candidate)
-            elif self._rejected != candidate:
+            elif self._rejected != candidate:  # warn once per candidate
                 self._rejected = candidate
                 log.warning(
                     "the sentinels name another redis primary, which is not followed yet",
