@@ -95,13 +95,17 @@ class MemorySubscriberStore:
     def __init__(self, *, wall: Callable[[], float] = time.time) -> None:
         self._wall = wall
         self._clusters: dict[str, tuple[dict[str, _List], MemoryMessageLog]] = {}
+        """The data of each cluster name. The store serves one at a time, which `start` puts in `_lists` and `log`."""
         self._lists: dict[str, _List] = {}
+        """The subscriptions of each topic."""
         self.log = MemoryMessageLog(self._check)
         """The retained messages of persistent topics."""
         self.addresses: set[str] = set()
         """Addresses of the members that have used this store. Other members have stores of their own."""
         self._members_count = 0
+        """The running members that use this store. While there are any, it serves only their cluster, `_cluster`."""
         self._epoch = 0
+        """The last epoch that `open` has given to a topic."""
         self._cluster = ""
 
     async def start(self, cluster: str) -> None:

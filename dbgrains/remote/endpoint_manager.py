@@ -77,16 +77,20 @@ class EndpointManager:
         self.parts = parts
         self.peers: dict[PeerKey, Peer] = {}
         self.joined_at = -math.inf
-        """The time at which this process became a member. Infinite while it is joining."""
+        """When this process became a member: `inf` while it is joining, and `-inf` if it has not started to."""
         self._watches = watches
+        # `watches` is created before this manager, so it gets its lookup of peers by member ID only now.
         watches.keys_of = lambda member_id: [key for key, peer in self.peers.items() if peer.incarnation == member_id]
         self._resend_watches = resend_watches
         self._block_list = block_list
         self._gone = GonePeers(parts.system.clock.now)
         self._takes_sends = True
+        """False once the shutdown no longer accepts one-way messages."""
         self._stopped: str | None = None
+        """The reason for the shutdown. None while running."""
         self._probes = TaskSet(log, "peer probe failed")
         self._probing: set[tuple[str, PeerKey]] = set()
+        """The purpose and peer of each probe in progress, so that it is not started twice."""
         self._stopping = TaskSet(log, "endpoint failed to stop")
         """Tasks that stop endpoints. They must continue when a caller that waits for them is cancelled."""
         self._idle_timer: asyncio.TimerHandle | None = None

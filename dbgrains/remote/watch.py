@@ -54,9 +54,12 @@ class RemoteWatches:
     def no_longer_watching(self, watched: PID, watcher: PID) -> PID | None:
         """Remove a local watcher's watch, and return the PID to which `Unwatch` must be sent.
 
-        Returns None if the watcher still watches that actor under another PID, so the peer must keep the watch.
-        For example, it has watched the actor before and after its process rejoined, and now unwatches only the old PID.
-        The watches have moved to the new member ID by then, so `watched` does not give the peer's key.
+        Returns None if the peer must keep the watch. For example, the actor's process has rejoined, and its member ID
+        has changed from A to B. Its watches have moved to B's key, so all peers at the address are searched:
+
+            watched as   unwatched as   result
+            A            A              the PID with B
+            A and B      A              None, because it is still watched as B
         """
         actor_ids = (watched.id, watcher.id)
         current_pid = watched

@@ -64,10 +64,15 @@ class _Pass:
         return _chain(self._visit_parts(node), self.step_for(node) if self.applies_to(node) else None)
 
     def _visit_parts(self, node: Node) -> Step | None:
-        """Combine the steps of the node's children into a step for its value. None if no child has a step."""
+        """Combine the steps of the node's children into a step for its value. None if no child has a step.
+
+        A *step* takes a value, and returns it or a replacement. That of `list[Order]` applies `Order`'s to each item.
+        """
         steps = [self.compile(child) for child in node.children]
-        if isinstance(node, Wrapper) or not any(steps):
-            return steps[0] if steps else None
+        if not any(steps):
+            return None
+        if isinstance(node, Wrapper):  # such as an alias, whose only child describes the same value
+            return steps[0]
         if isinstance(node, Union):
             by_member: dict[Node | None, Step | None] = dict(zip(node.members, steps, strict=True))
 
@@ -81,6 +86,7 @@ class _Pass:
         if isinstance(node, Entries):
             return lambda value: _visit_entries(value, *steps)
         assert isinstance(node, Items)
+        # A `tuple[int, str]` has one step per position. A `list[int]` has a single step, which is repeated per item.
         return lambda value: _visit_items(value, steps if node.is_fixed else steps * len(value))
 
 

@@ -103,10 +103,11 @@ def named_by(annotation: Any) -> Any:
     if not is_alias(origin):
         return arguments[0] if arguments and origin in QUALIFIERS else None
     if (origin.__module__, origin.__name__) == ("pydantic.types", "JsonValue"):
-        return Any
+        return Any  # a recursive alias for all JSON data, which needs no conversion
+    # Substitute the alias's parameters: with `type Pair[T] = tuple[T, T]`, `Pair[int]` gives `tuple[int, int]`.
     if all(isinstance(one, typing.TypeVar) for one in origin.__type_params__):
         return filled(origin.__value__, dict(zip(origin.__type_params__, arguments, strict=False)))
-    return origin.__value__[arguments]
+    return origin.__value__[arguments]  # `*Ts` and `**P` do not pair up with single arguments, so `typing` does it
 
 
 def meaning(annotation: Any) -> Any:

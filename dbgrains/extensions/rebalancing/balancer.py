@@ -104,12 +104,16 @@ class Balancer(NodePlugin):
             self._uneven.clear()
 
     async def _run(self, per_s: float) -> None:
+        """Migrate grains to other members in rounds, at about `per_s` grains per second.
+
+        The default rate is an `AdaptiveRate`, a subclass of float. It is a minimum, and rises with the imbalance.
+        """
         bucket = TokenBucket(per_s, max(1, round(per_s * ROUND_S)))
         self._measured = self._now(), 0.0 if self._cpu_time is None else self._cpu_time()
         while True:
             await asyncio.sleep(ROUND_S if self._uneven else BALANCED_ROUND_S)
             try:
-                self._adjust_relief()
+                self._adjust_relief()  # lowers this member's share of the grains if it uses much more CPU than others
                 if isinstance(per_s, AdaptiveRate):
                     excess = sum(uneven.excess for uneven in self._uneven.values() if not uneven.is_stuck)
                     bucket.rate_per_s = adaptive_rate(per_s, excess)
@@ -249,16 +253,16 @@ class Balancer(NodePlugin):
     def _may_move(self, cell: GrainCell, now: float) -> bool:
         """True if the activation can be deactivated without losing anything, and has not just migrated here."""
         kind, config = cell.hosted.kind, self._node.config
-        # After a migration, the previous host redirects calls to this one for a while (`Activator.hand_over`), so the
-        # grain stays until that has ended. Nothing migrates for `JOINED_S` after a membership change, so a grain that
-        # was activated by the middle of that pause need not wait.
+        # After a migration, the previous host redirects calls to this one for a while (`Activator.hand_over`), so a
+        # recently activated grain must stay. The exception is a grain that cannot have come by migration: migrations
+        # pause for at least `JOINED_S` after a membership change. Using half of that time leaves a safety margin.
         predates_migrations = cell.created_at < self._stability.changed_at + JOINED_S / 2
         is_settled = predates_migrations or cell.created_at < now - config.pid_cache_ttl_s
         if not (is_settled and cell.is_idle and cell.may_act):
             return False
-        if cell.identity in kind.always:
+        if cell.identity in kind.always:  # an always-running grain, which is reactivated without a call
             return True
-        may_restart_timers = kind.stays is False  # the application has allowed it; the default is None
+        may_restart_timers = kind.stays is False  # explicitly declared as movable, unlike with the default, None
         return (
             not cell.has_dependents
             and (may_restart_timers or not cell._has_timers)

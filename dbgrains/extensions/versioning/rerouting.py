@@ -48,6 +48,11 @@ class Rerouting:
     def on_rejected(
         self, call: ClusterCall, error: DbgrainsError, members: tuple[str, ...]
     ) -> Coroutine[Any, Any, Member] | None:
+        """Reroute a call whose receiver runs an older version of the application, for example without its method.
+
+        `members` has the ID of the rejecting member for each attempt so far, oldest first. Returns a coroutine that
+        finds the member to try next, or None if no other member would do better.
+        """
         match error:
             case UnknownMessageTypeError(by_receiver=True) | SerializationError(by_receiver=True):
                 may_help = self._is_version_mismatch(call, error, members[-1])
@@ -71,9 +76,10 @@ class Rerouting:
         return not self._contracts.agrees(member_id, message.method) and (is_unknown or message.method.reads(message))
 
     async def _wait_for_member(self, call: ClusterCall, members: tuple[str, ...]) -> Member:
-        """Wait for a member that may be new enough for the call. The dispatcher cancels this at the call's deadline.
+        """Wait for a member whose version of the application may support a call that other members have rejected.
 
-        `members` has one ID for each rejection so far, oldest first.
+        `members` has one ID for each rejection so far, oldest first. A repeated ID means that rerouting has led back to
+        the same member, so this backs off first. The dispatcher cancels the wait at the call's deadline.
         """
         dispatcher = self._dispatcher
         times = members.count(members[-1])

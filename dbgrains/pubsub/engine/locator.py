@@ -48,10 +48,14 @@ class Locator:
         queue.add(partial(self._search, cursor, queue))
 
     async def _search(self, cursor: Cursor, queue: Searches) -> None:
-        """Locate one grain, when `queue` has capacity. `queue` limits the number of concurrent activations."""
+        """Locate and activate one grain. `queue` calls this when it has a free slot, to limit concurrent activations.
+
+        Searches start in the shared queue, `runtime.searches`. A kind that has reached `max_active` is *full*: each
+        activation evicts another of its grains. Its searches move to a queue for that kind, which has fewer slots.
+        """
         runtime, log = self._runtime, self._log
         grain = cursor.grain
-        # A kind that has reached `max_active`, even while this search was queued, has a queue with a lower limit.
+        # Check only now, because the kind may have become full while this search was queued.
         kind_queue = runtime.searches_of_full_kinds.get(grain.kind, queue)
         if kind_queue is not queue:
             self._enqueue(cursor, kind_queue)
@@ -69,7 +73,7 @@ class Locator:
         finally:
             self._searching -= 1
         is_kind_full = queue is not runtime.searches
-        if is_kind_full:  # the next activation could evict this grain, so delay that until the grain has its messages
+        if is_kind_full:  # occupy a slot until the grain has its messages, or further activations could evict it first
             cursor.slot = queue.keep_slot(timeout_s)
         self._release_with_others(cursor)
 

@@ -124,7 +124,9 @@ async def replay(
     *,
     for_web: bool = False,
 ) -> AsyncGenerator[Sequence[KeptMessage | TopicGap | Position], None]:
-    """Yield batches of messages from `start` on, indefinitely. `start` as `start_text` returns it.
+    """Yield batches of messages from `start` on, indefinitely, by long polling.
+
+    `start` is a position such as "3-17", "first", a timestamp as "@<milliseconds>", or "" for only new messages.
 
     It also yields the gaps between them and, for a reader of only new messages, first its start position.
     `for_web` decodes the messages as web clients may see them.
@@ -135,7 +137,8 @@ async def replay(
         try:
             # A reader without a position gets one first, so that it misses nothing if the topic crashes in a poll.
             # After an error the first request does not wait either: an idle topic may stop during every long poll.
-            wait_s = WAIT_S if start and not start.startswith("@") and failing_since is None else 0.0
+            has_position = start and not start.startswith("@")
+            wait_s = WAIT_S if has_position and failing_since is None else 0.0
             found: KeptMessages = await requests.request(
                 topic, TOPIC_KIND, ReadKept(start, wait_s), wait_s + RESPONSE_S
             )

@@ -213,6 +213,10 @@ class BatchingProducer:
         return self._produce_wait(self._publisher.taken(message))
 
     async def _produce_wait(self, message: object) -> asyncio.Future[int]:
+        """Queue a message, waiting for space if necessary. Returns the future of its publish.
+
+        A message that is not serializable is not queued, and its future has already failed.
+        """
         try:
             self._check_can_accept()
         except ProducerQueueFullError:
@@ -223,6 +227,7 @@ class BatchingProducer:
         if produced.done():
             return produced
         if is_full:
+            # Record a side effect of the calling grain's method, which is then no longer safe to retry if it fails.
             with Operation(responsible_turns(self._publisher.grain_context)):
                 await self._queue.put_when_free(produced)
         else:
@@ -435,12 +440,16 @@ class BatchingProducer:
         return 0.0 if self.config.wait_for == "delivered" and has_timed_out and left_s > RESPONSE_S else None
 
     async def _retry_delay_s(self, error: Exception, retries: int, batch: ProducerBatch) -> float | None:
-        """The delay before a failed batch is retried; None if it is not."""
+        """Return the delay before a failed batch is retried, or fail its messages and return None.
+
+        `decision` is what the application's `on_error` wants. `step` is what happens: there is no retry if all messages
+        were cancelled, or if the producer closes before the delay ends.
+        """
         decision = await self._decide(error, retries, batch.items)
         step = after_error(decision, left=len(batch.items), left_s=self._life.deadline - self._loop.time())
         if isinstance(step, RetryBatch):
             return step.after_s
-        # A batch that was to be retried has not failed permanently: the producer closes first.
+        # If a retry was wanted, report that the producer has closed, because `error` was not meant to be final.
         batch.fail(self._stopped_error(batch) if decision.action is BatchAction.RETRY else error)
         if step.stops:
             log.warning("producer stopped", topic=self.topic, error=str(error), failed=len(batch.items))

@@ -109,14 +109,16 @@ class Series(Generic[SenderT]):
         """
         initial_status, sender, lease, actor = cell._status, self.sender, cell.fence, cell._actor
         context_variables = self._context  # empty, and so false, until a handler sets one
-        is_plain_def = initial_status == RUNNING  # no other bit, so the handler is not an `async def`
+        # Besides `RUNNING`, the status has only the bits that describe the handler: none for a plain `def`, and
+        # `MAY_WAIT` for an `async def` that can suspend. Only the latter runs in a Task.
+        is_plain_def = initial_status == RUNNING
         task = asyncio.current_task() if initial_status & MAY_WAIT else None
         for message, headers in self._messages:
             if lease is not None and lease.boottime() >= lease.valid_until:
                 break  # the lease has expired, so the grain may be active elsewhere
             if cell._rare is not None:  # the actor uses optional features, such as timers or a receive timeout
                 cell._track_activity(message, headers)
-            cell._message = message
+            cell._message = message  # `cell` is also the handler's context, so this is its `context.message`
             cell._headers = headers
             result = actor.receive(cell)
             if result is not None and (type(result) is CoroutineType or is_awaitable(result)):

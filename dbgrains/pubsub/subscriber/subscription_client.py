@@ -198,9 +198,11 @@ class SubscriptionClient:
     ) -> None:
         """Subscribe a grain during its activation. If it is already subscribed, wait only briefly for the topic.
 
-        A stopping topic takes no requests while it waits for its subscribers, which may include this grain, so the two
-        would deadlock. The request therefore runs in a task, and completes even after this call has returned. It is
-        always sent: after a write with an unknown outcome, the store may have a subscription that the topic lacks.
+        This avoids a deadlock. A stopping topic may activate a subscribed grain for its last messages, and takes no
+        requests until that is done. If the grain subscribes again in `on_started`, each waits for the other.
+
+        So the request runs in a task, and `stop_waiting` lets this call return before it ends. The request is sent even
+        if the subscription is stored: after a write with an unknown outcome, the topic may still lack it.
         """
         stop_waiting = asyncio.Event()
 
@@ -230,7 +232,10 @@ class SubscriptionClient:
     # --- unsubscribe ---
 
     async def unsubscribe(self, requests: Requests, topic: str, subscriber: Any, timeout_s: float) -> bool:
-        """Completes even if the caller is cancelled: a closed WebSocket, for example, unsubscribes in that state."""
+        """Unsubscribe a function, an actor or a grain, and return whether it was subscribed.
+
+        Completes even if the caller is cancelled: a closed WebSocket, for example, unsubscribes in that state.
+        """
         runtime = self._runtime
         ticket = self._ticket(topic, subscriber, timeout_s)  # taken before the task starts, to keep the order of calls
 
@@ -249,11 +254,14 @@ class SubscriptionClient:
                     return await self._unsubscribe_own(requests, topic, who, ticket)
                 subscription = TopicSubscription(who)
                 changed = await self.send(requests, topic, ChangeSubscription(subscription, remove=True), ticket.left_s)
-                if not isinstance(who, PID) and not changed.position:  # the topic's notification may be late, or lost
+                # Reset a grain's inbox in this process now, because the topic's notification may be late or lost. A
+                # position in the response means that the grain has subscribed again, and needs its inbox.
+                if not isinstance(who, PID) and not changed.position:
                     runtime.delivery.forget(topic, subscription.local_id)
                 return changed.changed
 
-        return bool(await self._shielded(change_in_order(), topic, "unsubscribe failed", asyncio.Event()))
+        stop_waiting = asyncio.Event()  # nothing here sets it early, so this call waits for the result
+        return bool(await self._shielded(change_in_order(), topic, "unsubscribe failed", stop_waiting))
 
     async def _unsubscribe_own(
         self, requests: Requests, topic: str, pid: PID, ticket: Ticket, *, gone: bool = False

@@ -66,6 +66,10 @@ class _StreamEnd(Arrivals):
         self.end(reason)
 
     async def _read_all(self) -> None:
+        """Pass frames to the receiver until the stream ends, and wait while the receiver is paused.
+
+        Every `READ_AHEAD_S`, this takes the backlog out of grpcio, where the deadlines of requests do not run.
+        """
         now = asyncio.get_running_loop().time
         read_ahead_at = now() + READ_AHEAD_S
         try:
