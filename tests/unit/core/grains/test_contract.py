@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import json
 import subprocess
 import sys
@@ -179,6 +180,12 @@ class Painted:
 def test_classes_are_compared_structurally(theirs: Any, text: str):
     assert mismatch(shape_of(Item), shape_of(theirs)) == text
     assert bool(mismatch(shape_of(theirs), shape_of(Item))) == bool(text)
+
+
+def test_enum_may_replace_literal_in_list():
+    colours, strings = shape_of(list[enum.StrEnum("Colour", ["red"])]), shape_of(list[Literal["red"]])
+
+    assert mismatch(colours, strings) == mismatch(strings, colours) == ""
 
 
 def test_messages_compare_by_field_number_and_type():
