@@ -286,7 +286,7 @@ class ClassIndexes:
         self.versions = self.base_versions | {
             name: _version_of(self.base_versions[name], steps) for name, steps in upgraded.items()
         }
-        """The same, but the hash also covers which upgrade functions exist, because they change the indexed values."""
+        """By index name, its base version, hashed with any upgrade steps, because those change the indexed values."""
         self.all_versions = joined(self.versions.values())
         """`versions` as one string. It is stored with each record, so that a build can find the outdated records."""
         differing_bases = joined(self.base_versions[name] for name in upgraded)
