@@ -7,6 +7,7 @@ import gc
 import json
 import logging
 import os
+import signal
 import socket
 import sys
 import traceback
@@ -144,7 +145,7 @@ def _run_worker(program: str) -> int:
     if processes > 1 and cluster.provider is None:
         raise ConfigError(
             f"--workers {processes}: cluster {cluster.name!r} has one process, so each would have grains of its own; "
-            f"add redis={DEFAULT_REDIS_URL!r} or postgres=URL to Cluster(...)"
+            f'add redis=os.getenv("{REDIS_VARIABLE}") or postgres=URL to Cluster(...)'
         )
     if cluster.remote is not None:
         cluster.remote._spare_ports = processes - 1
@@ -201,6 +202,9 @@ async def _supervise(
             command.append("--dev")  # in a worker, it only affects logging
             on_ready = (await stack.enter_async_context(dev)).show
         processes = WorkerProcesses(command, workers, reports_health=health_address is not None, on_ready=on_ready)
+        # Closing the terminal must not end the embedded Redis before the members have saved. `nohup` still applies.
+        if dev is not None and signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+            asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, processes.stop)
         if health_address is not None:
             await stack.enter_async_context(serving_health(WorkersHealthApp(processes.query_ports), *health_address))
         return await processes.run(Path.cwd() if reload else None)

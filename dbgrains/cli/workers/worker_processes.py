@@ -106,11 +106,13 @@ class WorkerProcesses:
         if self._stopping.is_set():
             self._signal_all(signal.SIGKILL)
         else:
-            self._stop()
+            self.stop()
 
-    def _stop(self) -> None:
-        self._stopping.set()
-        self._signal_all(signal.SIGTERM)
+    def stop(self) -> None:
+        """Start a graceful shutdown of the workers, unless one is in progress."""
+        if not self._stopping.is_set():
+            self._stopping.set()
+            self._signal_all(signal.SIGTERM)
 
     def _signal_all(self, number: signal.Signals) -> None:
         for process in self._running:
@@ -139,7 +141,7 @@ class WorkerProcesses:
         try:
             process = await self._spawn(number, {SUPERVISOR_PIPE_VARIABLE: pipe, READY_PIPE_VARIABLE: their_end})
             self._running.add(process)
-            if self._stopping.is_set():  # `_stop` ran during the spawn, so it has missed this process
+            if self._stopping.is_set():  # `stop` ran during the spawn, so it has missed this process
                 _send(process, signal.SIGTERM)
             loop.add_reader(reports, self._read_report, process, reports)
             code = await process.wait()
@@ -181,7 +183,7 @@ class WorkerProcesses:
                 await self._wait_unless_stopping(self._changed)
             elif is_broken and may_end_command:
                 self._exit_code = _code_of_command(code)
-                self._stop()
+                self.stop()
             elif code == EXIT_DRAINED:
                 sys.stderr.write("A member was drained. It is not replaced.\n")
                 del self.query_ports[number]

@@ -1,5 +1,6 @@
 """What `dbgrains run --dev` prints, and the port of its Redis."""
 
+import signal
 import socket
 from contextlib import contextmanager
 
@@ -20,6 +21,11 @@ class Account(Grain):
 
     async def add(self) -> None:
         await self.balance.save(1)
+
+    async def add_later(self) -> int:
+        self.balance.value += 1
+        self.balance.save_later(within=600)
+        return self.balance.value
 
     async def complain(self) -> None:
         print("printed", flush=True)
@@ -65,6 +71,20 @@ async def test_errors_and_application_output_are_shown(tmp_path):
         await run("call", "account/ada", "complain", "--timeout", "30", **exported_by(line))
 
         assert command.wait_for("(?s)printed.*INFO +logged.*ValueError: raised").startswith("Ready: ")
+
+
+async def test_closing_the_terminal_stores_pending_saves(tmp_path, request):
+    inherited = signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under `nohup`
+    request.addfinalizer(lambda: signal.signal(signal.SIGHUP, inherited))
+
+    for expected in ("1", "2"):
+        with running_dev(tmp_path, "bank", "--data-dir", "data") as command:
+            variables = exported_by(command.wait_for("Ready: .*\n"))
+            _, balance, _ = await run("call", "account/ada", "add_later", "--timeout", "30", **variables)
+
+            command.process.send_signal(signal.SIGHUP)
+
+            assert (balance.strip(), command.ended()[0]) == (expected, 0)
 
 
 def test_ready_line_follows_all_joins_and_each_reload(tmp_path):
