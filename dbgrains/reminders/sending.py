@@ -144,7 +144,11 @@ async def _publish(cluster: CoreCluster, request: CallReminded, call: StoredCall
 
 
 async def _start_run(cluster: CoreCluster, request: CallReminded, workflow: GrainMethod) -> None:
-    if request.call is not None:
+    """Start a run for a job or reminder whose method is a workflow.
+
+    This package may not import `workflows`, which therefore registers its start functions as hooks.
+    """
+    if request.call is not None:  # a job, which has stored arguments
         assert cluster._hooks.start_run_of_job is not None
         await cluster._hooks.start_run_of_job(request, workflow)
         return
@@ -153,7 +157,7 @@ async def _start_run(cluster: CoreCluster, request: CallReminded, workflow: Grai
     await cluster._hooks.start_run(
         request.identity,
         _reminder_call(workflow, request.due_us),
-        key=run_key(name, request.due_us),
+        key=run_key(name, request.due_us),  # a retry for the same due time finds the same run
         timeout_s=request.timeout_s,
         headers=passed_on(request.headers),
     )

@@ -64,7 +64,7 @@ def search_for(cls: type, indexes: ClassIndexes, kind: str, conditions: Sequence
         raise TypeError(
             f"find({cls.__qualname__}): its grains are not listed. Write class {cls.__qualname__}(Grain, listed=True)"
         )
-    found = reduce(and_, conditions) if conditions else None
+    found = reduce(and_, conditions) if conditions else None  # `&` intersects the ranges of conditions on one state
     name = LISTED if found is None else found.state.name
     index = Index(encoded(kind), name, indexes.base_versions[name])
     entries = KeyRange() if found is None else found.entries

@@ -46,7 +46,11 @@ def fenced_before_start(cell: TypedCell) -> DbgrainsError:
 def method_error(
     cell: TypedCell, method: GrainMethod, error: BaseException, *, has_response: bool = False
 ) -> DbgrainsError:
-    """The error for the caller of a method that has raised `error`."""
+    """The error for the caller of a method that has raised `error`.
+
+    `InvalidValue` wraps a ready-made error about arguments or a result. The caller of a one-way method does not wait,
+    so its errors are logged.
+    """
     if isinstance(error, InvalidValue) and not method.oneway:
         if error.error.outcome is Outcome.RAN:  # an invalid result is the grain's bug, unlike invalid arguments
             about = {"identity": cell.identity}
