@@ -14,7 +14,9 @@ import typer
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, console, counted, say, show_json, table
+from dbgrains.errors import ConfigError
 from dbgrains.management.client.reminders import ask_about_failed, ask_about_reminders, read_reminders, waiting_text
+from dbgrains.reminders.job_entries import parse_job_id
 from dbgrains.reminders.messages import GiveUpReminder, ReminderGivenUp, ReminderRetried, ReminderRow, RetryReminder
 from dbgrains.reminders.schedule import from_us
 
@@ -29,6 +31,8 @@ _HELP: Final = """{summary}
 Failed entries come first, then the others by due time in UTC. A suspended job shows the signal that it waits for,
 and its deadline as the due time.
 
+An ENTRY is a job's id, or a listed grain and name in quotes: 'KIND/ID NAME'.
+
 Exits with 1 if the list has failed entries, or if --retry or --give-up finds no such entry.
 """
 
@@ -40,21 +44,26 @@ def _command(noun: Noun, summary: str) -> Callable[..., None]:
         address: Address,
         failed: Annotated[bool, typer.Option("--failed", help="Show only entries with no attempts left.")] = False,
         kind: Annotated[str, typer.Option("--kind", help="Only entries stored by, or sent to, this kind.")] = "",
-        limit: Annotated[int, typer.Option("--limit", min=0, help="Maximum number of entries; 0 for all.")] = SHOWN,
+        limit: Annotated[
+            int | None,
+            typer.Option(
+                "--limit", min=0, help=f"Maximum number of entries to list ({SHOWN} by default) or change; 0 for all."
+            ),
+        ] = None,
         retry: Annotated[
             str,
             typer.Option(
                 "--retry",
-                metavar="KIND/ID NAME",
-                help="Retry one failed entry now and reset its attempts, such as 'subscription/ada renew'.",
+                metavar="ENTRY",
+                help="Retry one failed entry now and reset its attempts.",
             ),
         ] = "",
         give_up: Annotated[
             str,
             typer.Option(
                 "--give-up",
-                metavar="KIND/ID NAME",
-                help="Remove one entry permanently. With a method as NAME, remove all outbox calls of that method.",
+                metavar="ENTRY",
+                help="Remove one entry permanently. With a listed method as its name, remove all such jobs.",
             ),
         ] = "",
         give_up_all: Annotated[
@@ -78,11 +87,14 @@ def _command(noun: Noun, summary: str) -> Callable[..., None]:
             is_good = carry_out(lambda: _give_up(address, asked), as_json=as_json)
             _show_one(asked, "Removed", noun, found=is_good, as_json=as_json)
         elif retry_all or give_up_all:
-            _change_failed(address, noun, kind, retries=retry_all, as_json=as_json)
+            _change_failed(address, noun, kind, limit or 0, retries=retry_all, as_json=as_json)
             is_good = True
         else:
-            rows = carry_out(lambda: _read(address, noun, kind, limit, failed=failed), as_json=as_json)
+            shown_max = SHOWN if limit is None else limit
+            rows, has_more = carry_out(lambda: _read(address, noun, kind, shown_max, failed=failed), as_json=as_json)
             _show_list(address, noun, rows, as_json=as_json)
+            if has_more and not as_json:
+                say("There are more. To list them all, use --limit 0.")
             is_good = not any(row.failed for row in rows)
         sys.exit(EXIT_GOOD if is_good else EXIT_PROBLEM_FOUND)
 
@@ -102,10 +114,10 @@ def _show_one(asked: RetryReminder, action: str, missing: str, *, found: bool, a
         say(f"{action} {asked.name!r} of {grain}." if found else f"{grain} has no {missing} {asked.name!r}.")
 
 
-def _change_failed(address: Address, noun: Noun, kind: str, *, retries: bool, as_json: bool) -> None:
-    """Retry or remove all failed entries."""
+def _change_failed(address: Address, noun: Noun, kind: str, limit: int, *, retries: bool, as_json: bool) -> None:
+    """Retry or remove up to `limit` failed entries, or with 0 all of them."""
     request = RetryReminder if retries else partial(GiveUpReminder, if_failed=True)
-    done, handled = carry_out(lambda: _ask_about_failed(address, noun, kind, request), as_json=as_json)
+    done, handled = carry_out(lambda: _ask_about_failed(address, noun, kind, limit, request), as_json=as_json)
     if as_json:
         show_json([_as_json(row) for row in done])
     else:
@@ -134,27 +146,38 @@ def _show_list(address: Address, noun: Noun, rows: list[ReminderRow], *, as_json
 
 
 def _parse_entry(option: str, text: str) -> RetryReminder:
-    grain, _, name = text.partition(" ")
+    try:
+        grain, name = parse_job_id(text)
+    except ConfigError:
+        grain, _, name = text.partition(" ")
     kind, slash, identity = grain.partition("/")
     if not slash or not name:
-        raise typer.BadParameter(f"{option}: got {text!r}; expected 'KIND/ID NAME', such as 'subscription/ada renew'")
+        raise typer.BadParameter(f"{option}: got {text!r}; expected 'KIND/ID NAME' in quotes, or a job's id")
     return RetryReminder(unquote(kind), unquote(identity), name, even_if_handled=True)
 
 
-async def _read(address: Address, noun: Noun, kind: str, limit: int, *, failed: bool) -> list[ReminderRow]:
+async def _read(address: Address, noun: Noun, kind: str, limit: int, *, failed: bool) -> tuple[list[ReminderRow], bool]:
+    """Return up to `limit` entries, or with 0 all of them, and whether there are more."""
+    read_max = limit + 1 if limit else 0
     async with observing(address) as observer:
-        found = await read_reminders(observer.cluster, kind, limit, failed=True, only_jobs=noun == "job")
+        found = await read_reminders(observer.cluster, kind, read_max, failed=True, only_jobs=noun == "job")
         if not failed:
-            found += await read_reminders(observer.cluster, kind, limit, failed=False, only_jobs=noun == "job")
-    return found[:limit] if limit else found
+            found += await read_reminders(observer.cluster, kind, read_max, failed=False, only_jobs=noun == "job")
+    return (found[:limit], len(found) > limit) if limit else (found, False)
 
 
 async def _ask_about_failed(
-    address: Address, noun: Noun, kind: str, request: Callable[[str, str, str], RetryReminder | GiveUpReminder]
+    address: Address,
+    noun: Noun,
+    kind: str,
+    limit: int,
+    request: Callable[[str, str, str], RetryReminder | GiveUpReminder],
 ) -> tuple[list[ReminderRow], set[ReminderRow]]:
     """Returns the entries to which the question applied, and those that were skipped for their `on_failure`."""
     async with observing(address) as observer:
         failed = await read_reminders(observer.cluster, kind, limit=0, failed=True, only_jobs=noun == "job")
+        if limit:  # a retry skips jobs with `on_failure`, so they come last, or they would use up the limit
+            failed = sorted(failed, key=lambda row: request is RetryReminder and row.is_handled)[:limit]
         done = await ask_about_failed(observer.cluster, failed, request)
     return done, {row for row in failed if row.is_handled}.difference(done)
 

@@ -45,3 +45,32 @@ async def test_jobs_omits_reminders():
         assert "1 job of shop" in output
         assert await methods("jobs", "--give-up-failed") == ["mailer/ada.send"]
         assert await methods("reminders") == ["send"]
+
+
+async def test_limit_and_id_select_the_jobs_to_remove():
+    async with EmbeddedRedis(skip_quarantine=True) as redis:
+        jobs = ("jobs", "--redis", redis.url, "--cluster", "shop", "--timeout", "30")
+        async with Cluster("shop", kinds=[Mailer], redis=redis.url) as cluster:
+            send = cluster.grain(Mailer, "ada/home").send
+            ids = [await cluster.outbox.options(key=key).call(send) for key in (None, "receipt", None, None)]
+
+            async def failed():
+                return [job for job in ids if await cluster.outbox.status(job) == "failed"]
+
+            async def all_have_failed():
+                return await failed() == ids
+
+            await until(all_have_failed, 60)
+
+            assert "There are more" in (await run(*jobs, "--limit", "3"))[1]
+            for job in ids[:2]:
+                assert (await run(*jobs, "--retry", job))[0] == 0
+            await until(all_have_failed, 60)
+            for job in ids[:2]:
+                await run(*jobs, "--give-up", job)
+            assert await failed() == ids[2:]
+            await run(*jobs, "--give-up-failed", "--limit", "1")
+            assert len(await failed()) == 1
+            assert "There are more" not in (await run(*jobs, "--limit", "1"))[1]
+
+        assert "no member of cluster 'shop' is running" in (await run(*jobs))[2]
