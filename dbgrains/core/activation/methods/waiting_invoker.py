@@ -500,7 +500,7 @@ class WaitingGrainActor(GrainActor):
         """Run `on_receive` within the turn timeout. An exception fails the message, not the grain."""
         # The grain's hook is only inspected here. Anything but an ordinary method is assumed to be able to suspend.
         hook = None if self._grain is None else self._grain.on_receive
-        can_suspend = type(hook) is not MethodType or _may_wait(hook.__func__)
+        can_suspend = type(hook) is not MethodType or _may_wait(hook.__func__)  # pyright: ignore[reportFunctionMemberAccess]
         if can_suspend:
             # Background tasks may run while the hook is suspended, and must not respond to its sender. Setting the turn
             # distinguishes them from the hook's own tasks, which inherit it.
