@@ -145,8 +145,6 @@ class _Reader:
                 history.events.append(EventSeen("timer", at))
             case Cancel():
                 history.events.append(EventSeen("cancel", at))
-            case _:
-                pass
         if entry.decision is not None:
             self._add_decision(entry.decision)
 
