@@ -152,7 +152,9 @@ def _parse_entry(option: str, text: str) -> RetryReminder:
         grain, _, name = text.partition(" ")
     kind, slash, identity = grain.partition("/")
     if not slash or not name:
-        raise typer.BadParameter(f"{option}: got {text!r}; expected 'KIND/ID NAME' in quotes, or a job's id")
+        raise typer.BadParameter(
+            f"{option}: got {text!r}; expected 'KIND/ID NAME' in quotes, such as 'subscription/ada renew', or a job id"
+        )
     return RetryReminder(unquote(kind), unquote(identity), name, even_if_handled=True)
 
 
