@@ -153,7 +153,7 @@ def _parse_entry(option: str, text: str) -> RetryReminder:
     kind, slash, identity = grain.partition("/")
     if not slash or not name:
         raise typer.BadParameter(
-            f"{option}: got {text!r}; expected 'KIND/ID NAME' in quotes, such as 'subscription/ada renew', or a job id"
+            f"{option}: got {text!r}; expected 'KIND/ID NAME', such as 'subscription/ada renew', or a job id"
         )
     return RetryReminder(unquote(kind), unquote(identity), name, even_if_handled=True)
 
