@@ -55,7 +55,7 @@ def _command(noun: Noun, summary: str) -> Callable[..., None]:
             typer.Option(
                 "--retry",
                 metavar="ENTRY",
-                help="Retry one failed entry now and reset its attempts.",
+                help="Retry one failed entry now and reset its attempts, such as 'subscription/ada renew'.",
             ),
         ] = "",
         give_up: Annotated[
