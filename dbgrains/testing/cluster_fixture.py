@@ -207,6 +207,7 @@ class ClusterFixture:
             extensions=self._extensions(),
             system=ActorSystem(self.name, ActorSystemConfig(seed=self._seed)) if self._seed is not None else None,
         )
+        cluster.system._is_development = True
         cluster.register_messages(*self._messages)
         self._parts[cluster] = parts
         return cluster

@@ -95,7 +95,7 @@ def run(
             logging.basicConfig(level=level, format=LOG_FORMAT, datefmt="%H:%M:%S")
             if dev and log_level is None:
                 logging.getLogger("dbgrains").setLevel(logging.WARNING)
-            code = _run_worker(program) if WORKER_VARIABLE in os.environ else run_member(_load(program))
+            code = _run_worker(program, is_dev=dev) if WORKER_VARIABLE in os.environ else run_member(_load(program))
     except (DbgrainsError, RedisServerError) as error:
         print(f"dbgrains run {program}: {error}", file=sys.stderr)
         code = EXIT_MISCONFIGURED
@@ -130,7 +130,7 @@ def _frames_of_program(frames: TracebackType | None) -> TracebackType | None:
     return frames
 
 
-def _run_worker(program: str) -> int:
+def _run_worker(program: str, *, is_dev: bool) -> int:
     """Run a supervised member. The exit code lets the supervisor decide whether to replace it."""
     listener, ready = _inherited_listener(), _inherited(READY_PIPE_VARIABLE)
     # A supervisor of 0.5.0, still running after an upgrade, uses stdin as this pipe.
@@ -141,6 +141,7 @@ def _run_worker(program: str) -> int:
         if isinstance(ending.code, str):
             print(ending.code, file=sys.stderr)
         return EXIT_NOT_LOADED
+    cluster.system._is_development = is_dev
     processes = int(os.environ[WORKER_VARIABLE])
     if processes > 1 and cluster.provider is None:
         raise ConfigError(
@@ -199,7 +200,7 @@ async def _supervise(
     async with AsyncExitStack() as stack:
         on_ready = None
         if dev is not None:
-            command.append("--dev")  # in a worker, it only affects logging
+            command.append("--dev")  # in a worker, it only affects logging and the checks for mistakes
             on_ready = (await stack.enter_async_context(dev)).show
         processes = WorkerProcesses(command, workers, reports_health=health_address is not None, on_ready=on_ready)
         # Closing the terminal must not end the embedded Redis before the members have saved. `nohup` still applies.

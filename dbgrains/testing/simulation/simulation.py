@@ -253,6 +253,7 @@ class _Participant:
             self.process.clock,
             draw_ulid=self._draw_ulid,
         )
+        self.system._is_development = True
         self.cluster = Cluster(
             name=NAME,
             provider=sim.registry.provider(self.process),
