@@ -76,7 +76,7 @@ def test_path_in_the_released_reference_does_not_warn(module, name):
 
 def test_moved_modules_keep_their_logger_names():
     with warnings.catch_warnings(action="ignore"):
-        modules = {old: importlib.import_module(old) for old in set(modules_of(VERSIONS[-1])) - ENDED}
+        modules = {old: importlib.import_module(old) for old in set(modules_of("0.5.0")) - ENDED}
     loggers = {one.log._standard.name for one in modules.values() if isinstance(vars(one).get("log"), Logger)}
 
     assert {name for name in loggers if name.startswith(tuple(PACKAGES.values()))} == set()
@@ -108,7 +108,7 @@ def test_facade_grain_stays_in_old_module(module, name):
 
 def test_split_modules_keep_their_definitions():
     with warnings.catch_warnings(action="ignore"):
-        modules = {importlib.import_module(old) for old in set(modules_of(VERSIONS[-1])) - ENDED}
+        modules = {importlib.import_module(old) for old in set(modules_of("0.5.0")) - ENDED}
     moved = [(module, name) for module in modules for name in names_moved_out_of(module)]
 
     assert {"TypedCell", "in_block", "LINE_MAX"} <= {name for _, name in moved}

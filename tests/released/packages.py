@@ -1,40 +1,73 @@
-"""Unpack a released version, and run processes of it."""
+"""Take a released version from the git history, and run processes of it.
+
+Without that history, a test that asks for a release is skipped. As a program, this module then fails.
+"""
 
 from __future__ import annotations
 
+import io
 import os
+import subprocess
+import sys
 import tarfile
 from pathlib import Path
+from unittest import SkipTest  # pytest honors it, and members that import this module need not load pytest
 
 ROOT = Path(__file__).parents[2]
 
-VERSIONS = ["0.1.0", "e41f445", "0.2.0", "0.3.0", "0.4.0", "0.5.0"]
+COMMITS = {
+    "0.1.0": "012d43895d3ac2fabbb8645a8b5f6e9cdf963995",
+    "e41f445": "e41f4451a84556f4e1039fecf10a78888b070799",
+    "0.2.0": "31beb793802a555d0a5fa2701b412310d49e6bc3",
+    "0.3.0": "6ae1c092aa1c954ffcf5b5c82ccae13921bbe4bf",
+    "0.4.0": "31cd4e8726060ea045a23e466773ca0aabb482f5",
+    "0.5.0": "781b629d2c8130539f690b10496abe20e8e07cee",
+    "0.6.0": "260d0d6b658cc787fda6ae41fbc9bb461f8f1ae5",
+}
+
+VERSIONS = list(COMMITS)
 """What has been released, by its version or its commit."""
 
 PREVIOUS = VERSIONS[-1]
 """The only release whose members can share a cluster with those of the checkout."""
 
+NO_HISTORY = "old releases come from the git history: use a full clone, or run `git fetch --unshallow`"
+
+_SOURCES = ("CHANGELOG.md", "README.md", "dbgrains", "docs", ":!docs/images", "protos", "tests/typing/protos")
+
+
+def has_history() -> bool:
+    """False in a shallow clone that lacks a release, in a copy without `.git`, and without git itself."""
+    try:
+        _git("rev-list", "--no-walk", *COMMITS.values())
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        return False
+    return True
+
 
 def unpack(version: str, folder: Path) -> Path:
     """The source tree of `version`, below `folder`."""
-    with tarfile.open(_archive(version)) as package:
-        package.extractall(folder, filter="data")
-    return folder / f"dbgrains-{version}"
+    tree = folder / f"dbgrains-{version}"
+    with tarfile.open(fileobj=io.BytesIO(_git("archive", _commit_of(version), *_SOURCES))) as archive:
+        archive.extractall(tree, filter="data")
+    return tree
+
+
+def text_of(version: str, path: str) -> str:
+    """Any file of the repository, as it was in `version`."""
+    return _git("cat-file", "blob", f"{_commit_of(version)}:{path}").decode()
 
 
 def pages_with_python(version: str) -> list[str]:
     """The pages of its documentation that show Python, as paths in its source tree."""
-    with tarfile.open(_archive(version)) as package:
-        pages = [member for member in package if member.name.endswith(".md")]
-        texts = {page.name.partition("/")[2]: package.extractfile(page) for page in pages}
-        return sorted(name for name, text in texts.items() if text and b"```python" in text.read())
+    found = _git("grep", "--no-color", "--files-with-matches", "```python", _commit_of(version), "--", *_SOURCES)
+    return sorted(line.partition(":")[2] for line in found.decode().splitlines() if line.endswith(".md"))
 
 
 def modules_of(version: str) -> list[str]:
     """The names of its modules, without programs (`__main__`)."""
-    with tarfile.open(_archive(version)) as package:
-        paths = [Path(member.partition("/")[2]) for member in package.getnames()]
-    modules = [path.with_suffix("") for path in paths if path.suffix == ".py" and path.parts[0] == "dbgrains"]
+    files = _git("ls-tree", "-r", "--name-only", _commit_of(version), "dbgrains").decode().splitlines()
+    modules = [Path(file).with_suffix("") for file in files if file.endswith(".py")]
     names = [path.parent if path.name == "__init__" else path for path in modules if path.name != "__main__"]
     return sorted(".".join(path.parts) for path in names)
 
@@ -45,5 +78,16 @@ def environment_of(tree: Path) -> dict[str, str]:
     return {"PYTHONPATH": os.pathsep.join([str(tree), str(ROOT)]), "PYTHONSAFEPATH": "1"}
 
 
-def _archive(version: str) -> Path:
-    return Path(__file__).with_name(f"dbgrains-{version}.tar.gz")
+def _commit_of(version: str) -> str:
+    if not has_history():
+        raise SkipTest(NO_HISTORY)
+    return COMMITS[version]
+
+
+def _git(*arguments: str) -> bytes:
+    # Without --git-dir, a copy that lies inside another repository would use that one.
+    return subprocess.run(["git", "--git-dir=.git", *arguments], cwd=ROOT, capture_output=True, check=True).stdout
+
+
+if __name__ == "__main__":
+    sys.exit(0 if has_history() else NO_HISTORY)

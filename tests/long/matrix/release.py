@@ -14,6 +14,7 @@ import tomllib
 from pathlib import Path
 
 from tests.long.matrix import packages
+from tests.released.packages import NO_HISTORY, has_history
 
 ROOT = Path(__file__).parents[3]
 DIST = ROOT / "dist"
@@ -21,6 +22,9 @@ DIST = ROOT / "dist"
 
 def main() -> int:
     """Build, check and describe the version in pyproject.toml; the exit code."""
+    if not has_history():
+        print(f"the compatibility tests cannot run here, because {NO_HISTORY}")
+        return 2
     version = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"]
     notes = notes_of(version, (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"))
     if changed := _git("status", "--porcelain"):

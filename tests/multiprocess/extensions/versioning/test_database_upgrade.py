@@ -10,6 +10,7 @@ from dbgrains import GrainError, __version__
 from dbgrains.cli.backup.file_format import check_export
 from dbgrains.core.membership.releases import all_run
 from dbgrains.testing.member_process import MemberProcess
+from dbgrains.version import major_and_minor
 from tests.multiprocess.extensions.versioning import bank_member, cards
 from tests.multiprocess.extensions.versioning.bank_member import (
     Account,
@@ -143,7 +144,7 @@ async def test_rolling_upgrade_fails_and_duplicates_nothing(database, tmp_path):
             for turn, old in enumerate(old_members):
                 payers = [f"payer-{turn}-{number}" for number in range(6)]
                 runs = [await start_payment(client, name) for name in payers]
-                assert not all_run(client.members, (0, 6))
+                assert not all_run(client.members, major_and_minor(__version__))
                 assert await old.terminate() == 0
                 await start(__version__)
                 await asyncio.gather(*(started.signal("approval", True) for started in runs))
@@ -152,6 +153,8 @@ async def test_rolling_upgrade_fails_and_duplicates_nothing(database, tmp_path):
                 await savers.make_progress()
             savers.stopped = True
 
-        await until(lambda: len(client.members) == 2 and all_run(client.members, (0, 6)), timeout=30)
+        await until(
+            lambda: len(client.members) == 2 and all_run(client.members, major_and_minor(__version__)), timeout=30
+        )
         for name, balances in savers.balances.items():
             assert await published(client, name, len(balances)) == balances
