@@ -41,7 +41,7 @@ ITSELF: Final = 2
 
 
 class Details(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The parts of an exception that 0.5.0 ignores. They may contain exceptions."""
+    """The parts of an exception that records of 0.5.0 lack. They may contain exceptions."""
 
     args: list[Any] | None = None
     attributes: dict[str, Any] = {}
@@ -62,11 +62,6 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def encode_failure(error: Exception) -> bytes:
     return msgspec.msgpack.encode(_Recorder().record(error))
-
-
-def without_details(record: bytes) -> bytes:
-    """The record from which every release makes the same copy. That has no cause, and may have another text."""
-    return msgspec.msgpack.encode(replace(msgspec.msgpack.decode(record, type=Failure), details=None))
 
 
 def subclasses_of(cls: type[E]) -> Iterator[type[E]]:

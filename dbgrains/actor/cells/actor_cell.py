@@ -27,8 +27,7 @@ from dbgrains.actor.props import Props, SpawnCall
 from dbgrains.actor.reply import Continuation, FencedReply, PassedOnReply, SharedRequest
 from dbgrains.actor.scheduler.inline import InlineCaller
 from dbgrains.actor.timers import Timers
-from dbgrains.config import check_positive
-from dbgrains.config.durations import in_seconds
+from dbgrains.config.durations import check_seconds
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StoppedError
 from dbgrains.util.tasks import new_task, task_that_cannot_exit
 
@@ -366,7 +365,7 @@ class ActorCell(LifecycleCell):
     # --- time and state
 
     def set_receive_timeout(self, seconds: float | timedelta) -> None:
-        seconds = check_positive("receive timeout", in_seconds(seconds))
+        seconds = check_seconds("receive timeout", seconds)
         if self._status & ENDED:
             return
         self.cancel_receive_timeout()

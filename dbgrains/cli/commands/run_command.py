@@ -133,8 +133,8 @@ def _frames_of_program(frames: TracebackType | None) -> TracebackType | None:
 def _run_worker(program: str, *, is_dev: bool) -> int:
     """Run a supervised member. The exit code lets the supervisor decide whether to replace it."""
     listener, ready = _inherited_listener(), _inherited(READY_PIPE_VARIABLE)
-    # A supervisor of 0.5.0, still running after an upgrade, uses stdin as this pipe.
-    pipe = _inherited(SUPERVISOR_PIPE_VARIABLE) or sys.stdin.fileno()
+    if (pipe := _inherited(SUPERVISOR_PIPE_VARIABLE)) is None:
+        raise ConfigError(f"{WORKER_VARIABLE} is set, but not by a current supervisor; unset it, or restart that one")
     try:
         cluster = _load(program)
     except SystemExit as ending:  # also the application's own, as in sys.exit("REDIS_URL is not set")

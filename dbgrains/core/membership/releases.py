@@ -14,18 +14,14 @@ from dbgrains.model.topology import Member
 from dbgrains.version import __version__, major_and_minor
 
 RELEASE_LABEL: Final = "dbgrains:release"
-"""The member's version of dbgrains. Members of 0.5.0 do not have this label."""
+"""The member's version of dbgrains."""
 
-RELEASE_LABELS: Final = {
-    RELEASE_LABEL: __version__,
-    # Members of 0.5.0 turn these features off while another member does not list them.
-    "dbgrains:features": "durable-keys find-pages jobs retry-failed run-causes run-limits scoped-cleanup",
-}
+RELEASE_LABELS: Final = {RELEASE_LABEL: __version__}
 """The labels that every member advertises."""
 
 _release_of: Final = lru_cache(maxsize=64)(major_and_minor)
 
 
 def all_run(members: Iterable[Member], release: tuple[int, int]) -> bool:
-    """True if each member runs this release or a later one, such as `all_run(topology.hosting(kind), (0, 6))`."""
-    return all(_release_of(member.labels.get(RELEASE_LABEL, "0.5.0")) >= release for member in members)
+    """True if each member runs this release or a later one, such as `all_run(topology.hosting(kind), (0, 7))`."""
+    return all(_release_of(member.labels.get(RELEASE_LABEL, "")) >= release for member in members)

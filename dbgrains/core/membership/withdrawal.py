@@ -10,11 +10,10 @@ import json
 from dataclasses import replace
 from typing import Final
 
-from dbgrains.core.membership.releases import RELEASE_LABEL
 from dbgrains.model.topology import Member, Topology
 
 WITHDRAWN_LABEL: Final = "dbgrains:withdrawn"
-"""A JSON list of the kinds that a leaving member has hosted. Members of 0.5.0 do not have this label."""
+"""A JSON list of the kinds that a leaving member has hosted."""
 
 
 def withdrawn(member: Member) -> Member:
@@ -27,6 +26,4 @@ def owners_of_kind(topology: Topology, kind: str) -> tuple[Member, ...]:
     """The members that share the identities of `kind`: its hosts, or its leaving hosts if there are no others."""
     if hosts := topology.hosting(kind):
         return hosts
-    if any(not member.kinds and RELEASE_LABEL not in member.labels for member in topology.members):
-        return ()  # a leaving member of 0.5.0 may still run such grains, and would report them to no owner
     return tuple(member for member in topology.members if kind in json.loads(member.labels.get(WITHDRAWN_LABEL, "[]")))

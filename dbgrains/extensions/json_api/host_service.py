@@ -6,13 +6,13 @@ Capabilities register a handler for each request type, such as `CallWithJson` or
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.config import Action, Right
 from dbgrains.core.cluster.service import TaskService, ask_in_turn
 from dbgrains.errors import ClusterStateError, MessageError, NoMemberForKindError, NotHereError, UnreachableError
-from dbgrains.model.topology import Member, by_age
+from dbgrains.model.topology import by_age
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
@@ -52,21 +52,10 @@ class HostService(TaskService):
         return None if action is None else Right(action, getattr(message, "kind", ""))
 
 
-async def ask_host(
-    cluster: CoreCluster,
-    request: Any,
-    reply: type[T],
-    timeout_s: float,
-    *,
-    oldest: bool = False,
-    preferred: Sequence[Member] = (),
-) -> T:
-    """Send a request to a member that hosts its kind: a random one, or with `oldest` always the oldest.
-
-    If there are `preferred` hosts, only they are asked.
-    """
+async def ask_host(cluster: CoreCluster, request: Any, reply: type[T], timeout_s: float, *, oldest: bool = False) -> T:
+    """Send a request to a member that hosts its kind: a random one, or with `oldest` always the oldest."""
     system, members = cluster.system, cluster.member_list
-    hosts = preferred or members.select(request.kind)
+    hosts = members.select(request.kind)
     error = NoMemberForKindError(f"no member hosts kind {request.kind!r:.80}; {members.describe()}")
     if oldest:
         chosen = sorted(hosts, key=lambda host: by_age(host.id))[:1]

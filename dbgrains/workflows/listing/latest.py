@@ -4,7 +4,7 @@ Each state and cause is a range of the index, and a page merges the first entrie
 the end of its entry: its time and identity. That is also the cursor, so a run keeps its place while it alternates
 between running and waiting.
 
-Members of 0.5.0 write entries without a time, and so does an index build. A listing first adds the time to these
+Version 0.5.0 wrote entries without a time, and so does an index build. A listing first adds the time to these
 entries. That changes no stored value, and activates no run.
 """
 

@@ -48,7 +48,7 @@ class ListRuns(msgspec.Struct, frozen=True):
     """A workflow without a host, whose runs are listed instead."""
     latest_first: bool = False
     since: datetime | None = None
-    """With `latest_first`, the earliest `RunRow.listed_at`. A host of 0.5.0 ignores both."""
+    """With `latest_first`, the earliest `RunRow.listed_at`."""
 
 
 class RunRow(msgspec.Struct, frozen=True):

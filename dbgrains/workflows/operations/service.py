@@ -89,7 +89,7 @@ class RunService:
         after = request.after or CURSOR_MARK
         is_first_page = after == CURSOR_MARK
         can_sort = capabilities_of(declared_state_store(cluster)).reads_inactive_grains
-        # A cursor without the mark continues an unsorted listing, such as one that a member of 0.5.0 has started.
+        # A cursor without the mark continues an unsorted listing.
         if request.latest_first and can_sort and after.startswith(CURSOR_MARK):
             try:
                 return await self._find_latest(request, workflow, size, after)

@@ -429,9 +429,9 @@ class Execution:
         return received.entry in self._recorded.rejected or was_dropped(received, self._recorded, wait, self._next_wait)
 
     def reject(self, received: Received, problem: str) -> None:
-        """Keep a signal that its wait does not return, or drop it under the rule of 0.5.0."""
+        """Keep a signal that its wait does not return, unless the journal shows that 0.5.0 has dropped it."""
         self.waits.note_undecodable(received.signal.name)
-        if received.entry in self._recorded.rejected if self._recorded else self.signals.may_keep():
+        if self._recorded is None or received.entry in self._recorded.rejected:
             self._decision.rejected.append(received.entry)
             self.signals.set_aside(received, problem)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -43,8 +43,6 @@ class _Rejected:
 
 class Signals:
     def __init__(self, findings: Findings) -> None:
-        self.may_keep: Callable[[], bool] = lambda: True
-        """False while a member of 0.5.0 may replay the run. It drops rejected signals, and cannot restore them."""
         self._findings = findings
         self._queues = defaultdict[str, asyncio.PriorityQueue[Received]](asyncio.PriorityQueue)
         self._rejected: dict[int, _Rejected] = {}
@@ -93,8 +91,7 @@ class Signals:
 
     def restorable(self) -> list[int]:
         """The entries of the rejected signals that the current code decodes."""
-        entries = [entry for entry, one in self._rejected.items() if one.problem == DECODES_NOW]
-        return entries if entries and self.may_keep() else []
+        return [entry for entry, one in self._rejected.items() if one.problem == DECODES_NOW]
 
     def restore(self, entries: Iterable[int]) -> None:
         """After an edit, the replay may not have rejected all of them."""

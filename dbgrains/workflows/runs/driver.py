@@ -18,15 +18,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.grains.method import InvalidValue
-from dbgrains.core.membership.releases import all_run
 from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, StateError, StorageUnavailableError
-from dbgrains.jobs.step_failure import without_details
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.store import idle_us_of
 from dbgrains.util.full_database import freeing_memory, is_database_full
-from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import (
     AnyInput,
     AttemptEnded,
@@ -315,7 +311,9 @@ class Driver:
         """
         execution = self._execution
         finished = self._attempts.take()
-        received = [*map(self._accept_outcome, finished.outcomes), *inputs]
+        for ended in finished.outcomes:
+            self._host.ended_attempts[ended.outcome] += 1
+        received = [*finished.outcomes, *inputs]
         if not received and (self._is_timer_due or self._can_restore_signals):
             received = [Timer()]  # timers fire, and signals are restored, only as part of an input
         await self._run_workflow_code(partial(self._deliver, received, change))  # appends entries to `change`
@@ -338,22 +336,10 @@ class Driver:
         change.abandoned_watches = self._take_abandoned_watches(execution)
         return change
 
-    def _accept_outcome(self, ended: AttemptEnded) -> AttemptEnded:
-        """Count an outcome for the metrics, and return it as the journal stores it."""
-        self._host.ended_attempts[ended.outcome] += 1
-        return replace(ended, payload=self._failure_for_replays(ended.payload)) if ended.outcome == "failed" else ended
-
     def _take_abandoned_watches(self, execution: Execution) -> list[tuple[str, str]]:
         """A blocked run keeps its watchers, because fixed code may decide to go on waiting."""
         abandoned, execution.abandoned_watches = execution.abandoned_watches, []
-        if execution.problem:
-            return []
-        return [(run_id, token) for run_id, token in abandoned if _is_upgraded(self._cell, RunName.parse(run_id).kind)]
-
-    def _failure_for_replays(self, failure: bytes) -> bytes:
-        """A member of 0.5.0 ignores the details of an error, so it would replay this run or its parent differently."""
-        members = core_cluster(self._cell.system).member_list.topology.members
-        return failure if all_run(members, (0, 6)) else without_details(failure)
+        return [] if execution.problem else abandoned
 
     def _deliver(self, inputs: Sequence[AnyInput], change: Change) -> None:
         """Add a journal entry for each input to `change`, with the method's decision if the method can run."""
@@ -405,8 +391,6 @@ class Driver:
 
     def _ended(self, record: Record, ending: Ending) -> Record:
         """Return the record of a run that ends now. Its timer becomes the time at which the run is deleted."""
-        if ending.state == "failed":
-            ending = replace(ending, payload=self._failure_for_replays(ending.payload))
         now_us = self._store.now_us
         expires_us = self._host.expiry_us(ending.state, now_us)
         record = replace(record, ending=ending, has_notified=False, problem="", is_running=False, tickets=())
@@ -494,7 +478,6 @@ class Driver:
 
     def _open_execution(self, record: Record) -> Execution:
         self._execution = self._host.new_execution(self._cell, record)
-        self._execution.signals.may_keep = partial(_is_upgraded, self._cell, self._cell.kind)
         OPEN_EXECUTIONS.add(self._cell.system.loop, self._execution)
         return self._execution
 
@@ -546,11 +529,6 @@ class Driver:
     @property
     def _is_active(self) -> bool:
         return not self._is_stopped and is_active(self._cell)
-
-
-def _is_upgraded(cell: GrainCell, workflow: str) -> bool:
-    """False while a member of 0.5.0 hosts the workflow. It can neither restore a signal nor remove a watcher."""
-    return all_run(core_cluster(cell.system).member_list.topology.hosting(workflow), (0, 6))
 
 
 async def shortened_backoffs(store: RunStore) -> Change | None:

@@ -1,13 +1,10 @@
-"""A member whose workflow has a limit if its release has `workflow.limit`."""
+"""A member whose workflow has a limit."""
 
 import asyncio
 import sys
-from contextlib import nullcontext
 
 from dbgrains import Cluster, ClusterConfig, Grain, State, run, transaction, workflow
 from dbgrains.testing.member_process import announce, parent_gone
-
-HAS_LIMIT = hasattr(workflow, "limit")
 
 
 class Dock(Grain):
@@ -20,14 +17,12 @@ class Dock(Grain):
 
     @workflow
     async def unload(self) -> int:
-        """Returns the number of limited runs that were inside the block, or 0 for a run of the old code."""
-        is_limited = HAS_LIMIT and workflow.patched("crane")
-        async with workflow.limit("crane", concurrency=1) if is_limited else nullcontext():
-            inside = await self.count(1) if is_limited else 0
+        """Returns the number of runs that were inside the block."""
+        async with workflow.limit("crane", concurrency=1):
+            inside = await self.count(1)
             await workflow.step("lift", asyncio.sleep, 0.05)
             await workflow.wait("done")
-            if is_limited:
-                await self.count(-1)
+            await self.count(-1)
         return inside
 
 

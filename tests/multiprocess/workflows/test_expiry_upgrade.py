@@ -8,7 +8,7 @@ from dbgrains.testing.member_process import MemberProcess
 from tests.multiprocess.support.databases import DATABASES, server_url
 from tests.multiprocess.workflows import expiry_member
 from tests.multiprocess.workflows.expiry_member import Quote, shop
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
 
 @pytest.mark.parametrize("database", DATABASES)
 async def test_runs_expire_through_an_upgrade_and_a_rollback(database, tmp_path):
-    old, parents = environment_of(unpack("0.5.0", tmp_path)), []
+    old, parents = environment_of(unpack(PREVIOUS, tmp_path)), []
 
     async def start_member(environment):
         member = await MemberProcess.start(

@@ -1,4 +1,4 @@
-"""Runs are listed by time during an upgrade, and 0.5.0 still finds and counts them."""
+"""Runs are listed by time during an upgrade, and the previous release still finds and counts them."""
 
 import asyncio
 import json
@@ -17,15 +17,15 @@ from dbgrains.workflows.operations.selection import Selection
 from tests.multiprocess.support.databases import DATABASES, server_url
 from tests.multiprocess.workflows import travel_member
 from tests.multiprocess.workflows.travel_member import Trip, agency
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("database", DATABASES)
-async def test_failed_runs_are_sorted_while_0_5_0_hosts_them(database, tmp_path):
-    old = environment_of(unpack("0.5.0", tmp_path))
+async def test_failed_runs_are_sorted_during_an_upgrade(database, tmp_path):
+    old = environment_of(unpack(PREVIOUS, tmp_path))
 
     async def start_member(environment):
         member = await MemberProcess.start(
@@ -37,7 +37,7 @@ async def test_failed_runs_are_sorted_while_0_5_0_hosts_them(database, tmp_path)
         """Returns the ids of the runs, latest first."""
         ids = []
         for identity in identities:
-            run = await client.grain(Trip, identity).insure.start(f"0.5.0 {__version__}")
+            run = await client.grain(Trip, identity).insure.start(f"{PREVIOUS} {__version__}")
             with pytest.raises(GrainError):
                 await run.result()
             ids.insert(0, run.id)

@@ -1,16 +1,14 @@
 """Signals that do not decode stay stored until a deployment fixes their type."""
 
 from dataclasses import dataclass
-from uuid import uuid4
 
 import pytest
 
-from dbgrains import Cluster, workflow
-from dbgrains.core.membership import releases
+from dbgrains import workflow
 from dbgrains.testing.waiting import until
 from dbgrains.workflows.operations.history import read_history
 from dbgrains.workflows.replay import signals
-from tests.unit.workflows.shop import DAY, Account, Order, deployed, effects, evict, note, reaches, start
+from tests.unit.workflows.shop import DAY, deployed, effects, evict, note, reaches, start
 
 
 @dataclass
@@ -177,16 +175,3 @@ async def test_oldest_is_dropped_at_limit(cluster, monkeypatch, caplog, limit, v
 
     await noted(run, "bob", "eve")
     assert "has dropped the oldest" in caplog.text
-
-
-async def test_signal_is_dropped_beside_older_host(monkeypatch):
-    monkeypatch.setitem(releases.RELEASE_LABELS, releases.RELEASE_LABEL, "0.5.0")
-    async with Cluster(uuid4().hex, kinds=[Account, Order]) as cluster:
-        run = await start_faulty(cluster, approve_in_loop)
-        await run.signal("approval", Approval("ada"))
-        assert (await run.status()).problem == ""
-
-        await deploy(cluster, Approval)
-        await run.signal("approval", Approval("bob"))
-
-        await noted(run, "bob")

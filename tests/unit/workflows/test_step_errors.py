@@ -9,7 +9,6 @@ from urllib.error import HTTPError, URLError
 import pytest
 
 from dbgrains import GrainError, workflow
-from dbgrains.core.membership.releases import RELEASE_LABEL
 from dbgrains.jobs.failure_copy import decode_failure, has_recorded_class
 from dbgrains.jobs.step_failure import encode_failure
 from tests.unit.workflows.shop import Account, effects, evict, note, reaches, start
@@ -133,11 +132,7 @@ async def test_group_of_step_fails_run(cluster):
         await (await start(cluster, script)).result()
 
 
-@pytest.mark.parametrize(
-    ("release", "expected"),
-    [("0.5.0", ["[Errno 2] missing", "None"]), ("0.6.0", ["[Errno 2] missing: 'label.pdf'", "17"])],
-)
-async def test_copy_depends_on_release_of_members_at_the_failure(cluster, monkeypatch, release, expected):
+async def test_replay_keeps_text_and_cause(cluster):
     async def ship():
         raise FileNotFoundError(2, "missing", "label.pdf") from KeyError(17)
 
@@ -149,12 +144,9 @@ async def test_copy_depends_on_release_of_members_at_the_failure(cluster, monkey
         await workflow.wait("continue")
         return seen
 
-    [member] = cluster.members
-    with monkeypatch.context() as patch:
-        patch.setitem(member.labels, RELEASE_LABEL, release)
-        run = await start(cluster, script)
-        await reaches(run, "waiting")
+    run = await start(cluster, script)
+    await reaches(run, "waiting")
     await evict(cluster)
     await run.signal("continue")
 
-    assert await run.result() == expected
+    assert await run.result() == ["[Errno 2] missing: 'label.pdf'", "17"]

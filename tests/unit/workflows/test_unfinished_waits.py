@@ -2,14 +2,12 @@
 
 import asyncio
 from contextlib import suppress
-from uuid import uuid4
 
 import pytest
 
-from dbgrains import Cluster, workflow
-from dbgrains.core.membership import releases
+from dbgrains import workflow
 from dbgrains.testing.waiting import until
-from tests.unit.workflows.shop import DAY, Account, Order, effects, evict, gates, note, reaches, start
+from tests.unit.workflows.shop import DAY, Order, effects, evict, gates, note, reaches, start
 
 
 async def start_child(cluster):
@@ -58,17 +56,6 @@ async def test_cancellation_leaves_no_watcher(cluster):
     await cluster.reminders.pass_time(DAY)
 
     assert await watchers_of(child) == ()
-
-
-async def test_older_host_is_not_asked_to_remove_watcher(monkeypatch):
-    monkeypatch.setitem(releases.RELEASE_LABELS, releases.RELEASE_LABEL, "0.5.0")
-    async with Cluster(uuid4().hex, kinds=[Account, Order]) as cluster:
-        child = await start_child(cluster)
-        await start(cluster, poll)
-
-        await cluster.reminders.pass_time(2 * DAY)
-
-        assert len(await watchers_of(child)) == 1
 
 
 @pytest.mark.parametrize("cancels", [False, True])

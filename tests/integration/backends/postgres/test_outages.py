@@ -30,7 +30,7 @@ from dbgrains.asgi.grains import http_status
 from dbgrains.pubsub.messages import describe
 from dbgrains.remote.failure import decode_failure, encode_failure
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
@@ -231,7 +231,7 @@ async def test_run_resends_call_after_conflict(cluster, condition):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("condition", CONFLICTS)
-async def test_conflict_is_outage_for_0_5_0(cluster, condition, tmp_path):
+async def test_conflict_is_outage_for_previous_release(cluster, condition, tmp_path):
     faults.append(failing_once_with(condition))
     with pytest.raises(GrainError) as raised:
         await cluster.grain(Ledger, "a").add()
@@ -239,13 +239,13 @@ async def test_conflict_is_outage_for_0_5_0(cluster, condition, tmp_path):
     old = await asyncio.to_thread(
         subprocess.run,
         [sys.executable, "-c", DECODE_FAILURE, encode_failure(1, raised.value).SerializeToString().hex()],
-        env=os.environ | environment_of(unpack("0.5.0", tmp_path)),
+        env=os.environ | environment_of(unpack(PREVIOUS, tmp_path)),
         cwd=tmp_path,
         capture_output=True,
         text=True,
     )
 
-    assert old.stdout.split() == ["StorageUnavailableError", "True"], old.stderr
+    assert old.stdout.split() == [CONFLICTS[condition], "True"], old.stderr
 
 
 async def test_topics_see_conflict_as_outage(cluster):

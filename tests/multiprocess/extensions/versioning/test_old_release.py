@@ -1,4 +1,4 @@
-"""Processes of 0.4.0 and of the checkout reject each other with the upgrade advice. The running cluster survives."""
+"""Processes that are two releases apart reject each other with the upgrade advice. The running cluster survives."""
 
 import re
 from contextlib import AsyncExitStack
@@ -11,16 +11,16 @@ from tests.multiprocess.extensions.versioning import bank_member
 from tests.multiprocess.extensions.versioning.bank_member import bank, deposit
 from tests.multiprocess.support.commands import run
 from tests.multiprocess.support.databases import DATABASES, server_url
-from tests.released.packages import PREVIOUS, environment_of, unpack
+from tests.released.packages import PREVIOUS, VERSIONS, environment_of, unpack
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(180)]
 
-ADVICE = r"older than 0\.5\.0.*Upgrade all members and clients one release at a time, or stop them all"
+ADVICE = rf"older than {PREVIOUS}.*Upgrade all members and clients one release at a time, or stop them all"
 
 
 @pytest.fixture(scope="module")
 def old(tmp_path_factory):
-    return environment_of(unpack("0.4.0", tmp_path_factory.mktemp("released")))
+    return environment_of(unpack(VERSIONS[-2], tmp_path_factory.mktemp("released")))
 
 
 def start_member(environment, database, url):
