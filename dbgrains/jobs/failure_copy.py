@@ -1,15 +1,17 @@
-"""Rebuilds an exception from its journal record (`step_failure`).
+"""Rebuilds an exception from its journal record (`failure_record`).
 
 Unlike with pickle, that imports nothing and calls no constructor of the application.
 
 The record alone determines its copy, because a journal may have steps with the copy's text as an argument. So a record
-without `Details`, as 0.5.0 writes it, gives the same copy as in that release, even if its text is wrong.
+without `Details`, as 0.5.0 writes it, gives the same copy as in that release, even if its text is wrong. Likewise,
+a record of 0.6.0 has no printed values, so its copy may need a subclass for the right text.
 """
 
 from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from enum import Enum
 from functools import cached_property, lru_cache
 from inspect import getattr_static
 from typing import Any, Final, TypeVar, cast
@@ -18,10 +20,21 @@ import msgspec
 from msgspec.msgpack import Ext
 from msgspec.structs import replace
 
-from dbgrains.jobs.step_failure import ITSELF, Details, Failure, name_of, slots_in, subclasses_of
+from dbgrains.jobs.failure_record import (
+    ENUM,
+    ITSELF,
+    PLACEHOLDER,
+    TUPLE,
+    Details,
+    Failure,
+    name_of,
+    slots_in,
+    subclasses_of,
+)
 from dbgrains.jobs.validation_errors import is_pydantic_error, new_pydantic_error
 from dbgrains.remote.failure import cut_text
 from dbgrains.serialization.stored import decode_stored
+from dbgrains.util.failure_text import Placeholder
 
 E = TypeVar("E", bound=BaseException)
 
@@ -29,7 +42,16 @@ _FAILURE: Final = msgspec.msgpack.Decoder(Failure)
 
 
 def decode_failure(record: bytes) -> Exception:
-    return _Copier().decode(record, Exception)
+    failure = _decode(record)
+    return _Copier(uses_printed=failure.uses_printed).rebuild(failure, Exception)
+
+
+def text_of_copy(cls: type[BaseException], failure: Failure) -> str | None:
+    """The text of a copy that has exactly this class. None if it cannot be created or printed."""
+    with suppress(Exception):  # the application's code
+        stored = _decode(msgspec.msgpack.encode(failure))  # which turns a StrEnum into a string, for example
+        return cut_text(str(_Copier(uses_printed=True).copy(cls, stored)))
+    return None
 
 
 def has_recorded_class(error: Exception, record: bytes) -> bool:
@@ -69,14 +91,16 @@ class _Verbatim(_Printable):
 class _Copier:
     """Rebuilds one exception from its stored record, including the exceptions inside it, such as its cause."""
 
-    def decode(self, record: bytes, base: type[E]) -> E:
-        failure = decode_stored(_FAILURE, record, "the record of an exception")
+    def __init__(self, *, uses_printed: bool) -> None:
+        self._uses_printed = uses_printed
+
+    def rebuild(self, failure: Failure, base: type[E]) -> E:
         for cls in map(self._class_named, failure.classes):
             # A class in C may need other arguments, and a metaclass may reject the subclass.
             with suppress(TypeError if failure.details is None else Exception):
                 if cls is not None and issubclass(cls, base):
                     return self._printable_copy(cls, failure)
-        return self._copy(base, replace(failure, details=None))
+        return self.copy(base, replace(failure, details=None, printed=None))
 
     def _class_named(self, name: str) -> type | None:
         """Most classes are attributes of their modules. Only the others need a search among all exception classes."""
@@ -94,12 +118,12 @@ class _Copier:
         Its `__str__` may need an attribute that was not recorded. The copy then gets a subclass that uses the recorded
         error message instead.
         """
-        error = self._copy(cls, failure)
+        error = self.copy(cls, failure)
         if not _is_printable(error, failure):
             # `_Verbatim` always prints the recorded message. A record of 0.5.0 has no details, and must print as in
             # that release: `_Printable` uses the message only if the class's own method raises.
             mixin = _Printable if failure.details is None else _Verbatim
-            error = self._copy(_subclass_with(mixin, cast("type", cls)), failure)
+            error = self.copy(_subclass_with(mixin, cast("type", cls)), failure)
             vars(error)["_recorded_text"] = failure.text
         try:
             getattr(error, "__notes__", None)  # as `traceback` does
@@ -107,13 +131,16 @@ class _Copier:
             vars(error)["__notes__"] = []
         return error
 
-    def _copy(self, cls: type[E], failure: Failure) -> E:
+    def copy(self, cls: type[E], failure: Failure) -> E:
         """Create an instance of `cls` with the recorded data, and run no constructor or setter of the application.
 
         `failure` has the plain arguments and attributes. Its `details` add the slots, the cause, and the values that
         contain other exceptions. Records of 0.5.0 have no details, and must give the same copy as in that release.
         """
         details = failure.details or Details()
+        if self._uses_printed and (printed := failure.printed) is not None:
+            attributes, slots = details.attributes | printed.attributes, details.slots | printed.slots
+            details = Details(printed.args or details.args, attributes, slots, details.cause)
         args = failure.args if details.args is None else self._restore(details.args, None)
         if failure.details is not None and is_pydantic_error(cls):  # its data cannot be assigned
             error = new_pydantic_error(cls, details.attributes)
@@ -133,12 +160,28 @@ class _Copier:
     def _restore(self, value: Any, owner: BaseException | None) -> Any:
         """Undo the conversion of a recorded value."""
         if isinstance(value, Ext):
-            return owner if value.code == ITSELF else self.decode(bytes(value.data), BaseException)
+            return self._restore_extension(value.code, bytes(value.data), owner)
         if isinstance(value, list):
             return [self._restore(item, owner) for item in value]
         if isinstance(value, dict):
             return {key: self._restore(item, owner) for key, item in value.items()}
         return value
+
+    def _restore_extension(self, code: int, data: bytes, owner: BaseException | None) -> object:
+        if code == TUPLE:
+            return tuple(self._restore(msgspec.msgpack.decode(data), owner))
+        if code == PLACEHOLDER:
+            return Placeholder(data.decode())
+        if code == ENUM:
+            name, value = msgspec.msgpack.decode(data)
+            cls = self._class_named(name)
+            members = cls if cls is not None and issubclass(cls, Enum) else ()
+            return next((member for member in members if member.value == value), value)
+        return owner if code == ITSELF else self.rebuild(_decode(data), BaseException)
+
+
+def _decode(record: bytes) -> Failure:
+    return decode_stored(_FAILURE, record, "the record of an exception")
 
 
 def _is_printable(error: BaseException, failure: Failure) -> bool:

@@ -1,28 +1,29 @@
 """The journal record of an exception, from which a replay raises an equivalent one (`failure_copy`).
 
 A record has class names, plain data, and the records of the exceptions that it refers to, such as its cause. Other
-attributes and the traceback are omitted.
+attributes and the traceback are omitted. If the exception prints another object, as `KeyError(uuid)` does, the record
+also has that object's text.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from types import MemberDescriptorType
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from enum import Enum
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec.msgpack import Ext
 from msgspec.structs import replace
 
-from dbgrains.errors import DbgrainsError, Outcome
+from dbgrains.errors import DbgrainsError
+from dbgrains.jobs.failure_copy import text_of_copy
+from dbgrains.jobs.failure_record import ENUM, ITSELF, NESTED, PLACEHOLDER, TUPLE, Details, Failure, name_of, slots_in
 from dbgrains.jobs.validation_errors import is_pydantic_error, other_attributes
 from dbgrains.remote.failure import cut_text
 from dbgrains.renamed import moved_to_sibling
 from dbgrains.util.failure_text import text_of
 from dbgrains.util.visible_text import escape_surrogates
-
-E = TypeVar("E", bound=BaseException)
 
 VALUE_BYTES_MAX: Final = 16_000
 """Larger plain arguments and attributes are omitted."""
@@ -34,44 +35,9 @@ DEPTH_MAX: Final = 5
 NESTED_MAX: Final = 500
 """The limits for the exceptions inside a record."""
 
-NESTED: Final = 1
-"""The MessagePack extension type of an exception in `Details`. Its data is a record."""
-ITSELF: Final = 2
-"""The extension type of an exception in one of its own attributes, as in the `error_list` of Django's errors."""
-
-
-class Details(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The parts of an exception that records of 0.5.0 lack. They may contain exceptions."""
-
-    args: list[Any] | None = None
-    attributes: dict[str, Any] = {}
-    slots: dict[str, Any] = {}
-    """The attributes outside `__dict__`, such as the `filename` of an OSError."""
-    cause: Any = None
-
-
-class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
-    classes: list[str]
-    """The class and its bases. A replay uses the first one that its process can instantiate."""
-    text: str
-    args: list[Any] | None
-    attributes: dict[str, Any]
-    outcome: Outcome | None
-    details: Details | None = None
-
 
 def encode_failure(error: Exception) -> bytes:
-    return msgspec.msgpack.encode(_Recorder().record(error))
-
-
-def subclasses_of(cls: type[E]) -> Iterator[type[E]]:
-    yield cls
-    for subclass in type.__subclasses__(cls):
-        yield from subclasses_of(subclass)
-
-
-def name_of(cls: type) -> str:
-    return f"{cls.__module__}.{cls.__qualname__}"
+    return msgspec.msgpack.encode(replace(_Recorder().record(error), uses_printed=True))
 
 
 def _plain_record(error: BaseException) -> Failure:
@@ -102,10 +68,44 @@ class _Recorder:
         args = self._recordable({"args": _args_of(error)}).get("args") if failure.args is None else None
         attributes = other_attributes(error, failure.attributes)
         details = Details(args, self._recordable(attributes, error), self._recordable(_slots_of(error)), cause)
+        failure = replace(failure, details=details)
+        printed = self._printed_values(error, failure)
         self._path.pop()
-        return replace(failure, details=details)
+        return replace(failure, printed=printed)
 
-    def _recordable(self, values: Mapping[str, object], owner: BaseException | None = None) -> dict[str, Any]:
+    def _printed_values(self, error: BaseException, failure: Failure) -> Details | None:
+        """The fewest further values with which a copy has the right text. None if it needs none, or none suffice.
+
+        Only the class knows what it prints, so this tries a copy with all values, and then without each of them.
+        """
+
+        def has_text(printed: Details) -> bool:
+            return text_of_copy(type(error), replace(failure, printed=printed)) == failure.text
+
+        text = text_of_copy(type(error), failure)
+        if text == failure.text:
+            return None
+        # An attribute without which the class cannot print stays missing. A handler that compares it then fails,
+        # whereas with a placeholder it would silently take a wrong branch.
+        attributes = {} if text is None else vars(error)
+        printed = Details(
+            self._recordable({"args": _args_of(error)}, text=failure.text).get("args"),
+            self._recordable(attributes, error, text=failure.text),
+            self._recordable({} if text is None else _slots_of(error), text=failure.text),
+        )
+        if not has_text(printed):
+            return None
+        for values in (printed.attributes, printed.slots):
+            for name in list(values):
+                value = values.pop(name)
+                if not has_text(printed):
+                    values[name] = value
+        without_args = replace(printed, args=None)
+        return without_args if has_text(without_args) else printed
+
+    def _recordable(
+        self, values: Mapping[str, object], owner: BaseException | None = None, *, text: str | None = None
+    ) -> dict[str, Any]:
         """Convert an exception's named values to storable data, and omit those that are not plain data.
 
         `owner` is that exception, if the values may refer back to it, as the `error_list` of Django's errors does.
@@ -116,26 +116,34 @@ class _Recorder:
         for name, value in values.items():
             with suppress(TypeError, OverflowError, RecursionError):
                 nested_before = self._nested_count
-                converted = self._convert(value, owner)  # increments `_nested_count` for each exception in `value`
+                converted = self._convert(value, owner, text)  # increments `_nested_count` for each exception
                 has_errors = self._nested_count > nested_before or is_pydantic_error(type(owner))
                 bytes_max = DETAIL_BYTES_MAX if has_errors else VALUE_BYTES_MAX
                 if _is_plain(name) and len(msgspec.msgpack.encode(converted)) <= bytes_max:
                     found[name] = converted
         return found
 
-    def _convert(self, value: Any, owner: BaseException | None) -> Any:
-        """Replace exceptions with extension types, and escape strings. Raises TypeError for anything else not plain."""
+    def _convert(self, value: Any, owner: BaseException | None, text: str | None) -> Any:
+        """Replace exceptions with extension types, and escape strings. Raises TypeError for anything else not plain.
+
+        With the exception's `text`, the result prints like `value`: tuples stay tuples, and objects get placeholders.
+        """
         cls = type(value)
         if issubclass(cls, BaseException):
             return Ext(ITSELF, b"") if value is owner else self._nested(value)
         if cls is str:
             return escape_surrogates(value)
         if cls is list or cls is tuple:
-            return [self._convert(item, owner) for item in value]
+            items = [self._convert(item, owner, text) for item in value]
+            return items if cls is list or text is None else Ext(TUPLE, msgspec.msgpack.encode(items))
         if cls is dict and all(type(key) in (str, int) for key in value):
-            return {self._convert(key, owner): self._convert(item, owner) for key, item in value.items()}
+            return {self._convert(key, owner, text): self._convert(item, owner, text) for key, item in value.items()}
         if cls is not float and (cls is Ext or not _is_plain(value)):  # NaN differs from itself
-            raise TypeError(f"a {cls.__name__} is not plain data")
+            if text is None:
+                raise TypeError(f"a {cls.__name__} is not plain data")
+            return _placeholder(value, text)
+        if text is not None and issubclass(cls, Enum):  # handlers compare it, so a placeholder would not do
+            return Ext(ENUM, msgspec.msgpack.encode((name_of(cls), value)))
         return value
 
     def _nested(self, error: BaseException) -> Ext:
@@ -144,6 +152,16 @@ class _Recorder:
         if is_cycle or len(self._path) > DEPTH_MAX or self._nested_count > NESTED_MAX:
             raise TypeError("the exception contains itself, or too many others")
         return Ext(NESTED, msgspec.msgpack.encode(self.record(error)))
+
+
+def _placeholder(value: object, text: str) -> Ext | str:
+    """Record only what the exception's `text` shows of `value`, because the rest may be secret."""
+    with suppress(Exception):  # the application's code
+        if (shown := repr(value)) in text:
+            return Ext(PLACEHOLDER, shown.encode())
+        if (shown := str(value)) in text:
+            return shown
+    return "..."
 
 
 def _args_of(error: BaseException) -> list[Any]:
@@ -160,17 +178,6 @@ def _slots_of(error: BaseException) -> dict[str, object]:
     return values
 
 
-def slots_in(cls: type) -> dict[str, MemberDescriptorType]:
-    """The slots that a copy does not get from its arguments."""
-    return {
-        name: slot
-        for base in reversed(cls.__mro__)
-        if base not in (BaseException, BaseExceptionGroup)
-        for name, slot in vars(base).items()
-        if type(slot) is MemberDescriptorType
-    }
-
-
 def _is_plain(value: object) -> bool:
     with suppress(Exception):  # `==` of the application's objects may raise anything
         payload = msgspec.msgpack.encode(value)
@@ -179,4 +186,6 @@ def _is_plain(value: object) -> bool:
 
 
 if not TYPE_CHECKING:
-    __getattr__ = moved_to_sibling(__name__, decode_failure="failure_copy", has_recorded_class="failure_copy")
+    __getattr__ = moved_to_sibling(
+        __name__, decode_failure="failure_copy", has_recorded_class="failure_copy", subclasses_of="failure_record"
+    )

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.errors import GrainError
-from dbgrains.jobs.step_failure import encode_failure, subclasses_of
+from dbgrains.jobs.failure_record import subclasses_of
+from dbgrains.jobs.step_failure import encode_failure
 from dbgrains.reminders.rules import PAUSE_MAX_S, PAUSE_MIN_S
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.bugs import is_bug

@@ -26,6 +26,7 @@ from dbgrains.jobs.step_function import SCALARS, StepFunction
 from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_digest
 from dbgrains.state.encoding.codec import StateCodec
 from dbgrains.util.failure import is_exit_by_signal
+from dbgrains.util.failure_text import Placeholder
 from dbgrains.util.tasks import is_cancelled
 from dbgrains.workflows.replay.execution import OutsideMethodError
 from dbgrains.workflows.replay.matching import Signature, digest_of
@@ -179,7 +180,7 @@ def _signature_of(name: str, call: partial[Any]) -> Signature:
     def as_data(value: Any) -> object:
         if isinstance(value, GrainReference):
             return str(value.cluster_identity)
-        if isinstance(value, PurePath):
+        if isinstance(value, PurePath | Placeholder):
             return str(value)
         if hasattr(type(value), "model_dump"):  # a default, such as a new UUID, may differ in each replay
             return value.model_dump(exclude_unset=True)

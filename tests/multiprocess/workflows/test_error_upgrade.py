@@ -1,4 +1,4 @@
-"""A run of 0.5.0 that has passed the text of an error to a step continues after an upgrade."""
+"""A run that has passed the class and text of an error to a step continues after an upgrade."""
 
 import os
 import subprocess
@@ -10,7 +10,7 @@ from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.released.packages import environment_of, unpack
 
 PROGRAM = """
-import asyncio, sys, pydantic
+import asyncio, decimal, sys, pydantic
 from dbgrains import *
 
 def parse() -> None:
@@ -18,6 +18,9 @@ def parse() -> None:
 
 def read() -> None:
     raise FileNotFoundError(2, "missing", "label.pdf") from KeyError(17)
+
+def look_up() -> None:
+    raise KeyError(decimal.Decimal(7))
 
 async def report(text: str) -> str:
     return text
@@ -27,11 +30,13 @@ class Order(Grain):
     async def fulfil(self) -> list[str]:
         texts = []
         for _ in range(2):
-            for function in (parse, read):
+            for function in (parse, read, look_up):
                 try:
                     await workflow.options(attempts=1).step("try", function)
                 except Exception as error:
                     text = f"{type(error).__name__}: {str(error)[:30]} from {error.__cause__}"
+                    if function is look_up:
+                        text = f"{type(error) is KeyError} {error} {error!r}"
                     texts.append(await workflow.step("report", report, text))
             await workflow.wait("continue")
         return texts
@@ -57,14 +62,23 @@ def output_of(dsn, release, environment):
     return [line.removeprefix("> ") for line in output.splitlines() if line.startswith("> ")]
 
 
-@pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
-def test_only_errors_after_upgrade_keep_text_and_cause(tmp_path):
-    with PostgresServer() as server:
-        output_of(server.dsn, "old", environment_of(unpack("0.5.0", tmp_path)))
+DETAILED = ["ValidationError: 1 validation error for int", "FileNotFoundError: [Errno 2] missing: 'label.pdf' from 17"]
+COPIES = {
+    "0.5.0": [
+        "ValueError:  from None",
+        "FileNotFoundError: [Errno 2] missing from None",
+        """True "Decimal('7')" KeyError("Decimal('7')")""",
+    ],
+    "0.6.0": [*DETAILED, """False Decimal('7') KeyError("Decimal('7')")"""],
+}
 
-        assert output_of(server.dsn, "new", {}) == [
-            "ValueError:  from None",
-            "FileNotFoundError: [Errno 2] missing from None",
-            "ValidationError: 1 validation error for int",
-            "FileNotFoundError: [Errno 2] missing: 'label.pdf' from 17",
-        ]
+
+@pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
+@pytest.mark.parametrize("release", COPIES)
+def test_errors_before_upgrade_replay_as_they_ran(release, tmp_path):
+    with PostgresServer() as server:
+        output_of(server.dsn, "old", environment_of(unpack(release, tmp_path)))
+
+        texts = output_of(server.dsn, "new", {})
+
+    assert texts == [*COPIES[release], *DETAILED, "True Decimal('7') KeyError(Decimal('7'))"]

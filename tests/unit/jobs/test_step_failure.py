@@ -2,24 +2,30 @@
 
 import gc
 import json
+import pickle
 import subprocess
 import sys
 import traceback
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
+from http import HTTPStatus
 from importlib import import_module
+from pathlib import Path
 from random import Random
 from urllib.error import URLError
+from uuid import UUID
 
 import pydantic
 import pytest
 from django.core.exceptions import ValidationError
 from django.utils.functional import lazystr
+from sqlalchemy.exc import IntegrityError
 
 from dbgrains import GrainError
 from dbgrains.jobs.failure_copy import decode_failure
-from dbgrains.jobs.step_failure import DEPTH_MAX, encode_failure, subclasses_of
+from dbgrains.jobs.failure_record import subclasses_of, without_printed
+from dbgrains.jobs.step_failure import DEPTH_MAX, encode_failure
 from dbgrains.remote.failure import cut_text
 from dbgrains.util.failure_text import text_of
 
@@ -92,6 +98,47 @@ def test_class_that_its_module_lacks_is_found():
         pass
 
     assert type(copy_of(LocalError("no"))) is LocalError
+
+
+class LimitError(Exception):
+    def __str__(self):
+        return f"{self.args[0]} is above {self.args[1]!r}"
+
+
+PRINTING_OBJECTS = {
+    "uuid": KeyError(UUID(int=7)),
+    "tuple": KeyError(("eu", 7)),
+    "enum": KeyError(HTTPStatus.GONE),
+    "set": KeyError(frozenset({1})),
+    "pair": ValueError("outside", (1, 2)),
+    "path": FileNotFoundError(2, "missing", Path("label.pdf")),
+    "own text": LimitError(Decimal(2), Decimal(1)),
+    "row": IntegrityError("INSERT", (1, "ada"), ValueError("duplicate")),
+    "named row": IntegrityError("INSERT", {"id": UUID(int=7)}, ValueError("duplicate")),
+    "rows": IntegrityError("INSERT", [(UUID(int=n),) for n in range(30)], ValueError("duplicate"), ismulti=True),
+}
+
+
+@pytest.mark.parametrize("error", PRINTING_OBJECTS.values(), ids=PRINTING_OBJECTS)
+def test_error_that_prints_objects_keeps_class_and_text(error):
+    copy, record = copy_of(error), encode_failure(ExceptionGroup("all", [error]))
+
+    for one in (copy, copy_of(copy), pickle.loads(pickle.dumps(copy)), decode_failure(record).exceptions[0]):
+        assert (type(one), str(one)) == (type(error), str(error))
+    assert type(decode_failure(without_printed(record)).exceptions[0]) is not type(error)
+
+
+def test_printed_enum_can_be_compared():
+    assert copy_of(KeyError(HTTPStatus.GONE)).args == (HTTPStatus.GONE,)
+
+
+def test_record_has_no_object_that_the_text_hides():
+    error = LimitError(Decimal(2), Decimal(1), Path("secret"))
+    lookup = error.__cause__ = KeyError(UUID(int=7))
+    lookup.login = ("secret", object())
+
+    assert b"secret" not in encode_failure(error)
+    assert not hasattr(copy_of(lookup), "login")
 
 
 def test_os_error_keeps_file_name():

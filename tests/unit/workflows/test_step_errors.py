@@ -5,10 +5,12 @@ import io
 import traceback
 from types import SimpleNamespace
 from urllib.error import HTTPError, URLError
+from uuid import UUID
 
 import pytest
 
-from dbgrains import GrainError, workflow
+from dbgrains import GrainError, __version__, workflow
+from dbgrains.core.membership.releases import RELEASE_LABEL
 from dbgrains.jobs.failure_copy import decode_failure, has_recorded_class
 from dbgrains.jobs.step_failure import encode_failure
 from tests.unit.workflows.shop import Account, effects, evict, note, reaches, start
@@ -150,3 +152,27 @@ async def test_replay_keeps_text_and_cause(cluster):
     await run.signal("continue")
 
     assert await run.result() == ["[Errno 2] missing: 'label.pdf'", "17"]
+
+
+@pytest.mark.parametrize(("release", "is_exact"), [("0.6.0", False), (__version__, True)])
+async def test_class_depends_on_release_of_members_at_the_failure(cluster, monkeypatch, release, is_exact):
+    async def ship():
+        raise KeyError(UUID(int=7))
+
+    async def script(_):
+        try:
+            await workflow.options(attempts=1).step("ship", ship)
+        except KeyError as copy:
+            seen = await workflow.step("report", note, [type(copy) is KeyError, str(copy)])
+        await workflow.wait("continue")
+        return seen
+
+    [member] = cluster.members
+    with monkeypatch.context() as patch:
+        patch.setitem(member.labels, RELEASE_LABEL, release)
+        run = await start(cluster, script)
+        await reaches(run, "waiting")
+    await evict(cluster)
+    await run.signal("continue")
+
+    assert await run.result() == [is_exact, repr(UUID(int=7))]

@@ -1,0 +1,75 @@
+"""The format of an exception in a journal. `step_failure` writes it, and `failure_copy` reads it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from types import MemberDescriptorType
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from dbgrains.errors import Outcome
+
+E = TypeVar("E", bound=BaseException)
+
+NESTED: Final = 1
+"""The MessagePack extension type of an exception in `Details`. Its data is a record."""
+ITSELF: Final = 2
+"""The extension type of an exception in one of its own attributes, as in the `error_list` of Django's errors."""
+TUPLE: Final = 3
+"""The extension type of a tuple in `Failure.printed`. Elsewhere, a tuple becomes a list."""
+PLACEHOLDER: Final = 4
+"""The extension type of an object in `Failure.printed`. Its data is the object's `repr`."""
+ENUM: Final = 5
+"""The extension type of an IntEnum or StrEnum in `Failure.printed`. Its data is its class's name and its value."""
+
+
+class Details(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The parts of an exception that records of 0.5.0 lack. They may contain exceptions."""
+
+    args: list[Any] | None = None
+    attributes: dict[str, Any] = {}
+    slots: dict[str, Any] = {}
+    """The attributes outside `__dict__`, such as the `filename` of an OSError."""
+    cause: Any = None
+
+
+class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
+    classes: list[str]
+    """The class and its bases. A replay uses the first one that its process can instantiate."""
+    text: str
+    args: list[Any] | None
+    attributes: dict[str, Any]
+    outcome: Outcome | None
+    details: Details | None = None
+    printed: Details | None = None
+    """Values that override `details`, so that the class prints the recorded text. Since 0.7.0."""
+    uses_printed: bool = False
+    """In the outermost record: whether `printed` applies, there and in the records inside it."""
+
+
+def without_printed(record: bytes) -> bytes:
+    """The record from which this release makes the same copy as 0.6.0."""
+    return msgspec.msgpack.encode(replace(msgspec.msgpack.decode(record, type=Failure), uses_printed=False))
+
+
+def subclasses_of(cls: type[E]) -> Iterator[type[E]]:
+    yield cls
+    for subclass in type.__subclasses__(cls):
+        yield from subclasses_of(subclass)
+
+
+def name_of(cls: type) -> str:
+    return f"{cls.__module__}.{cls.__qualname__}"
+
+
+def slots_in(cls: type) -> dict[str, MemberDescriptorType]:
+    """The slots that a copy does not get from its arguments."""
+    return {
+        name: slot
+        for base in reversed(cls.__mro__)
+        if base not in (BaseException, BaseExceptionGroup)
+        for name, slot in vars(base).items()
+        if type(slot) is MemberDescriptorType
+    }
