@@ -18,7 +18,10 @@ USER = "demo"  # take it from your authentication
 def new_cluster() -> Cluster:
     kinds = [Conversation.kind(idle_timeout_s=300), Wallet.kind(idle_timeout_s=300)]
     return Cluster(
-        "agent", kinds=kinds, postgres=os.environ.get("DBGRAINS_POSTGRES"), redis=os.environ.get("DBGRAINS_REDIS")
+        "agent",
+        kinds=kinds,
+        postgres=os.environ.get("DBGRAINS_POSTGRES") or os.environ.get("AGENT_POSTGRES"),
+        redis=os.environ.get("DBGRAINS_REDIS") or os.environ.get("AGENT_REDIS"),
     )
 
 

@@ -101,8 +101,8 @@ def new_cluster() -> Cluster:
         kinds=[Room],
         messages=[Line, People],
         extensions=[topics],
-        postgres=os.environ.get("DBGRAINS_POSTGRES"),
-        redis=os.environ.get("DBGRAINS_REDIS"),
+        postgres=os.environ.get("DBGRAINS_POSTGRES") or os.environ.get("CHAT_POSTGRES"),
+        redis=os.environ.get("DBGRAINS_REDIS") or os.environ.get("CHAT_REDIS"),
     )
 
 

@@ -115,13 +115,14 @@ class Feed:
 
 
 def new_cluster(*, client: bool = False) -> Cluster:
-    """Create a member, or a client that hosts no vehicles. Without DBGRAINS_REDIS, everything is in memory."""
+    """Create a member, or a client that hosts no vehicles. Without a database, everything is in memory."""
     vehicles = Vehicle.kind(lambda _: Vehicle(feed), idle_timeout_s=IDLE_TIMEOUT_S)
     cluster = Cluster(
         "fleet",
         kinds=[] if client else [vehicles],
         messages=[Moved, EnteredZone],
-        redis=os.environ.get("DBGRAINS_REDIS"),
+        postgres=os.environ.get("DEVICES_POSTGRES"),
+        redis=os.environ.get("DBGRAINS_REDIS") or os.environ.get("DEVICES_REDIS"),
         client=client,
     )
     feed = Feed(cluster)

@@ -161,7 +161,7 @@ def new_cluster() -> Cluster:
     return Cluster(
         "orders",
         kinds=[Order, Stock, Payment],
-        postgres=os.environ.get("DBGRAINS_POSTGRES"),
-        redis=os.environ.get("DBGRAINS_REDIS"),
+        postgres=os.environ.get("DBGRAINS_POSTGRES") or os.environ.get("ORDERS_POSTGRES"),
+        redis=os.environ.get("DBGRAINS_REDIS") or os.environ.get("ORDERS_REDIS"),
         extensions=[GrpcServer([Order], GrpcServerConfig(port=port))],
     )

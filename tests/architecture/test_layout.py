@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from dbgrains.renamed import PACKAGES
 from tests.architecture.source import PACKAGE, ROOT, listed, sources
 
 TESTS = ROOT / "tests"
@@ -33,7 +34,8 @@ def test_diagram_names_every_package():
     diagram = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").partition("```mermaid")[2].partition("```")[0]
     named = {name for row in re.findall(r'<br>(.*)"', diagram) for name in re.findall(r"\w+", row)}
 
-    assert named == {path.parent.name for path in PACKAGE.glob("*/__init__.py")}
+    old_paths = {name.removeprefix("dbgrains.") for name in PACKAGES}
+    assert named - old_paths == {path.parent.name for path in PACKAGE.glob("*/__init__.py")} - old_paths
 
 
 def test_nothing_imports_a_test_module():

@@ -1,18 +1,21 @@
-"""Modules of a released version can still be imported, under their old names."""
+"""Public names keep their import paths, and the existing aliases of internal modules stay."""
 
 from __future__ import annotations
 
 import importlib
 import inspect
+import re
+import subprocess
 import sys
 import warnings
+from contextlib import suppress
 
 import pytest
 
 import dbgrains
 from dbgrains.logger import Logger
 from dbgrains.renamed import MODULES, PACKAGES
-from tests.released.packages import VERSIONS, modules_of
+from tests.released.packages import PREVIOUS, ROOT, VERSIONS, modules_of, text_of
 
 ENDED = {
     "dbgrains.testing.conformance.transport", "dbgrains.testing.member_network",
@@ -21,18 +24,40 @@ ENDED = {
 """Modules that only tests of dbgrains itself used, and have now. No page of a released version names them."""
 
 
-@pytest.mark.parametrize("version", VERSIONS)
-def test_old_modules_are_importable(version):
-    missing = []
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)
-        for name in set(modules_of(version)) - ENDED:
-            try:
-                importlib.import_module(name)
-            except ModuleNotFoundError as error:
-                missing.append(str(error))
+def modules_of_0_5_0():
+    """Those that still exist or have an alias."""
+    modules = set()
+    for name in modules_of("0.5.0"):
+        with warnings.catch_warnings(action="ignore"), suppress(ModuleNotFoundError):
+            modules.add(importlib.import_module(name))
+    return modules
 
-    assert missing == []
+
+@pytest.mark.parametrize("version", VERSIONS[: VERSIONS.index("0.6.0")])
+def test_aliases_of_released_modules_stay(version):
+    """0.6.0 was the last release to add an alias for each internal module that had moved."""
+    aliased = set(modules_of(version)) - set(modules_of("0.6.0")) - ENDED
+
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        for name in sorted(aliased):
+            assert importlib.import_module(name)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_previous_api_imports_and_passes_mypy(tmp_path):
+    modules, imports = {name for version in VERSIONS for name in modules_of(version)}, set()
+    for name in re.findall(r"^dbgrains\.[\w.]+", text_of(PREVIOUS, "tests/architecture/public_api.txt"), re.MULTILINE):
+        module = max((one for one in modules if name.startswith(f"{one}.")), key=len)
+        imports.add((module, name.removeprefix(f"{module}.").partition(".")[0]))
+    lines = [f"from {module} import {name} as name_{n}" for n, (module, name) in enumerate(sorted(imports))]
+    program = tmp_path / "application.py"
+    program.write_text("\n".join(lines))
+
+    assert {("dbgrains", "Cluster"), ("dbgrains.cluster.access", "Access")} <= imports
+    for command in ([program], ["-m", "mypy", program]):
+        done = subprocess.run([sys.executable, *command], cwd=ROOT, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_old_name_is_alias_and_warns():
@@ -75,9 +100,8 @@ def test_path_in_the_released_reference_does_not_warn(module, name):
 
 
 def test_moved_modules_keep_their_logger_names():
-    with warnings.catch_warnings(action="ignore"):
-        modules = {old: importlib.import_module(old) for old in set(modules_of("0.5.0")) - ENDED}
-    loggers = {one.log._standard.name for one in modules.values() if isinstance(vars(one).get("log"), Logger)}
+    modules = modules_of_0_5_0()
+    loggers = {one.log._standard.name for one in modules if isinstance(vars(one).get("log"), Logger)}
 
     assert {name for name in loggers if name.startswith(tuple(PACKAGES.values()))} == set()
     assert {"dbgrains.state.writer", "dbgrains.workflows.driver", "dbgrains.cluster.lifecycle"} <= loggers
@@ -107,8 +131,7 @@ def test_facade_grain_stays_in_old_module(module, name):
 
 
 def test_split_modules_keep_their_definitions():
-    with warnings.catch_warnings(action="ignore"):
-        modules = {importlib.import_module(old) for old in set(modules_of("0.5.0")) - ENDED}
+    modules = modules_of_0_5_0()
     moved = [(module, name) for module in modules for name in names_moved_out_of(module)]
 
     assert {"TypedCell", "in_block", "LINE_MAX"} <= {name for _, name in moved}

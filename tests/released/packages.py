@@ -48,7 +48,7 @@ def has_history() -> bool:
 def unpack(version: str, folder: Path) -> Path:
     """The source tree of `version`, below `folder`."""
     tree = folder / f"dbgrains-{version}"
-    with tarfile.open(fileobj=io.BytesIO(_git("archive", _commit_of(version), *_SOURCES))) as archive:
+    with tarfile.open(fileobj=io.BytesIO(_git("archive", _commit_of(version), *_SOURCES, "examples"))) as archive:
         archive.extractall(tree, filter="data")
     return tree
 

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.config.cluster import AdaptiveRate
+from dbgrains.config.cluster import ADAPTIVE_RATE
 from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.core.membership.heartbeat import MemberState
 from dbgrains.errors import DbgrainsError
@@ -106,7 +106,7 @@ class Balancer(NodePlugin):
     async def _run(self, per_s: float) -> None:
         """Migrate grains to other members in rounds, at about `per_s` grains per second.
 
-        The default rate is an `AdaptiveRate`, a subclass of float. It is a minimum, and rises with the imbalance.
+        The default rate is a minimum, and rises with the imbalance.
         """
         bucket = TokenBucket(per_s, max(1, round(per_s * ROUND_S)))
         self._measured = self._now(), 0.0 if self._cpu_time is None else self._cpu_time()
@@ -114,7 +114,7 @@ class Balancer(NodePlugin):
             await asyncio.sleep(ROUND_S if self._uneven else BALANCED_ROUND_S)
             try:
                 self._adjust_relief()  # lowers this member's share of the grains if it uses much more CPU than others
-                if isinstance(per_s, AdaptiveRate):
+                if per_s is ADAPTIVE_RATE:
                     excess = sum(uneven.excess for uneven in self._uneven.values() if not uneven.is_stuck)
                     bucket.rate_per_s = adaptive_rate(per_s, excess)
                     bucket.burst = round(bucket.rate_per_s * ROUND_S)

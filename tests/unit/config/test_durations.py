@@ -95,6 +95,7 @@ def test_setting_holds_seconds(cls: type, name: str, seconds: float):
 
     assert type(getattr(settings, name)) is float
     assert settings == cls(**{name: seconds})
+    assert {field.name: field.type for field in fields(cls)}[name] in ("float", "float | None")
 
 
 def test_subclass_of_settings_keeps_its_own_timedeltas():

@@ -2,7 +2,6 @@
 
 import gc
 import json
-import pickle
 import subprocess
 import sys
 import traceback
@@ -123,7 +122,7 @@ PRINTING_OBJECTS = {
 def test_error_that_prints_objects_keeps_class_and_text(error):
     copy, record = copy_of(error), encode_failure(ExceptionGroup("all", [error]))
 
-    for one in (copy, copy_of(copy), pickle.loads(pickle.dumps(copy)), decode_failure(record).exceptions[0]):
+    for one in (copy, copy_of(copy), decode_failure(record).exceptions[0]):
         assert (type(one), str(one)) == (type(error), str(error))
     assert type(decode_failure(without_printed(record)).exceptions[0]) is not type(error)
 

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from dbgrains import ClusterConfig
-from dbgrains.config.cluster import AdaptiveRate
+from dbgrains.config.cluster import ADAPTIVE_RATE
 from dbgrains.extensions.rebalancing.balancer import PASS_MAX_S, PASS_S, UnevenKind
 
 
@@ -22,8 +22,9 @@ def test_default_rate_is_a_number_that_survives_copies():
     ]
 
     assert json.dumps(config.balance_per_s) == "50.0"
-    assert all(isinstance(one.balance_per_s, AdaptiveRate) for one in copies)
-    assert not isinstance(replace(config, balance_per_s=config.balance_per_s / 2).balance_per_s, AdaptiveRate)
+    assert all(one.balance_per_s is ADAPTIVE_RATE for one in copies)
+    assert "balance_per_s" not in config.__getstate__()  # so it survives pickling too
+    assert copy.deepcopy(replace(config, balance_per_s=50.0)).balance_per_s is not ADAPTIVE_RATE
 
 
 def test_backs_off_when_nothing_can_move():

@@ -1,0 +1,9 @@
+"""The old path of `dbgrains.core.cluster`. `renamed` forwards the modules that have no file here."""
+
+from __future__ import annotations
+
+from dbgrains.renamed import PACKAGES, attribute_of_package
+
+
+def __getattr__(name: str) -> object:
+    return attribute_of_package(__name__, PACKAGES[__name__], name)
