@@ -19,7 +19,7 @@ COVER ?= dbgrains
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-all coverage lint format docs api lock protos bench long release clean quick check site ci
+.PHONY: help demo test test-all coverage lint format docs api lock protos bench long release clean quick check compat site ci
 
 # Prints the targets of a makefile that have a ## comment, each after a prefix.
 list = grep -E '^[a-z-]+:.*\#\#' $(1) | sed -E 's/^([a-z-]+):.*\#\#[[:space:]]*/  $(2)\1\t/' | expand -t 18
@@ -97,6 +97,14 @@ quick: $(VENV)/.dev
 
 check: lint
 	$(BIN)/python -m pytest -q tests/architecture --ignore-glob '*_documentation.py'
+
+# The test files that use an old release, and those that private-apis.md names as guards.
+COMPAT_TESTS = $(sort $(shell grep -rl --include='test_*.py' '^from tests.released' tests; \
+    grep -oE 'tests/[a-z0-9_/]*test_[a-z0-9_]+\.py' docs/design/private-apis.md))
+
+compat: $(VENV)/.dev
+	@$(BIN)/python -m tests.released.packages
+	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --rerun $(COMPAT_TESTS) $(ARGS)
 
 site: $(VENV)/.dev
 	$(BIN)/python docs/hooks/diagrams.py

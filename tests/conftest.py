@@ -22,6 +22,10 @@ from tests.support.event_loop import LOOP, new_event_loop
 # Enable assertion rewriting for the shipped suites. It is done here because several directories import them.
 pytest.register_assert_rewrite("dbgrains.testing.conformance")
 
+# On GitHub, Typer colors even captured output, which splits the texts that tests look for. It reads these on import.
+for _variable in ("GITHUB_ACTIONS", "FORCE_COLOR", "PY_COLORS"):
+    os.environ.pop(_variable, None)
+
 SEED_VARIABLE = "DBGRAINS_TEST_SEED"
 LEFTOVER_GRACE_S = 1.0
 """Tasks that were cancelled at the end of a test may need some turns of the loop to finish."""

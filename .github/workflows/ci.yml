@@ -1,4 +1,5 @@
-# The README's test command and the linters, on every supported Python. `make ci` also runs the thorough tests.
+# The README's test command and the linters, on every supported Python, and the compatibility tests.
+# nightly.yml runs the other thorough tests.
 name: CI
 
 on:
@@ -35,3 +36,21 @@ jobs:
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends redis-server postgresql pgbouncer lua-check
       - run: make ${{ matrix.target }}
+
+  compat:
+    name: Old releases and private APIs
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # old releases come from the history
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - name: Install the servers, without which their tests are skipped
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes --no-install-recommends redis-server postgresql pgbouncer
+      - run: make compat

@@ -5,11 +5,13 @@ Programs that don't use uvloop have asyncio's own loop, whose sockets are set up
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable
 from itertools import cycle
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import trustme
 
@@ -41,6 +43,18 @@ class TestHttp2Transport(TransportConformance):
     def create_transport(self, tls_config: TlsConfig | None) -> Callable[[], Transport]:
         turns = cycle(self.classes)
         return lambda: next(turns)(RemoteConfig(tls=tls_config))
+
+    async def test_both_ends_disable_nagles_algorithm(self, wire: Wire):
+        """It would delay a small frame until the previous one is acknowledged, which takes about 40 ms."""
+        await wire.pair()
+
+        no_delay = []
+        for end in psutil.Process().net_connections("tcp"):
+            if end.raddr and wire.port in (end.laddr.port, end.raddr.port):
+                with socket.fromfd(end.fd, end.family, end.type) as duplicate:
+                    no_delay.append(bool(duplicate.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)))
+
+        assert no_delay == [True, True]
 
 
 class TestHttp2TransportOnAsynciosLoop(TestHttp2Transport):

@@ -11,8 +11,6 @@ The suite closes what it creates.
 from __future__ import annotations
 
 import asyncio
-import statistics
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 
@@ -25,9 +23,6 @@ from dbgrains.remote.transport.addresses import join
 from dbgrains.remote.transport.awaitable_connection import AwaitableConnection
 
 TIMEOUT_S = 10.0
-
-ACKNOWLEDGED_AFTER_S = 0.035
-"""A little less than the time after which systems acknowledge a packet at the latest."""
 
 
 class Wire:
@@ -145,23 +140,14 @@ class TransportConformance:
         assert await far.receive() == b"next"
 
     async def test_frames_are_pipelined(self, wire: Wire) -> None:
-        """By default, TCP delays a small packet until the previous one is acknowledged (Nagle's algorithm).
-
-        The acknowledgement takes about 40 ms.
-        """
+        """A sender does not wait until the peer has read its previous frame."""
         near, far = await wire.pair()
 
-        async def answer_time_s(asking: AwaitableConnection, answering: AwaitableConnection) -> float:
-            start = time.perf_counter()
-            await asking.send(b"question")
-            await answering.receive()
-            await answering.send(b"first")
-            await answering.send(b"second")
-            assert [await asking.receive(), await asking.receive()] == [b"first", b"second"]
-            return time.perf_counter() - start
+        for sender, receiver in ((near, far), (far, near)):
+            await sender.send(b"first")
+            await sender.send(b"second")
 
-        for ends in ((near, far), (far, near)):
-            assert statistics.median([await answer_time_s(*ends) for _ in range(25)]) < ACKNOWLEDGED_AFTER_S
+            assert [await receiver.receive(), await receiver.receive()] == [b"first", b"second"]
 
     async def test_large_frame_arrives(self, wire: Wire) -> None:
         near, far = await wire.pair()
