@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.mailbox.batching import MessageBatch
 from dbgrains.core.activation.idempotency.idempotency_caches import IdempotencyCaches
+from dbgrains.core.activation.methods.call_checks import CallChecks
 from dbgrains.core.activation.nested_timeouts import TurnLimit
 from dbgrains.core.activation.overtaking import Overtaking
 from dbgrains.core.activation.pending_activation import ACTIVATING, RECEIVING, PendingActivation, Phase
@@ -81,6 +82,7 @@ class HostedKind:
         self.overtaking = Overtaking()
         self.turn_limits: dict[str, TurnLimit] = {}
         """For the methods that have recently failed after a nested timeout."""
+        self.checks = CallChecks()
         self.shed_count = 0
         self.started_count = 0
         self.failed_count = 0

@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import MISSING
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, TypeVar
@@ -96,6 +97,9 @@ class StateLoader(Protocol):
     def check_cluster(self, cls: type, cluster: Any) -> None:
         """Raise ConfigError if `cluster` has no store for the state of `cls`."""
 
+    def check_call(self, grain: GrainBase, attribute: str) -> AbstractContextManager[None] | None:
+        """A context manager that reports the mistakes of one call of a method or hook. None for a built-in class."""
+
     def index_versions(self, cls: type) -> str:
         """The versions of the class's indexes; empty if it has none."""
 
@@ -181,6 +185,8 @@ class GrainBase:
 
     __dbgrains_is_forgotten__: bool = False
     """True after `forget`."""
+
+    __dbgrains_transactional__: ClassVar[bool] = False
 
     __dbgrains_listed__: ClassVar[bool] = False
     """True if `cluster.find(cls)` without conditions lists every grain that has saved state."""

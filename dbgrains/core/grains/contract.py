@@ -48,6 +48,9 @@ _STREAMS: Final = (AsyncIterator, AsyncIterable, AsyncGenerator, abc.AsyncIterat
 _MAY_BE_REPLACED: Final = ("forget", "outbox", "reminders")
 """Names of `Grain` that a subclass may redefine, because applications used them before dbgrains did."""
 
+FORWARDED: Final = "__dbgrains_forwarded__"
+"""The class attribute that names the methods which a transactional class has only wrapped, and not defined."""
+
 _WORD: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
 log = get_logger("dbgrains.grains.contract")
@@ -181,7 +184,7 @@ class ContractReader:
             raise
         except Exception as error:  # noqa: BLE001 - evaluating an annotation can raise anything
             reject(cls, name, function, f"its annotations cannot be read: {summary_of(error)}")
-        variables = next(own for owner, own in self._variables.items() if name in vars(owner))
+        variables = self._variables[defining_class(cls, name)]
         hints = {of: filled(_type_meant(cls, hint), variables) for of, hint in hints.items()}
         hints = {of: typed.filled(hint, {typing.Self: cls}) for of, hint in hints.items()}
         full_name = f"{self._kind}.{name}"
@@ -250,6 +253,12 @@ class ContractReader:
         if typing.get_origin(hint) not in _STREAMS or not typing.get_args(hint):
             reject(self._cls, name, function, "it is an async generator: annotate it `-> AsyncIterator[...]`")
         return typing.get_args(hint)[0]
+
+
+def defining_class(cls: type, name: str, *, after: type | None = None) -> type:
+    """The first class that defines `name` in the method resolution order of `cls`, optionally `after` one of them."""
+    owners = cls.__mro__ if after is None else cls.__mro__[cls.__mro__.index(after) + 1 :]
+    return next(owner for owner in owners if name in vars(owner) and name not in vars(owner).get(FORWARDED, ()))
 
 
 def _methods_of(cls: type, bases: tuple[type, ...]) -> Iterator[tuple[str, Callable[..., Any]]]:

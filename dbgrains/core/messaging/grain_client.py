@@ -16,9 +16,11 @@ from dbgrains.actor.process import Headers, Sender
 from dbgrains.core.activation.one_way import ONEWAY_CALLER_HEADER
 from dbgrains.core.activation.turns.call_chain import begin_call, end_reading, grace_deadline
 from dbgrains.core.activation.turns.effects import Operation
+from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
-from dbgrains.core.grains.method import CallMessage
+from dbgrains.core.grains.method import CallMessage, GrainMethod
+from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.core.grains.reference import GrainCalls
 from dbgrains.core.grains.streams import StreamChannel, StreamNext, StreamOpened
 from dbgrains.core.messaging.call import ClusterCall
@@ -92,6 +94,8 @@ class GrainRequests(Requests, GrainCalls):
         """
         if isinstance(message, CallMessage) and message.method.oneway:
             response = await self._send_oneway(identity, kind, message, timeout, headers)
+            if self._cell.hosted.checks.running:
+                self._record_in_transaction(message.method)
             return message.method.accepted if response is None else response
         cell = self._cell
         if cell.fence is not None:
@@ -112,7 +116,15 @@ class GrainRequests(Requests, GrainCalls):
             response = await self._cluster._send_request(identity, kind, message, call.timeout, call.headers)
             if type(response) is StreamOpened:
                 call.stream = response  # the turn counts as awaiting this call until it closes the stream
+            elif cell.hosted.checks.running and isinstance(message, CallMessage):
+                self._record_in_transaction(message.method)
             return response
+
+    def _record_in_transaction(self, method: GrainMethod) -> None:
+        """Record a successful call that may have changed its receiver, for the warning after a rollback."""
+        only_reads = method.repeatable and method.mode is not TurnMode.EXCLUSIVE
+        if not only_reads and (block := transaction_of(self._cell)) is not None:
+            block._record_call(method.full_name)
 
     async def _send_oneway(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None

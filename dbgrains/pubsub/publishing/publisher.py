@@ -382,12 +382,8 @@ class Publisher:
         check_topic(topic)
         if wait_for not in ("accepted", "delivered"):
             raise ConfigError(f"wait_for: got {wait_for!r:.80}; expected 'accepted' or 'delivered'")
-        if self.grain_context is not None and transaction_of(self.grain_context) is not None:
-            self._runtime.summary.warning_once(
-                "a message that is published inside a transaction is sent even after a rollback",
-                {"topic": topic, "help": "await self.outbox.publish(topic, message) commits it with the state"},
-                kind=self.grain_context.kind,
-            )
+        if self.grain_context is not None and (block := transaction_of(self.grain_context)) is not None:
+            block._record_call("publish")
 
     def __repr__(self) -> str:
         return f"Publisher({self._requests!r})"

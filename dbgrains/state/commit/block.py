@@ -28,6 +28,7 @@ from dbgrains.errors import ReminderOutdatedError, StateError, StateFencedError
 from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 from dbgrains.reminders.calls import is_acknowledged, mark_acknowledged
 from dbgrains.renamed import moved_to_sibling
+from dbgrains.state.checks.call_record import record_of
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.sql_transaction import SqlTransaction
 from dbgrains.state.commit.value_in_memory import ValueInMemory
@@ -66,7 +67,12 @@ class Block:
     is_isolated: ClassVar[bool] = False
     """True if the block holds the grain's write lock from entry to exit, and reads its own writes."""
 
+    _deadlock: str | None = None
+    """Set in a callback, which runs without the write lock and can only read. It is the error message for a write."""
+
     # Set on entry:
+    _direct_call: str
+    """The block's first call or publish, which a rollback cannot undo. Empty unless its method is being checked."""
     _changes: Changes
     _receipt: Receipt | None
     """None unless the block wraps a method whose call may be a duplicate."""
@@ -106,6 +112,8 @@ class Block:
     def add(self, changes: Changes) -> None:
         """Add the changes of one save to the commit. Raises if the block cannot take any more."""
         self._check_not_failed()
+        if self._deadlock is not None:
+            raise StateError(self._deadlock)
         blocks = self._open_blocks()
         size = changes.size  # nested blocks end up in one write, so the limit applies to their sum
         for block in blocks:
@@ -116,7 +124,7 @@ class Block:
                     "its last change"
                 )
         if size > CHANGES_MAX:
-            raise ValueError(f"Cannot save {self._session.what}: more than {CHANGES_MAX:,} changes in one {self.noun}")
+            raise self._too_many_changes()
         innermost, outermost = blocks[0], blocks[-1]
         # Nested transactions fail together. A nested `atomic` block can fail alone, so it collects its own changes.
         collector = outermost if self.is_isolated else innermost
@@ -126,6 +134,13 @@ class Block:
         for block in blocks:
             if changes.saves and block._corrections_at_save is None:
                 block._corrections_at_save = self._session.corrections
+
+    def _too_many_changes(self) -> ValueError:
+        return ValueError(f"Cannot save {self._session.what}: more than {CHANGES_MAX:,} changes in one {self.noun}")
+
+    def _record_call(self, name: str) -> None:
+        for block in self._open_blocks():
+            block._direct_call = block._direct_call or name
 
     @property
     def forgets(self) -> bool:
@@ -221,7 +236,7 @@ class Block:
     def _require_write(self) -> None:
         """Make the commit write to the database, even if the block changes nothing."""
         for block in self._open_blocks():
-            block._must_write = True
+            block._must_write = block._deadlock is None
 
     # --- the application's own tables ---------------------------------------------------------------------
 
@@ -242,6 +257,8 @@ class Block:
         """The database transaction that all nested blocks share. The first call starts it."""
         if self._state is not BlockState.OPEN:
             raise RuntimeError(f"state of {self._session.what}: the {self.noun} is not open")
+        if self._deadlock is not None:
+            raise StateError(self._deadlock)
         if self._outer is not None:
             return await self._outer._sql_transaction()
         async with self._connecting:  # or two tasks of the block could each start one
@@ -275,6 +292,7 @@ class Block:
         self._changes, self._receipt, self._nested_receipts = Changes(), None, []
         self._sql = self._corrections_at_save = None
         self.acknowledges = self._must_write = False
+        self._direct_call = ""
         self._state = BlockState.OPEN
         # `__aexit__` undoes these three registrations, whatever the outcome.
         session.add_open(self._changes)  # a rollback after another call's failure must preserve these saves
@@ -355,12 +373,10 @@ class Block:
             await session.write(changes, self._corrections_at_save, is_locked=self.is_isolated)
         else:  # the block has only read
             return
-        self._committed()
-
-    def _committed(self) -> None:
-        """Called after the block's write."""
-        if self._receipt is not None:
-            self._receipt.committed()
+        if receipt is not None:
+            receipt.committed()
+        if session.context.hosted.checks.running and (record := record_of(session.context)) is not None:
+            record.has_written = True
 
     async def _prepare_commit(self) -> None:
         """Do what must succeed before the write. An error fails the block, as if its body had raised."""
@@ -380,6 +396,9 @@ class Block:
         """Handle a failure of the block's body or of its commit."""
         for receipt in self._nested_receipts:
             receipt.failed(error)
+        if (record := record_of(self._session.context)) is not None:
+            record.reads.discard_entries()
+            record.call_before_rollback = record.call_before_rollback or self._direct_call
         # A reminder or job can be acknowledged only once. If an earlier block of the same call has done that, this one
         # was rejected like a duplicate. One block around the whole method avoids that.
         if self._outer is None and is_acknowledged(self._turn) and isinstance(error, ReminderOutdatedError):

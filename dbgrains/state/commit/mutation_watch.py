@@ -1,63 +1,69 @@
-"""Detects a map entry or list item that a transaction mutates but does not store.
+"""Detects a map entry or list item that a checked call mutates but does not store, for `state/checks`.
 
-The commit cannot store such a mutation: `SavedMap.get` returns a copy, and applications rely on that, for example to
-blank a password before they return the entry. So it is only reported. An object is encoded when the transaction reads
-it, and again at the commit. Only the first objects are watched, which limits the cost for a transaction that scans.
+An object is encoded when the call reads it, and again when the call ends. Only the first objects are watched, which
+limits the cost of a scan.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container
-from typing import Final, NamedTuple
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.state.commit.value_in_memory import is_mutable
-from dbgrains.state.encoding.versioned import VersionedCodec
-from dbgrains.util.log_summary import LogSummary
+
+if TYPE_CHECKING:
+    from dbgrains.state.encoding.versioned import VersionedCodec
 
 READS_MAX: Final = 100
 
 BYTES_MAX: Final = 64_000
 
+_THOROUGH_FACTOR: Final = 50
+"""Multiplies both limits in development."""
+
 
 class _Read(NamedTuple):
-    codec: VersionedCodec
-    key: bytes | None
     value: object
     snapshot: bytes | None
 
 
 class MutationWatch:
-    """The entries and items that one transaction has read. A codec identifies its map or list."""
+    """The entries and items that one call has read. A codec identifies its map or list. An item has no key."""
 
-    def __init__(self) -> None:
-        self._reads: list[_Read] = []
-        self._count = self._bytes = 0
+    def __init__(self, *, is_thorough: bool) -> None:
+        self._reads: dict[VersionedCodec, dict[bytes | None, list[_Read]]] = {}
+        factor = _THOROUGH_FACTOR if is_thorough else 1
+        self._reads_left, self._bytes_left = READS_MAX * factor, BYTES_MAX * factor
 
     def add(self, codec: VersionedCodec, value: object, *, key: bytes | None = None) -> None:
-        """Watch the map entry at `key`, or a list item, which has no key."""
-        if self._count < READS_MAX and self._bytes < BYTES_MAX and is_mutable(value):
+        if self._reads_left > 0 and self._bytes_left > 0 and is_mutable(value):
             snapshot = codec.snapshot(value)
-            self._reads.append(_Read(codec, key, value, snapshot))
-            self._count += 1
-            self._bytes += len(snapshot or b"")
+            self._reads.setdefault(codec, {}).setdefault(key, []).append(_Read(value, snapshot))
+            self._reads_left -= 1
+            self._bytes_left -= len(snapshot or b"")
 
-    def discard(self, codec: VersionedCodec, keys: Container[bytes | None]) -> None:
-        """Stop watching entries that the transaction has put or removed."""
-        self._reads = [read for read in self._reads if read.codec is not codec or read.key not in keys]
+    def discard(self, codec: VersionedCodec, keys: Iterable[bytes]) -> None:
+        """Stop watching entries that the call has put or removed."""
+        if reads := self._reads.get(codec):
+            for key in keys:
+                reads.pop(key, None)
 
     def discard_all(self, codec: VersionedCodec) -> None:
-        """Stop watching a map or list that the transaction has cleared."""
-        self._reads = [read for read in self._reads if read.codec is not codec]
+        """Stop watching a map or list that the call has cleared."""
+        self._reads.pop(codec, None)
 
-    def report(self, log: LogSummary, identity: str) -> None:
-        """Warn once per state field whose objects differ from their snapshots."""
-        for codec, key, value, snapshot in self._reads:
-            if codec.snapshot(value) == snapshot:
-                continue
-            if key is None:
-                event = "a transaction mutated a list item, which is not stored"
-                advice = "use a StateMap or a State(list[...]) for items that change"
-            else:
-                event = "a transaction mutated a map entry but did not store it"
-                advice = "call `put` after the change, or mutate a copy if the change must not be stored"
-            log.warning_once(event, {"identity": identity}, state=codec.state, help=advice)
+    def discard_entries(self) -> None:
+        """Stop watching all maps after a failure, which may have come before the `put`. A mutated item stays."""
+        self._reads = {codec: reads for codec, reads in self._reads.items() if None in reads}
+
+    def clear(self) -> None:
+        self._reads.clear()
+
+    def mutated(self) -> tuple[list[str], list[str]]:
+        """The names of the maps, and those of the lists, whose objects differ from their snapshots."""
+        maps: list[str] = []
+        lists: list[str] = []
+        for codec, by_key in self._reads.items():
+            if any(codec.snapshot(read.value) != read.snapshot for reads in by_key.values() for read in reads):
+                (lists if None in by_key else maps).append(codec.state)
+        return maps, lists

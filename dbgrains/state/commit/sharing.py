@@ -1,4 +1,4 @@
-"""Detects mutable objects that two state values share.
+"""Detects mutable objects that a state value shares with another one, or with the application.
 
 A transaction snapshots only the values that it uses. If one of them shared an object with another value, a mutation
 of that object would survive the rollback there. So a commit gives such a value its own copy.
@@ -7,10 +7,15 @@ of that object would survive the rollback there. So a commit gives such a value 
 from __future__ import annotations
 
 import gc
+import sys
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from functools import lru_cache
-from typing import Final
+from typing import Final, Protocol
+
+import msgspec
+
+from dbgrains.state.commit.value_in_memory import is_mutable
 
 _COLLECTIONS: Final = (list, dict, set, frozenset, tuple, deque, bytearray)
 _RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
@@ -38,6 +43,68 @@ def _parts(level: list[object]) -> dict[int, object]:
         seen |= parts
         level = gc.get_referents(*parts.values())
     return seen
+
+
+class Holder(Protocol):
+    @property
+    def value(self) -> object: ...
+
+
+def is_referenced_elsewhere(holder: Holder) -> bool:
+    """True if anything but `holder` refers to its value, or to a part through which the value could be mutated.
+
+    Lists and dicts support no weak references. So this does what the garbage collector does: it subtracts the
+    references within the value from each part's reference count.
+    """
+    parts, inner_counts = _count_inner_references(holder.value)
+    parts.append([])  # shows how many references this function itself adds, which depends on the Python version
+    *counts, own = map(sys.getrefcount, parts)
+    return any(count - own > inner for count, inner in zip(counts, inner_counts, strict=True))
+
+
+def _count_inner_references(value: object) -> tuple[list[object], list[int]]:
+    """The mutable parts of `value`, and the number of references to each from the others or from its holder."""
+    parts, counts = [value], {id(value): 1}
+    for part in parts:  # grows during the loop
+        for child in _children_of(part):
+            cls: type = type(child)
+            if id(child) in counts:
+                counts[id(child)] += 1
+            elif (_has_parts(cls) or not isinstance(child, Hashable)) and not is_frozen(child):
+                parts.append(child)
+                counts[id(child)] = 1
+    return parts, list(counts.values())
+
+
+def _children_of(part: object) -> Iterable[object]:
+    if isinstance(part, msgspec.Struct):  # it may be hidden from the garbage collector
+        return msgspec.structs.astuple(part)
+    cls: type = type(part)
+    return gc.get_referents(part) if _has_parts(cls) else ()
+
+
+def is_frozen(value: object) -> bool:
+    """True for a tuple or a frozen record that contains nothing mutable, such as a default that many values share."""
+    cls: type = type(value)
+    if isinstance(value, tuple | frozenset):
+        fields: Iterable[object] = value
+    elif (names := _frozen_fields(cls)) is not None:
+        fields = [getattr(value, name, None) for name in names]
+    else:
+        return False
+    return all(not is_mutable(field) or is_frozen(field) for field in fields)
+
+
+@lru_cache(maxsize=1024)
+def _frozen_fields(cls: type) -> tuple[str, ...] | None:
+    """The field names of a frozen dataclass, struct or pydantic model. None for any other class."""
+    if issubclass(cls, msgspec.Struct):
+        return cls.__struct_fields__ if cls.__struct_config__.frozen else None
+    if getattr(getattr(cls, "__dataclass_params__", None), "frozen", False):
+        return tuple(getattr(cls, "__dataclass_fields__", ()))
+    if hasattr(cls, "__pydantic_validator__") and getattr(cls, "model_config", {}).get("frozen"):
+        return (*getattr(cls, "model_fields", ()), "model_extra")
+    return None
 
 
 @lru_cache(maxsize=1024)

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from copy import copy
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -218,6 +219,16 @@ class ValueInMemory(Generic[T]):
             self.draft.detach()
         return draft
 
+    def private_copy(self) -> ValueInMemory[T]:
+        """The value as code outside the open transaction sees it, for a reader whose mutations must have no effect."""
+        if self.draft is not None:
+            self.draft.detach()
+        private = copy(self)
+        private.history = SaveHistory()
+        if is_mutable(self.current):
+            private.roll_back_to(self.snapshot(self.current))
+        return private
+
     def record_use(self, value: object) -> None:
         """Remember which object the running code got from `.value`, because it may mutate that object later.
 
@@ -404,8 +415,8 @@ class ValueInMemory(Generic[T]):
         index_key = None if spec.index is None else spec.index.codec.encode(value)
         # A stored value that already exceeds the size limit can still be saved, as long as it does not grow.
         bytes_max = max(spec.bytes_max, len(self._stored or b""))
-        payload, copy = spec.codec.encode_and_copy(value, self.session.context, bytes_max=bytes_max)
-        return Encoded(self._with_unknown_fields(payload) if keeps_unknown_fields else payload, index_key, copy)
+        payload, loaded = spec.codec.encode_and_copy(value, self.session.context, bytes_max=bytes_max)
+        return Encoded(self._with_unknown_fields(payload) if keeps_unknown_fields else payload, index_key, loaded)
 
     def _with_unknown_fields(self, payload: bytes) -> bytes:
         """Add the stored fields that this version of the class lacks to `payload`."""
@@ -445,6 +456,10 @@ class ValueInMemory(Generic[T]):
     def snapshot(self, value: object) -> bytes | None:
         """Bytes that change when `value` is mutated. None if it is not serializable."""
         return self._spec.codec.snapshot(value)
+
+    @property
+    def stored_size(self) -> int:
+        return len(self._stored or b"")
 
     def is_stored(self, payload: bytes | None) -> bool:
         """True if the store has `payload`. A default that waits for the next write is in `_stored` ahead of time."""

@@ -106,16 +106,24 @@ async def _wait(writer: StateWriter, lock: WriteLock, wait_s: float | None) -> N
         raise
 
 
+def deadlock_of(lock: WriteLock, context: GrainCell) -> str | None:
+    """If the transaction that holds `lock` waits for the running call, return the error message for its writes."""
+    turn = context.current_turn()
+    if turn is None or lock.holder is None or not lock.holder.waits_for(turn.headers):
+        return None
+    return (
+        f"Cannot write the state of {context.cluster_identity}: its open transaction waits for this call "
+        f"({' -> '.join(calls_in(turn.headers))}), so both would deadlock. Nothing was written. Make the call "
+        "after the transaction, or with `self.outbox.call`"
+    )
+
+
 def _wait_limit_s(lock: WriteLock, context: GrainCell) -> float:
     """How long the running code may wait behind a transaction. Raises StateError if that wait would deadlock."""
     turn, grain = context.current_turn(), context.cluster_identity
     if lock.is_in_transaction and (block := transaction_of(context)) is not None and block.is_isolated:
         raise StateError(f"Cannot reload the state of {grain} inside a transaction. Call `load()` before it")
-    if turn is not None and lock.holder is not None and lock.holder.waits_for(turn.headers):
-        raise StateError(
-            f"Cannot write the state of {grain}: its open transaction waits for this call "
-            f"({' -> '.join(calls_in(turn.headers))}), so both would deadlock. Nothing was written. Make the call "
-            "after the transaction, or with `self.outbox.call`"
-        )
+    if (deadlock := deadlock_of(lock, context)) is not None:
+        raise StateError(deadlock)
     deadline = None if turn is None else turn.waits_until
     return WAIT_S if deadline is None else max(WAIT_S, deadline - context.system.now())

@@ -188,7 +188,6 @@ class KeyReceipt(Receipt):
     def committed(self) -> None:
         """Leave duplicates to the store, unless only the cache can hold the result."""
         if self._record is None:
-            warn_of_unstored_key(self._session)
             return
         mark_acknowledged(self._turn)  # if a decorator calls the method once more, that is not a duplicate
         if self._has_result(self._record):
@@ -289,22 +288,6 @@ def can_store_keys(session: StateSession, method: GrainMethod | None) -> bool:
         )
         return False
     return True
-
-
-def warn_of_unstored_key(session: StateSession) -> None:
-    """Called after a transaction has committed without a key. Warns if the running call relies on one."""
-    if (turn := _keyed_turn(session)) is None or not session.supports_keys:
-        return
-    if (method := _method_of(turn)) is None or not method.repeatable:
-        session.context.system.summary.warning_once(
-            "a transaction committed without its call's idempotency key, so a retry may be applied twice",
-            {
-                "help": "the called method must itself be a @transaction that returns its result and does not call "
-                "forget(). If it can safely run twice, mark it @idempotent"
-            },
-            kind=session.context.kind,
-            method=turn.method,
-        )
 
 
 def _keyed_turn(session: StateSession) -> Turn | None:

@@ -162,7 +162,7 @@ def in_virtual_time(test):
 
 
 def warnings_in(logs):
-    return [(line["event"], line.get("state")) for line in logs if "advice" in line]
+    return [(line["event"], line.get("state")) for line in logs if "advice" in line or "if_deliberate" in line]
 
 
 # --- commit and rollback ----------------------------------------------------------------------------------
@@ -768,13 +768,13 @@ async def use_atomic_correctly(self):
             raise ValueError("no")
 
 
-UNSAVED = "grain deactivated with unsaved state, which is lost"
+UNSAVED = "a method changed a value but did not save it"
 
 
 @pytest.mark.parametrize(
     ("mistake", "expected"),
     [
-        (forget_decorator, [(UNSAVED, "Wallet.count"), (UNSAVED, "Wallet.book")]),
+        (forget_decorator, [(UNSAVED, "Wallet.count, Wallet.book")]),
         (
             save_twice,
             [("atomic step saves a value twice and read it in between, so the first save is lost", "Wallet.count")],

@@ -27,6 +27,7 @@ from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, cannot_wait
 
 if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.methods.method_handler import MethodHandler
     from dbgrains.core.activation.typed_cell import TypedCell
     from dbgrains.core.grains.kind import GrainKind
@@ -100,10 +101,17 @@ class GrainActor:
         """Run a method that cannot wait. It needs no `Turn`, because nothing can interleave with it."""
         method = handler.method
         try:
-            value = await handler.invoke(self._grain, message)
+            if method.attribute in context.hosted.checks.finished:
+                value = await handler.invoke(self._grain, message)
+            else:
+                value = await self._invoke_checked(context, handler, message)
             return oneway_reply(context, method) if method.oneway else method.reply(value)
         except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
             return self._fail_call(context, method, error)
+
+    async def _invoke_checked(self, context: GrainCell, handler: MethodHandler, message: CallMessage) -> object:
+        with context.hosted.checks.around(self._grain, handler.method.attribute):
+            return await handler.invoke(self._grain, message)
 
     def _reply(self, context: TypedCell, method: GrainMethod, value: Any) -> Any:
         try:

@@ -133,8 +133,10 @@ class WaitingGrainActor(GrainActor):
                 return None
             if turn.headers is not None and OUTBOX_HEADER in turn.headers:
                 value = await self._run_job(turn, handler, message)
-            else:
+            elif method.attribute in context.hosted.checks.finished:
                 value = await handler.invoke(self._grain, message)
+            else:
+                value = await self._invoke_checked(context, handler, message)
 
             if turn.replayed_reply is not None:  # the call is a duplicate of a stored idempotency key
                 return turn.replayed_reply(value)
@@ -195,7 +197,9 @@ class WaitingGrainActor(GrainActor):
 
         def attempt() -> Awaitable[Any]:
             assert self._grain is not None
-            return run_attempt(self._grain, turn, handler.invoke(self._grain, message))
+            if handler.method.attribute in turn.cell.hosted.checks.finished:
+                return run_attempt(self._grain, turn, handler.invoke(self._grain, message))
+            return run_attempt(self._grain, turn, self._invoke_checked(turn.cell, handler, message))
 
         assert self._grain is not None
         around = turn.cell.hosted.activator.around_job
@@ -368,6 +372,8 @@ class WaitingGrainActor(GrainActor):
         except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
             on_error(method_error(context, method, error))
             return None
+        if method.attribute not in context.hosted.checks.finished:
+            generator = context.hosted.checks.stream(self._grain, method.attribute, generator)
         # A stream may stay open for a long time, so its turn is FREE: it blocks no other call.
         stream_turn = context.running_turns.begin_interleaved(method, headers, TurnMode.FREE)
         return open_stream(context, method, generator, stream_turn)
@@ -389,7 +395,7 @@ class WaitingGrainActor(GrainActor):
         if isinstance(message, Stopping):
             HOOK_TURN.set(context._record_mailbox_turn())
             hook = self._hook(message)
-            return None if hook is None else self._stop(hook)
+            return None if hook is None else self._stop(context, hook)
         return self._run_on_receive(context, message)
 
     async def _start(self, context: TypedCell) -> None:
@@ -415,10 +421,13 @@ class WaitingGrainActor(GrainActor):
         for participant in grain.__dbgrains_participants__:  # such as its declared state
             await participant.load(grain)
         self.is_loading = False  # not needed after a failed load, which stops the activation
-        if grain.__class__.on_started is not GrainBase.on_started:
+        if grain.__class__.on_started is GrainBase.on_started:
+            await grain.on_started()
+        else:
             # Tasks that the hook starts inherit this variable, through which they share its Django connections.
             HOOK_TURN.set(context._record_mailbox_turn())
-        await grain.on_started()
+            with context.hosted.checks.around(grain, "on_started"):
+                await grain.on_started()
 
     async def _delete_instead_of_starting(
         self, context: TypedCell, message: ForgetGrain, sender: ReplyTo, headers: Headers | None
@@ -445,12 +454,13 @@ class WaitingGrainActor(GrainActor):
         finally:
             context.deactivate()  # this grain has not loaded its state, so other requests need a new activation
 
-    async def _stop(self, on_stopping: Callable[[], Awaitable[None]]) -> None:
+    async def _stop(self, context: TypedCell, on_stopping: Callable[[], Awaitable[None]]) -> None:
         """Run `on_stopping`. Pending saves are stored before it, in case it hangs, and after it, even if it fails."""
         if self.has_stopping_hook:
             await self._save_pending(is_last_chance=False)
         try:
-            await on_stopping()
+            with context.hosted.checks.around(self._grain, "on_stopping"):
+                await on_stopping()
         except (Exception, asyncio.CancelledError):
             await self._save_pending(is_last_chance=True)
             raise
@@ -507,6 +517,8 @@ class WaitingGrainActor(GrainActor):
             CURRENT_TURN.set(context._record_mailbox_turn())
         try:
             work = self._on_receive(context, message)  # calls the hook, with tracing and deduplication
+            if message.__class__ not in context.hosted.checks.finished:
+                work = context.hosted.checks.run(self._grain, "on_receive", work, message.__class__)
             timeout_s = self._kind.turn_timeout_s
             response = await (work if timeout_s is None else limited(work, timeout_s))
             return context.system.copy_for_wire(response)  # a local caller must not share the grain's objects

@@ -43,6 +43,9 @@ class OpenTransaction(Protocol):
     def change_reminder(self, name: str, change: ReminderWrite, saved: Callable[[], None]) -> None:
         """Add a reminder change to the block. `saved` is called after the commit."""
 
+    def _record_call(self, name: str) -> None:
+        """Record a call or a publish that has taken effect, for the warning after a rollback."""
+
     def _require_write(self) -> None:
         """Make the commit write to the database, even if the block changes nothing."""
 

@@ -1,0 +1,34 @@
+"""CallRecord: what a checked call has done. Maps, lists and blocks add to it, and `call_check` judges it."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.state.commit.mutation_watch import MutationWatch
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+
+
+class CallRecord:
+    def __init__(self, context: GrainCell) -> None:
+        self.context: GrainCell | None = context
+        """None once the call has ended. Its tasks may outlive it."""
+        self.reads = MutationWatch(is_thorough=context.system._is_development)
+        self.has_written = False
+        self.call_before_rollback = ""
+        """A call or publish that a transaction made before it was rolled back."""
+
+    def close(self) -> None:
+        self.context = None
+        self.reads.clear()
+
+
+CALL_RECORD: Final = ContextVar[CallRecord | None]("dbgrains_call_record", default=None)
+
+
+def record_of(context: GrainCell) -> CallRecord | None:
+    """The record of the running code's call, if that call is being checked."""
+    record = CALL_RECORD.get()
+    return record if record is not None and record.context is context else None

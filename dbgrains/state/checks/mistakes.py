@@ -1,0 +1,78 @@
+"""The warnings of the checks. Each method has its own logger, so that an application can silence a deliberate use."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from dbgrains.core.grains.class_errors import source_of
+from dbgrains.logger import get_logger
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+
+LOGGER: Final = "dbgrains.checks"
+
+
+class Mistake(NamedTuple):
+    event: str
+    advice: str
+    """What to write in an ordinary method."""
+    advice_if_exempt: str = ""
+    """What to write in a method that `transactional=True` does not wrap, if that differs."""
+
+
+_USE_TRANSACTION: Final = "add `transactional=True` to the class, or `@transaction` to the method"
+
+UNSAVED_VALUE: Final = Mistake(
+    "a method changed a value but did not save it",
+    f"{_USE_TRANSACTION}, or call the field's `save` or `save_later`",
+    "change it inside `async with transaction(self):`, or call the field's `save` or `save_later`",
+)
+CACHED_OBJECT: Final = Mistake(
+    "a method changed a cached object of a value, which is not saved",
+    "read the field's `.value` in each transaction, instead of keeping it in an attribute",
+)
+MAP_ENTRY: Final = Mistake(
+    "a method mutated a map entry but did not store it",
+    "call `put` after the change, or add `transactional=True` to the class. If it must not be stored, mutate a copy",
+    "call `put` after the change. If it must not be stored, mutate a copy",
+)
+LIST_ITEM: Final = Mistake(
+    "a method mutated a list item, which is not stored",
+    "use a StateMap or a State(list[...]) for items that change",
+)
+REPEATED_JOB: Final = Mistake(
+    "a job or reminder wrote state that its retry would change again",
+    f"{_USE_TRANSACTION}. If it can safely run twice, mark it @idempotent",
+    "make the method a @transaction, or call `self.reminders.acknowledge()` in its last transaction. If it can safely "
+    "run twice, mark it @idempotent",
+)
+UNSTORED_KEY: Final = Mistake(
+    "a write committed without its call's idempotency key, so a retry may be applied twice",
+    "the called method must itself be a @transaction that returns its result and does not call forget(). If it can "
+    "safely run twice, mark it @idempotent",
+)
+CALL_BEFORE_ROLLBACK: Final = Mistake(
+    "a transaction was rolled back, but its call or publish was not",
+    "use `self.outbox.call` or `self.outbox.publish`, which commit with the state. If the called method only reads, "
+    "mark it @readonly",
+)
+
+
+def report(mistake: Mistake, context: GrainCell, cls: type, attribute: str, *, is_exempt: bool, **fields: str) -> None:
+    """Log a mistake of the method `attribute`, once per member."""
+    method, reported = f"{cls.__name__}.{attribute}", context.hosted.checks.reported
+    if (method, mistake.event) in reported:
+        return
+    reported.add((method, mistake.event))
+    logger = f"{LOGGER}.{method}"
+    get_logger(logger).warning(
+        mistake.event,
+        method=method,
+        at=source_of(getattr(cls, attribute, None)),
+        **fields,
+        kind=context.kind,
+        identity=context.identity,
+        help=mistake.advice_if_exempt if is_exempt and mistake.advice_if_exempt else mistake.advice,
+        if_deliberate=f'logging.getLogger("{logger}").setLevel(logging.ERROR)',
+    )

@@ -1,0 +1,101 @@
+"""`transactional=True`: applies `@transaction` to the methods of a grain class when the class is defined.
+
+The transactions of such a class also track map entries and list items (`commit/tracked_objects`).
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from functools import wraps
+from typing import Final, TypeAlias
+
+from dbgrains.config import check_flag
+from dbgrains.core.activation.turns.turn import method_turn
+from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
+from dbgrains.core.grains.context import GrainBase
+from dbgrains.core.grains.contract import FORWARDED, defining_class
+from dbgrains.core.grains.hooks import HOOKS
+from dbgrains.errors import ConfigError
+from dbgrains.reminders.calls import SKIPS_DUPLICATES
+from dbgrains.state.declaration import attach_loader
+from dbgrains.state.receipts.exactly_once import in_block
+from dbgrains.state.transaction import Transaction
+
+_Method: TypeAlias = Callable[..., Awaitable[object]]
+
+_INTERLEAVED: Final = frozenset({"readonly", "reentrant"})
+
+
+def apply_transactional(cls: type[GrainBase], option: bool | None, bases: tuple[type, ...]) -> None:
+    """Wrap the methods of `cls` if `option` or a base class asks for it. `bases` are dbgrains' own classes."""
+    if option is not None:
+        check_flag(f"{cls.__qualname__}: transactional", option)
+        if cls.__dbgrains_transactional__ and not option:
+            raise ConfigError(
+                f"{cls.__qualname__}: transactional=False is not possible, because its base class relies on "
+                "transactions. To exempt a method, mark it @readonly or @reentrant"
+            )
+    if not (option or cls.__dbgrains_transactional__):
+        return
+    cls.__dbgrains_transactional__ = True
+    attach_loader(cls)  # a class without state still commits jobs and reminders
+    forwarded: set[str] = set()
+    for name in dir(cls):
+        if name.startswith("_") or (name in HOOKS and name != "on_receive"):
+            continue
+        owner = defining_class(cls, name)
+        method = vars(owner)[name]
+        if owner in bases:
+            continue
+        if _needs_transaction(method):
+            method = _in_transaction(method if owner is cls else _forwarding(cls, name, method))
+        # An unwrapped method is set too, if the wrapper of another base class would hide it.
+        if method is not inspect.getattr_static(cls, name):
+            setattr(cls, name, method)
+            if owner is not cls:
+                forwarded.add(name)
+    setattr(cls, FORWARDED, frozenset(forwarded))
+
+
+def _needs_transaction(method: object) -> bool:
+    if not inspect.isfunction(method) or hasattr(method, SKIPS_DUPLICATES):
+        return False
+    is_async = inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(inspect.unwrap(method))
+    return is_async and _INTERLEAVED.isdisjoint(getattr(method, "__dbgrains__", ()))
+
+
+def _in_transaction(method: _Method) -> _Method:
+    is_cancellable = "cancellable" in getattr(method, "__dbgrains__", ())
+    wrapper: _Method = in_block(_unshielded(method) if is_cancellable else method, Transaction)
+    return wrapper
+
+
+def _forwarding(cls: type[GrainBase], name: str, inherited: _Method) -> _Method:
+    """An override that only calls `super()`. The base class must not change, because other classes may use it."""
+
+    @wraps(inherited)
+    def forward(self: GrainBase, /, *args: object, **kwargs: object) -> Awaitable[object]:
+        owner = defining_class(type(self), name, after=cls)
+        method: _Method = vars(owner)[name].__get__(self)
+        return method(*args, **kwargs)
+
+    setattr(forward, PASSES_ARGUMENTS_ON, forward)
+    return forward
+
+
+def _unshielded(method: _Method) -> _Method:
+    """Let `@cancellable` interrupt the body, which its transaction would shield. The commit stays shielded."""
+
+    @wraps(method)
+    async def run(self: GrainBase, /, *args: object, **kwargs: object) -> object:
+        if (turn := method_turn(self.context)) is None:
+            return await method(self, *args, **kwargs)
+        turn.cancel_shields -= 1
+        try:
+            return await method(self, *args, **kwargs)
+        finally:
+            turn.cancel_shields += 1
+
+    setattr(run, PASSES_ARGUMENTS_ON, run)
+    return run

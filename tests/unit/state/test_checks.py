@@ -1,0 +1,298 @@
+"""The warnings about changes that a method loses or may repeat."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import (
+    Cluster,
+    Grain,
+    GrainError,
+    State,
+    StateList,
+    StateMap,
+    idempotent,
+    oneway,
+    readonly,
+    reentrant,
+    transaction,
+)
+from dbgrains.state.checks import mistakes
+from dbgrains.testing import cluster_of
+
+BODIES = []
+
+
+class Wallet(Grain):
+    balance = State(int, default=0)
+    tags = State(list[str], default=[])
+    cards = StateMap(str, list[int])
+    history = StateList(list[int], maxlen=5)
+
+    async def on_started(self) -> None:
+        self.cached = self.tags.value
+        await self.cards.put("a", [])
+        await self.history.append([])
+
+    async def run(self, number: int) -> None:
+        await BODIES[number](self)
+
+    @reentrant
+    async def run_interleaved(self, number: int) -> None:
+        await BODIES[number](self)
+
+    @idempotent
+    async def run_idempotent(self, number: int) -> None:
+        await BODIES[number](self)
+
+    @transaction
+    async def run_transaction(self, number: int) -> None:
+        await BODIES[number](self)
+
+    async def top_up(self, amount: int) -> None:
+        self.balance.value += amount
+
+    @readonly
+    async def read(self) -> int:
+        return self.balance.value
+
+    @oneway
+    async def notify(self) -> None: ...
+
+
+def body(function):
+    BODIES.append(function)
+    return len(BODIES) - 1
+
+
+@pytest.fixture
+def reported(caplog):
+    def so_far():
+        fields = [record.dbgrains for record in caplog.records if record.name.startswith("dbgrains.checks.")]
+        return [(one["method"], one["event"]) for one in fields]
+
+    return so_far
+
+
+@pytest.fixture
+async def cluster():
+    async with Cluster("bank", kinds=[Wallet.kind(keep_keys=timedelta(days=1))]) as cluster:
+        yield cluster
+
+
+async def assign(self):
+    self.balance.value += 1
+
+
+async def mutate_entry(self):
+    (await self.cards.get("a")).append(1)
+
+
+async def mutate_item(self):
+    self.history[0].append(1)
+
+
+async def mutate_cached(self):
+    async with transaction(self):
+        self.cached.append("a")
+
+
+async def save(self):
+    await assign(self)
+    await self.balance.save()
+
+
+async def save_later(self):
+    await assign(self)
+    self.balance.save_later(within=60)
+
+
+async def commit(self):
+    async with transaction(self):
+        await assign(self)
+
+
+async def acknowledge(self):
+    async with transaction(self):
+        await assign(self)
+        await self.reminders.acknowledge()
+
+
+async def fail(self):
+    raise GrainError("no")
+
+
+def then_roll_back(action):
+    async def run(self):
+        with suppress(GrainError):
+            async with transaction(self):
+                await action(self)
+                await fail(self)
+
+    return run
+
+
+def bob(self):
+    return self.context.grain(Wallet, "bob")
+
+
+@pytest.mark.parametrize(
+    ("action", "mistake"),
+    [
+        (assign, mistakes.UNSAVED_VALUE),
+        (mutate_entry, mistakes.MAP_ENTRY),
+        (mutate_item, mistakes.LIST_ITEM),
+        (mutate_cached, mistakes.CACHED_OBJECT),
+        (then_roll_back(lambda self: bob(self).run(body(save))), mistakes.CALL_BEFORE_ROLLBACK),
+        (then_roll_back(lambda self: bob(self).notify()), mistakes.CALL_BEFORE_ROLLBACK),
+        (
+            then_roll_back(lambda self: self.context.cluster.publisher().publish("news", "a")),
+            mistakes.CALL_BEFORE_ROLLBACK,
+        ),
+        (then_roll_back(lambda self: bob(self).read()), None),
+        (then_roll_back(lambda self: bob(self).run(body(fail))), None),
+        (then_roll_back(lambda self: self.outbox.call(bob(self).top_up, 1)), None),
+        (then_roll_back(mutate_entry), None),
+        (save, None),
+        (save_later, None),
+        (commit, None),
+    ],
+)
+async def test_a_mistake_is_reported_once_with_its_method(cluster, reported, action, mistake):
+    for identity in ("ada", "eve"):
+        await cluster.grain(Wallet, identity).run(body(action))
+        await cluster.grain(Wallet, identity).read()
+
+    assert reported() == ([] if mistake is None else [("Wallet.run", mistake.event)])
+
+
+async def test_a_cached_object_is_reported_after_a_rollback_has_replaced_it(cluster, reported):
+    async def append(self):
+        self.tags.value.append("a")
+
+    await cluster.grain(Wallet, "ada").run(body(then_roll_back(append)))
+    assert reported() == []
+    await cluster.grain(Wallet, "ada").run(body(mutate_cached))
+    assert reported() == [("Wallet.run", mistakes.CACHED_OBJECT.event)]
+
+
+@pytest.mark.parametrize("write", [save, commit])
+@pytest.mark.parametrize("method", ["run", "run_idempotent", "run_transaction"])
+async def test_a_write_that_a_retry_would_repeat_is_reported(cluster, reported, method, write):
+    await getattr(cluster.grain(Wallet, "ada", idempotency_key="a"), method)(body(write))
+    await cluster.outbox.call(getattr(cluster.grain(Wallet, "ada"), method), body(write))
+    await cluster.pass_time(1)
+
+    expected = [("Wallet.run", mistakes.UNSTORED_KEY.event), ("Wallet.run", mistakes.REPEATED_JOB.event)]
+    assert reported() == (expected if method == "run" else [])
+
+
+async def test_an_acknowledged_job_is_not_reported(cluster, reported):
+    await cluster.outbox.call(cluster.grain(Wallet, "ada").run, body(acknowledge))
+    await cluster.pass_time(1)
+
+    assert (await cluster.grain(Wallet, "ada").read(), reported()) == (1, [])
+
+
+async def test_a_reader_is_not_blamed_for_a_concurrent_change(cluster, reported):
+    changed, has_read = asyncio.Event(), asyncio.Event()
+
+    async def read(self):
+        await changed.wait()
+        assert self.balance.value == 1
+
+    async def write(self):
+        await assign(self)
+        changed.set()
+        await has_read.wait()
+        await self.balance.save()
+
+    wallet = cluster.grain(Wallet, "ada")
+    reader, writer = (asyncio.ensure_future(wallet.run_interleaved(body(one))) for one in (read, write))
+    await reader
+    has_read.set()
+    await writer
+
+    assert reported() == []
+
+
+async def test_code_that_a_transactional_class_does_not_wrap_is_checked(reported):
+    class Counter(Grain, transactional=True):
+        count = State(int, default=0)
+        streamed = State(int, default=0)
+        cards = StateMap(str, list[int])
+
+        async def on_started(self) -> None:
+            self.count.value += 1
+
+        async def on_stopping(self) -> None:
+            self.count.value += 1
+
+        @readonly
+        async def peek(self) -> None:
+            self.count.value += 1
+
+        @reentrant
+        async def late(self) -> None:
+            async with transaction(self):
+                await self.cards.put("a", card := [])
+            card.append(1)
+
+        async def stream(self) -> AsyncIterator[int]:
+            self.streamed.value += 1
+            yield 1
+
+    async with Cluster("bank", kinds=[Counter]) as cluster:
+        counter = cluster.grain(Counter, "a")
+        await counter.peek()
+        await counter.late()
+        assert [one async for one in counter.stream()] == [1]
+
+    names = ["on_started", "peek", "late", "stream", "on_stopping"]
+    assert [method for method, _ in reported()] == [f"Counter.{name}" for name in names]
+
+
+async def test_on_receive_is_checked(reported):
+    class Subscriber(Wallet):
+        async def on_receive(self, amount: int) -> None:
+            self.balance.value += amount
+
+    async with Cluster("bank", kinds=[Subscriber]) as cluster:
+        await cluster.subscribe("sales", cluster.grain(Subscriber, "a"))
+        await cluster.publisher().publish("sales", 1, wait_for="delivered")
+
+    assert reported() == [("Subscriber.on_receive", mistakes.UNSAVED_VALUE.event)]
+
+
+async def test_only_a_test_cluster_checks_later_calls(reported, caplog):
+    kinds = [Wallet.kind()]
+
+    async def fail_late(cluster):
+        for amount in [0] * 20 + [1]:
+            await cluster.grain(Wallet, "ada").top_up(amount)
+
+    async with Cluster("bank", kinds=kinds) as cluster:
+        await fail_late(cluster)
+    assert reported() == []
+    assert "grain deactivated with unsaved state" in caplog.text
+
+    async with cluster_of(1, kinds=kinds) as fixture:
+        await fail_late(fixture.members[0])
+    assert reported() == [("Wallet.top_up", mistakes.UNSAVED_VALUE.event)]
+
+
+async def test_a_deliberate_use_is_silenced_by_its_logger(caplog):
+    caplog.set_level(logging.ERROR, "dbgrains.checks.Wallet.top_up")
+    caplog.handler.setLevel(logging.WARNING)
+
+    async with Cluster("bank", kinds=[Wallet]) as cluster:
+        await cluster.grain(Wallet, "ada").top_up(1)
+        await cluster.grain(Wallet, "ada").run(body(mutate_item))
+
+    assert [record.name for record in caplog.records] == ["dbgrains.checks.Wallet.run"]

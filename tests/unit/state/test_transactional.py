@@ -1,0 +1,451 @@
+"""`transactional=True`. `tests/conformance/state/test_transactional.py` runs random programs on each store."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Generic, TypeVar
+
+import msgspec
+import pydantic
+import pytest
+
+from dbgrains import (
+    Cluster,
+    ConfigError,
+    Grain,
+    GrainError,
+    RequestTimeoutError,
+    State,
+    StateList,
+    StateMap,
+    cancellable,
+    readonly,
+    reentrant,
+    transaction,
+    workflow,
+)
+from dbgrains.state.commit.sharing import is_referenced_elsewhere
+from dbgrains.state.commit.tracked_objects import Tracked
+from dbgrains.testing import cluster_of, virtual_clock
+from tests.support.waiting import until
+
+T = TypeVar("T")
+BODIES = []
+DAY = timedelta(days=1)
+
+
+@dataclass
+class Voucher:
+    amount: int = 10
+    users: list[str] = field(default_factory=list)
+
+
+class Shop(Grain, transactional=True):
+    total = State(int, default=0)
+    tags = State(list[str], default=[])
+    vouchers = StateMap(int, Voucher)
+    history = StateList(Voucher, maxlen=5)
+
+    async def run(self, number: int) -> int | None:
+        return await BODIES[number](self)
+
+    async def add(self, amount: int) -> int:
+        self.total.value += amount
+        if self.total.value < 0:
+            raise GrainError("negative")
+        return self.total.value
+
+    async def on_receive(self, amount: int) -> None:
+        self.total.value += amount
+
+    async def leave(self) -> None:
+        self.context.deactivate()
+
+    @readonly
+    async def view(self) -> tuple[int, list[str], dict[int, Voucher], list[Voucher]]:
+        vouchers = {key: value async for key, value in self.vouchers.items()}
+        return self.total.value, self.tags.value, vouchers, list(self.history)
+
+
+def body(function):
+    BODIES.append(function)
+    return len(BODIES) - 1
+
+
+@asynccontextmanager
+async def open_shop(cls=Shop, **options):
+    async with Cluster("shop", kinds=[cls.kind(keep_keys=DAY, **options)]) as cluster:
+        yield cluster, cluster.grain(cls, "main", timeout=60)
+
+
+async def stored(shop):
+    """What a new activation loads, which must be what this one shows."""
+    shown = await shop.view()
+    await shop.leave()
+    assert await shop.view() == shown
+    return shown
+
+
+def fill(count):
+    return body(lambda self: self.vouchers.put_many({key: Voucher() for key in range(count)}))
+
+
+@pytest.fixture
+def early_eviction(monkeypatch):
+    monkeypatch.setattr("dbgrains.state.commit.tracked_objects.EVICTION_BYTES", 5_000)
+
+
+async def test_methods_and_messages_commit_or_roll_back():
+    async with open_shop() as (cluster, shop):
+        await shop.add(5)
+        with pytest.raises(GrainError, match="negative"):
+            await shop.add(-6)
+        for _ in range(2):
+            await cluster.grain(Shop, "main", idempotency_key="a").add(100)
+            await shop.leave()
+        await cluster.subscribe("sales", shop)
+        await cluster.publisher().publish("sales", 20, wait_for="delivered")
+
+        assert (await stored(shop))[0] == 125
+
+
+async def test_overrides_mixins_and_generic_bases_are_wrapped():
+    class Tagging:
+        async def tag(self, tag: str, more: list[str] = []) -> None:  # noqa: B006
+            more.append(tag)
+            self.tags.value += more
+
+    class Keeper(Grain, ABC, Generic[T]):
+        async def keep(self, value: T) -> T:
+            self.tags.value.append(value)
+            return value
+
+        @abstractmethod
+        async def add(self, amount: int) -> int: ...
+
+    class Outlet(Tagging, Shop, Keeper[str]):
+        async def add(self, amount: int) -> int:
+            self.tags.value.append("added")
+            return await super().add(amount)
+
+    async with open_shop(Outlet) as (cluster, shop):
+        await shop.tag("a")
+        await shop.tag("b")
+        await shop.keep("c")
+        await cluster.outbox.call(shop.add, 1)
+        await cluster.pass_time(1)
+        with pytest.raises(GrainError, match="negative"):
+            await shop.add(-2)
+
+        assert (await stored(shop))[:2] == (1, ["a", "b", "c", "added"])
+    assert not hasattr(Tagging.tag, "__wrapped__")
+
+
+async def test_wrapping_keeps_the_method_resolution_order():
+    class Base:
+        async def name(self) -> str:
+            return "base"
+
+    class Left(Base, Shop): ...
+
+    class Right(Base):
+        async def name(self) -> str:
+            return "right " + await super().name()
+
+    class Both(Left, Right):
+        async def name(self) -> str:
+            return "both " + await super().name()
+
+    async with open_shop(Both) as (_, shop):
+        assert await shop.name() == "both right base"
+
+
+def test_a_subclass_cannot_opt_out():
+    with pytest.raises(ConfigError, match="mark it @readonly or @reentrant"):
+
+        class Plain(Shop, transactional=False): ...
+
+
+async def test_interleaved_methods_streams_and_workflows_hold_no_lock():
+    class Waiting(Shop):
+        @reentrant
+        async def wait(self) -> None:
+            waiting.set()
+            await until(lambda: self.total.value == 3)
+            async with transaction(self):
+                (await self.vouchers.get(0)).amount = 1
+
+        async def totals(self) -> AsyncIterator[int]:
+            yield self.total.value
+
+        @workflow
+        async def sell(self) -> int:
+            return await self.add(3)
+
+    waiting = asyncio.Event()
+    async with open_shop(Waiting) as (_, shop):
+        await shop.run(fill(1))
+        waiter = asyncio.ensure_future(shop.wait())
+        await waiting.wait()
+        await shop.sell()
+        await waiter
+
+        assert [total async for total in shop.totals()] == [3]
+        assert (await stored(shop))[2] == {0: Voucher(1)}
+
+
+async def test_a_key_has_one_object():
+    async def read(self):
+        first, second = await asyncio.gather(self.vouchers.get(0), self.vouchers.get(0))
+        assert first is second is (await self.vouchers.get_many([0]))[0] is (await anext(self.vouchers.items()))[1]
+        await self.vouchers.put(0, new := Voucher())
+        assert await self.vouchers.get(0) is new
+        first.amount, new.amount = 1, 2
+
+    async with open_shop() as (_, shop):
+        await shop.run(fill(1))
+        await shop.run(body(read))
+
+        assert (await stored(shop))[2] == {0: Voucher(2)}
+
+
+async def test_a_scan_does_not_revive_an_entry_that_it_has_removed():
+    async def scan(self):
+        async for key, voucher in self.vouchers.items():
+            voucher.amount += 1
+            await self.vouchers.remove(key + 1)
+
+    async with open_shop() as (_, shop):
+        await shop.run(fill(4))
+        await shop.run(body(scan))
+
+        assert (await stored(shop))[2] == {0: Voucher(11), 2: Voucher(11)}
+
+
+async def test_a_scan_frees_only_the_entries_that_are_out_of_reach(early_eviction):
+    async def scan(self):
+        whole, part, seen = await self.vouchers.get(0), (await self.vouchers.get(1)).users, []
+        (await self.vouchers.get(2)).amount = 2
+        async for _, voucher in self.vouchers.items():
+            seen.append(weakref.ref(voucher))
+        whole.amount = 0
+        part.append("ada")
+        return sum(reference() is not None for reference in seen)
+
+    async with open_shop() as (_, shop):
+        await shop.run(fill(300))
+
+        assert await shop.run(body(scan)) < 20
+        assert list((await stored(shop))[2].values())[:4] == [Voucher(0), Voucher(10, ["ada"]), Voucher(2), Voucher()]
+
+
+class Model(pydantic.BaseModel):
+    users: list[str] = []
+
+
+class Packed(msgspec.Struct, gc=False):
+    users: list[str] = []
+
+
+@dataclass(frozen=True, slots=True)
+class Frozen:
+    users: list[str] = field(default_factory=list)
+    shared_default: tuple[int, ...] = (1, 2)
+
+
+@pytest.mark.parametrize("cls", [Voucher, Model, Packed, Frozen])
+def test_a_reference_to_a_nested_part_is_found(cls):
+    entry = Tracked({"a": (cls(),)}, b"")
+
+    part = entry.value["a"][0].users
+    assert is_referenced_elsewhere(entry)
+    del part
+    assert not is_referenced_elsewhere(entry)
+
+
+async def test_a_scan_that_mutates_too_much_fails_early(early_eviction, monkeypatch):
+    async def scan(self):
+        async for key, voucher in self.vouchers.items():
+            voucher.amount = 0
+            assert key < 100
+
+    async with open_shop() as (_, shop):
+        await shop.run(fill(150))
+        monkeypatch.setattr("dbgrains.state.map.CHANGES_MAX", 20)
+
+        with pytest.raises(GrainError, match="changes in one transaction"):
+            await shop.run(body(scan))
+        assert (await stored(shop))[2][0] == Voucher()
+
+
+async def mutate_item(self):
+    self.history[-1].users.append("ada")
+
+
+async def mutate_appended(self):
+    await self.history.append(voucher := Voucher())
+    voucher.amount = 1
+
+
+async def invalidate_entry(self):
+    (await self.vouchers.get(0)).amount = "ten"
+
+
+async def catch_own_error(self):
+    with suppress(GrainError):
+        await self.add(-5)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "error"),
+    [
+        (mutate_item, "item of Shop.history"),
+        (mutate_appended, "item of Shop.history"),
+        (invalidate_entry, "must be Voucher"),
+        (catch_own_error, "move its code to a private method"),
+    ],
+)
+async def test_a_change_that_cannot_be_stored_fails_the_call(mistake, error):
+    async def change(self):
+        self.total.value = 1
+        await mistake(self)
+
+    async with open_shop() as (_, shop):
+        await shop.run(fill(1))
+        await shop.run(body(lambda self: self.history.append(Voucher())))
+
+        with pytest.raises(GrainError, match=error):
+            await shop.run(body(change))
+        assert await stored(shop) == (0, [], {0: Voucher()}, [Voucher()])
+
+
+async def test_a_list_can_be_rewritten():
+    async def rewrite(self):
+        items = list(self.history)
+        items[0].amount = 1
+        await self.history.clear()
+        await self.history.extend(items)
+
+    async with open_shop() as (_, shop):
+        await shop.run(body(lambda self: self.history.append(Voucher())))
+        await shop.run(body(rewrite))
+
+        assert (await stored(shop))[3] == [Voucher(1)]
+
+
+async def append_tag(self):
+    self.tags.value.append("callback")
+
+
+async def mutate_entry(self):
+    (await self.vouchers.get(0)).amount = 1
+
+
+@pytest.mark.parametrize("write", [append_tag, mutate_entry, lambda self: self.add(1), lambda self: self.forget()])
+async def test_a_callback_reads_committed_state_and_cannot_write(write):
+    async def read(self):
+        return len(self.tags.value) + (await self.vouchers.get(0)).amount
+
+    async def call_back(self):
+        self.tags.value.append("outer")
+        other = self.context.grain(Shop, "other")
+        with pytest.raises(GrainError, match="its open transaction waits for this call"):
+            await other.run(body(lambda it: it.context.grain(Shop, "main").run(body(write))))
+        return await other.run(body(lambda it: it.context.grain(Shop, "main").run(body(read))))
+
+    async with open_shop(call_chain_reentrancy=True) as (_, shop):
+        await shop.run(fill(1))
+
+        assert await shop.run(body(call_back)) == 10
+        assert await stored(shop) == (0, ["outer"], {0: Voucher()}, [])
+
+
+def test_a_cancellable_method_is_cancelled_and_rolled_back():
+    class Slow(Shop):
+        @cancellable
+        async def hang(self) -> None:
+            self.total.value = 1
+            await asyncio.Event().wait()
+
+    async def scenario():
+        async with open_shop(Slow) as (cluster, shop):
+            with pytest.raises(RequestTimeoutError):
+                await cluster.grain(Slow, "main", timeout=1).hang()
+
+            assert (await stored(shop))[0] == 0
+
+    virtual_clock.run(scenario())
+
+
+async def test_a_class_without_state_commits_its_jobs():
+    class Till(Grain, transactional=True):
+        async def sell(self, amount: int) -> None:
+            await self.outbox.call(self.context.grain(Shop, "main").add, amount)
+            if amount > 10:
+                raise GrainError("too much")
+
+    async with Cluster("shop", kinds=[Till, Shop]) as cluster:
+        await cluster.grain(Till, "a").sell(3)
+        with pytest.raises(GrainError, match="too much"):
+            await cluster.grain(Till, "a").sell(30)
+        await cluster.pass_time(1)
+
+        assert await cluster.grain(Shop, "main").add(0) == 3
+
+
+async def test_job_steps_need_a_reentrant_method(caplog):
+    class Stepping(Shop):
+        async def wrapped(self) -> None:
+            await self.outbox.step("add", self.add, 10)
+
+        @reentrant
+        async def unwrapped(self) -> None:
+            await self.outbox.step("add", self.add, 1)
+
+    async with open_shop(Stepping) as (cluster, shop):
+        await cluster.outbox.call(shop.wrapped)
+        await cluster.outbox.call(shop.unwrapped)
+        await cluster.pass_time(1)
+
+        assert (await stored(shop))[0] == 1
+        assert "mark the job's method @reentrant" in caplog.text
+        assert "would change again" not in caplog.text
+
+
+async def test_a_deployment_adds_and_removes_the_option_and_keeps_unknown_fields(monkeypatch):
+    @dataclass
+    class Noted(Voucher):
+        note: str = ""
+
+    class Plain(Grain, kind="store"):
+        vouchers = StateMap(int, Noted)
+
+        @transaction
+        async def raise_all(self) -> list[str]:
+            found = {key: await self.vouchers.get(key, Noted(note="gift")) for key in range(3)}
+            await self.vouchers.put_many({key: Noted(one.amount + 1, note=one.note) for key, one in found.items()})
+            return [f"{one.amount} {one.note}" for one in found.values()]
+
+    class Safe(Grain, kind="store", transactional=True):
+        vouchers = StateMap(int, Voucher)
+
+        async def raise_all(self) -> list[str]:
+            async for _, voucher in self.vouchers.items():
+                voucher.amount += 1
+            return []
+
+    monkeypatch.setattr("dbgrains.state.map._INCOMPLETE_MAX", 1)
+    async with cluster_of(0) as fixture:
+        for cls, keys in [(Plain, "a"), (Safe, "ab"), (Plain, "bc")]:
+            member = await fixture.add_member([cls.kind(keep_keys=DAY)])
+            if len(fixture.members) > 1:
+                await fixture.leave(fixture.members[0])
+            replies = [await member.grain(cls, "main", idempotency_key=key).raise_all() for key in keys]
+
+    assert replies == [[], ["12 gift"] * 3]
