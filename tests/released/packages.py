@@ -36,6 +36,11 @@ NO_HISTORY = "old releases come from the git history: use a full clone, or run `
 _SOURCES = ("CHANGELOG.md", "README.md", "dbgrains", "docs", ":!docs/images", "protos", "tests/typing/protos")
 
 
+def releases_since(version: str) -> list[str]:
+    """That release and all later ones."""
+    return VERSIONS[VERSIONS.index(version) :]
+
+
 def has_history() -> bool:
     """False in a shallow clone that lacks a release, in a copy without `.git`, and without git itself."""
     try:
@@ -48,7 +53,8 @@ def has_history() -> bool:
 def unpack(version: str, folder: Path) -> Path:
     """The source tree of `version`, below `folder`."""
     tree = folder / f"dbgrains-{version}"
-    with tarfile.open(fileobj=io.BytesIO(_git("archive", _commit_of(version), *_SOURCES, "examples"))) as archive:
+    paths = _SOURCES if version == "0.1.0" else (*_SOURCES, "examples")
+    with tarfile.open(fileobj=io.BytesIO(_git("archive", _commit_of(version), *paths))) as archive:
         archive.extractall(tree, filter="data")
     return tree
 
