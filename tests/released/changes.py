@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.released.packages import VERSIONS
+from tests.released.packages import releases_since
 
 PROGRAMS = Path(__file__).with_name("programs")
 CHECKOUT = "checkout"
@@ -40,7 +40,7 @@ class Outcome:
 def changes_in(notes: str, folder: Path = PROGRAMS) -> list[Change]:
     """The programs of all rows since 0.6.0. Earlier tables have none."""
     changes = []
-    for release in VERSIONS[VERSIONS.index("0.6.0") :]:
+    for release in releases_since("0.6.0"):
         tables = _section(_section(notes, "##", f"From {release}"), "###", "Changed behavior")
         for row in re.findall(r"^\|.*", _TABLE_HEAD.sub("", tables), re.MULTILINE):
             for text in row.rstrip().removesuffix("|").rpartition("|")[2].split(";"):

@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from dbgrains.testing.member_process import MemberProcess
+from tests.multiprocess.support.commands import run
 from tests.multiprocess.support.databases import DATABASES, server_url
 from tests.multiprocess.workflows import expiry_member
 from tests.multiprocess.workflows.expiry_member import Quote, shop
@@ -61,3 +62,20 @@ async def test_runs_expire_through_an_upgrade_and_a_rollback(database, tmp_path)
         for quote, parent in parents:
             await parent.signal("read", True)
             assert await parent.result() == quote.cluster_identity.identity
+
+
+async def test_stored_run_of_0_5_0_expires(tmp_path):
+    old = environment_of(unpack("0.5.0", tmp_path))
+
+    async def has_expired():
+        return await cluster.runs(Quote.price).count() == 0
+
+    with server_url("redis") as url:
+        starting = MemberProcess.start(expiry_member.__name__, "redis", url, environment=old, ready_timeout_s=120)
+        async with await starting as member:
+            code, _, errors = await run("call", "quote/1", "price", "--redis", url, "--cluster", "quotes", **old)
+            assert code == 0, errors
+            assert await member.terminate() == 0
+
+        async with shop("redis", url) as cluster:
+            await until(has_expired, 60)

@@ -13,7 +13,7 @@ from datetime import timedelta
 import dbgrains
 from dbgrains import Cluster, ClusterConfig, Grain, GrainError, State, Topics, readonly, run, transaction, workflow
 from dbgrains.testing.member_process import announce, parent_gone
-from tests.multiprocess.extensions.versioning import cards
+from tests.multiprocess.extensions.versioning import cards, loans
 from tests.released.packages import VERSIONS
 from tests.support.waiting import until
 
@@ -88,7 +88,7 @@ class Payment(Grain):
 def bank(database, url, *, client=False):
     return Cluster(
         "bank",
-        kinds=[] if client else [Account.kind(keep_keys=DAY), Payment, cards.Card.kind(keep_keys=DAY)],
+        kinds=[] if client else [Account.kind(keep_keys=DAY), Payment, cards.Card.kind(keep_keys=DAY), loans.Loans],
         config=ClusterConfig(request_timeout_s=60),
         extensions=[Topics(keep={"balances/*": DAY})],
         client=client,
@@ -143,6 +143,8 @@ async def store(cluster):
         await cards.store(cluster)
         if sys.argv[2] == "postgres":
             job_statement = cards.job_statement(cluster)
+    if hasattr(workflow, "limit"):
+        await loans.store(cluster)
     announce(job_statement=job_statement)
     await parent_gone()
 

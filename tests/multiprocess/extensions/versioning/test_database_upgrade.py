@@ -11,7 +11,9 @@ from dbgrains.cli.backup.file_format import check_export
 from dbgrains.core.membership.releases import all_run
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.version import major_and_minor
-from tests.multiprocess.extensions.versioning import bank_member, cards
+from dbgrains.workflows.operations.client import RunInspector
+from dbgrains.workflows.operations.selection import Selection
+from tests.multiprocess.extensions.versioning import bank_member, cards, loans
 from tests.multiprocess.extensions.versioning.bank_member import (
     Account,
     Payment,
@@ -23,7 +25,7 @@ from tests.multiprocess.extensions.versioning.bank_member import (
 )
 from tests.multiprocess.support.commands import run
 from tests.multiprocess.support.databases import DATABASES, server_url
-from tests.released.packages import PREVIOUS, environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, releases_since, unpack
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
@@ -53,6 +55,9 @@ async def check_data(cluster, release, source):
     assert await cluster.find(Account, Account.balance == 70).count() == 3
     assert [await deposit(cluster, name, "salary") for name in runs] == [100] * len(runs)
 
+    failed = Selection(workflow="payment.pay", states=("failed",), latest_first=True)  # adds times to an older index
+    assert [row.id for row in await failed.rows(RunInspector(cluster, 60), 50)] == [runs["failed"].id]
+
     assert await runs["done"].result() == [release] * 3
     assert (await runs["cancelled"].status()).state == "cancelled"
     with pytest.raises(GrainError, match="declined") as failure:
@@ -76,9 +81,11 @@ async def check_data(cluster, release, source):
         await cards.check(cluster)
         if source == "postgres":
             await cards.check_job(cluster)
+    if release in releases_since("0.6.0"):
+        await loans.check(cluster)
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+@pytest.mark.parametrize("release", releases_since("0.4.0"))
 @pytest.mark.parametrize(("source", "target"), [("redis", "postgres"), ("postgres", "redis")])
 async def test_released_database_and_export_open_whole(release, source, target, tmp_path):
     released, file = environment_of(unpack(release, tmp_path)), tmp_path / "bank.jsonl"
