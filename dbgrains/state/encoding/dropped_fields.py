@@ -1,0 +1,71 @@
+"""Finds the unknown fields that a save drops from an object that still exists, for a warning.
+
+Stored objects have no identity, so a changed or moved object looks like one removal and one insertion. The two count
+as one object if they have the same path, or share a value that no other stored object has in that field, such as an id.
+That guess is good enough for a warning, but not for `unknown_fields`: it could give a field to the wrong object.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterator
+from functools import reduce
+from typing import TypeAlias
+
+import msgspec
+
+from dbgrains.serialization.models import NOT_SET
+
+_Path: TypeAlias = tuple[Hashable, ...]
+_Object: TypeAlias = dict[Hashable, object]
+
+
+def dropped_fields(saved: object, stored: object, known: object, tags: Collection[str]) -> list[str]:
+    """The names of the fields that one such object loses if `saved` replaces `stored`. All values are plain data.
+
+    `known` is what this version of the class has kept of `stored`. `tags` distinguish the classes of a union.
+    """
+    removed, inserted = _removed_and_inserted(stored, saved)
+    losses = {}
+    for path, old in removed.items():
+        if isinstance(kept := reduce(_child, path, known), dict):
+            losses[path] = old.keys() - kept.keys() - inserted.get(path, {}).keys() - {NOT_SET}
+    if not any(losses.values()):
+        return []
+
+    occurrences = Counter(field for _, one in _differing(stored, None) for field in _scalar_fields(one))
+    by_id = {field: one for one in inserted.values() for field in _scalar_fields(one) if occurrences[field] == 1}
+    for path, names in losses.items():
+        old = removed[path]
+        for new in filter(None, (inserted.get(path), *map(by_id.get, _scalar_fields(old)))):
+            is_same_class = old.keys() - names - {NOT_SET} <= new.keys() and all(old.get(t) == new.get(t) for t in tags)
+            if is_same_class and (dropped := names - new.keys()):
+                return sorted(map(str, dropped))
+    return []
+
+
+def _removed_and_inserted(stored: object, saved: object) -> tuple[dict[_Path, _Object], dict[_Path, _Object]]:
+    """The objects that only `stored` has, and those that only `saved` has. An intact object may have any path."""
+    old = {msgspec.msgpack.encode(one): (path, one) for path, one in _differing(stored, saved)}
+    new = {msgspec.msgpack.encode(one): (path, one) for path, one in _differing(saved, stored)}
+    return dict(old[one] for one in old if one not in new), dict(new[one] for one in new if one not in old)
+
+
+def _differing(data: object, other: object, path: _Path = ()) -> Iterator[tuple[_Path, _Object]]:
+    """The objects in `data` that `other` does not have at the same path."""
+    if not isinstance(data, dict | list) or data == other:
+        return
+    if isinstance(data, dict):
+        yield path, data
+    for key, child in data.items() if isinstance(data, dict) else enumerate(data):
+        yield from _differing(child, _child(other, key), (*path, key))
+
+
+def _child(data: object, key: Hashable) -> object:
+    if isinstance(data, list):
+        return data[key] if isinstance(key, int) and 0 <= key < len(data) else None
+    return data.get(key) if isinstance(data, dict) else None
+
+
+def _scalar_fields(data: _Object) -> Iterator[tuple[Hashable, object]]:
+    return ((name, value) for name, value in data.items() if value and type(value) in (str, int, bytes))
