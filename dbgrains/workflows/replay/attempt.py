@@ -13,6 +13,7 @@ from dbgrains.reminders.rules import PAUSE_MAX_S, PAUSE_MIN_S
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.bugs import is_bug
 from dbgrains.util.failure_text import headline_of, traceback_of
+from dbgrains.util.non_retryable import is_non_retryable
 from dbgrains.workflows.records import FAILING_ATTEMPTS, FAILING_BACKOFF_S, AttemptEnded, AttemptId
 
 if TYPE_CHECKING:
@@ -66,7 +67,8 @@ class Attempt:
         return AttemptEnded(self.id, "done", payload=payload)
 
     def failed(self, error: Exception, policy: RetryPolicy) -> AttemptEnded:
-        if self.failures - self.uncounted_failures + 1 >= policy.attempts or is_deliberate(error):
+        is_final = is_deliberate(error) or is_non_retryable(error)
+        if self.failures - self.uncounted_failures + 1 >= policy.attempts or is_final:
             return AttemptEnded(self.id, "failed", headline_of(error), payload=encode_failure(error))
         delay_s = policy.interval_s or self._backoff_s
         is_traced = keeps_failing(self.id, delay_s) and is_bug(error)

@@ -21,6 +21,7 @@ from dbgrains.remote.failure import plain_error
 from dbgrains.serialization.web import dump_shown
 from dbgrains.util.failure import is_exit_by_signal, is_failure
 from dbgrains.util.failure_text import group_details, text_of, traceback_of
+from dbgrains.util.non_retryable import NON_RETRYABLE_GROUP, is_non_retryable
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.typed_cell import TypedCell
@@ -91,6 +92,7 @@ def grain_error(
             text = "a task or future that it awaited was cancelled"
         wrapped = GrainError(
             f"{cell.kind}/{cell.identity:.80}.{what} failed: {type_name}: {text}{group_details(reported)}",
+            details={NON_RETRYABLE_GROUP: True} if is_non_retryable(error) else None,
             type_name=type_name,
             text=text,
             traceback=traceback,
