@@ -49,6 +49,7 @@ from dbgrains.workflows.replay.task import WorkflowTask
 from dbgrains.workflows.replay.unwinding import unwind
 from dbgrains.workflows.replay.verdict import Verdicts
 from dbgrains.workflows.replay.waits import WaitMatcher, was_dropped
+from dbgrains.workflows.replay.write_watch import WriteWatch
 
 STALLED: Final = (
     "the method waits for no step, timer, signal or child, so nothing can wake it. Use clients, pools and locks from "
@@ -119,6 +120,7 @@ class Execution:
         self.error: BaseException | None = None
         """The exception that has escaped from the method."""
         self.findings = Findings()
+        self.write_watch: WriteWatch | None = None
         self.signals = Signals(self.findings)
         self.abandoned_watches: list[tuple[str, str]] = []
         """The run id and the token of each wait for a result that a new input has cancelled. The driver takes them."""
@@ -164,7 +166,11 @@ class Execution:
         """
         self._start_decision(entry.decision, now_us)
         try:
-            self._run_with_input(entry)
+            if self.write_watch is not None and self.write_watch.inputs_left and entry.decision is None:
+                with self.write_watch.watching():
+                    self._run_with_input(entry)
+            else:
+                self._run_with_input(entry)
             if not self.problem:
                 self._check_waits(entry)
                 self._queue_requested_attempts()

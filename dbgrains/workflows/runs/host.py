@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.method import GrainMethod
     from dbgrains.workflows.method import BoundWorkflow
     from dbgrains.workflows.records import Record, StartRequest
+    from dbgrains.workflows.replay.write_watch import WriteWatch
 
 RESIDENT_MAX: Final = 3000
 """With more runs of a workflow in memory, those of a backlog leave it as soon as they wait or end."""
@@ -69,6 +70,7 @@ class WorkflowHost:
         self.ended_attempts: dict[AttemptOutcome, int] = {one: 0 for one in get_args(AttemptOutcome) if one != "rerun"}
         self.limits = WorkflowLimits(method.full_name, steps_max)
         self.member = member
+        self.write_watch: WriteWatch | None = None
         self._running: dict[GrainCell, RunningAttempts] = {}
         self._long_runs: dict[GrainCell, float] = {}
         """The time when each run may leave memory, the least recently used first."""
@@ -105,6 +107,7 @@ class WorkflowHost:
 
         replay = Execution(record.seed, body)
         replay.earlier_problem = record.problem
+        replay.write_watch = self.write_watch
         return replay
 
     def expiry_us(self, state: EndState, ended_us: int) -> int | None:

@@ -14,6 +14,7 @@ from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.logger import get_logger
 from dbgrains.management.client.shared_response import SharedResponse
 from dbgrains.reminders.slot import REMINDERS
+from dbgrains.state.memory import MemoryStateStore
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.util.tasks import TaskSet
 from dbgrains.workflows.cluster_limit.grain import LimitGrain
@@ -23,6 +24,7 @@ from dbgrains.workflows.listing.unhosted import unhosted_workflows
 from dbgrains.workflows.operations.messages import register_messages
 from dbgrains.workflows.operations.service import RunService
 from dbgrains.workflows.replay.probe import check_python
+from dbgrains.workflows.replay.write_watch import WriteWatch
 from dbgrains.workflows.runs.expiry import delete_expired_run
 from dbgrains.workflows.runs.host import IDLE_S, WorkflowHost
 from dbgrains.workflows.runs.member_limits import MemberLimits
@@ -74,6 +76,7 @@ class Workflows:
             RunService(cluster).install()
             self._tasks.spawn(self._check_runs(CHECK_S), "dbgrains workflows")
             for name, host in self.hosts.items():
+                host.write_watch = _write_watch(cluster, name)
                 intake = REMINDERS.for_system(cluster.system).intake
                 intake.longest_waits[name] = host.limits.longest_wait_s
                 intake.runs_max[name] = host.limits.runs_max
@@ -109,6 +112,14 @@ async def _count(cluster: CoreCluster, workflow: str) -> dict[str, Counts]:
     """The cluster's runs of a workflow. The first workflow also reports those that have no host."""
     unhosted = await unhosted_workflows(cluster, workflow) if workflow_names(cluster)[:1] == [workflow] else {}
     return {workflow: await count_runs(cluster, workflow, COUNTED_STATES), **unhosted}
+
+
+def _write_watch(cluster: CoreCluster, workflow: str) -> WriteWatch | None:
+    """None on a production member, which must not pay for a profile function."""
+    system = cluster.system
+    if system._is_development or isinstance(declared_state_store(cluster), MemoryStateStore):
+        return WriteWatch(system.summary, workflow, is_development=system._is_development)
+    return None
 
 
 def _hosts_in(cluster: CoreCluster, member: MemberLimits) -> Iterator[tuple[str, WorkflowHost]]:
