@@ -42,7 +42,6 @@ from dbgrains import (
     idempotent,
     internal,
     readonly,
-    transaction,
 )
 from dbgrains.asgi import cluster_lifespan, grain, health_app, http_body, http_headers, http_status
 
@@ -79,7 +78,7 @@ class SeatChanged:
     seat: str
 
 
-class Concert(Grain):
+class Concert(Grain, transactional=True):
     """One concert. Its calls run one after the other, so no seat is sold twice.
 
     A call in flight to a crashed process is retried, because `hold` and `pay` are idempotent.
@@ -88,7 +87,6 @@ class Concert(Grain):
     sales = StateMap(str, Sale)
 
     @idempotent
-    @transaction
     async def hold(self, seat: str, buyer: str, visitor: str = "") -> datetime:
         """Hold a seat and return the expiry time. The limit is per visitor, because buyer names are easy to fake."""
         if seat not in SEATS:
@@ -108,19 +106,16 @@ class Concert(Grain):
         return until
 
     @idempotent
-    @transaction
     async def pay(self, seat: str, buyer: str) -> None:
         """Sell a seat. This takes no payment: in a real shop, the payment service's webhook calls it."""
         sale = await self.sales.get(seat)
         if sale is None or sale.buyer != buyer:
             raise GrainError(f"{seat} is not held for {buyer!r:.40}", code="not_held")
         sale.paid, sale.visitor = True, ""
-        await self.sales.put(seat, sale)
         await self.reminders.cancel(f"free {seat}")
         await self._publish(seat)
 
     @internal
-    @transaction
     async def free_unpaid(self, due: datetime) -> None:
         """Free the seats that should have been paid by `due`. Called by the reminders."""
         late = [seat async for seat, sale in self.sales.items() if not sale.paid and sale.held_until <= due]

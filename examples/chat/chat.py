@@ -24,7 +24,7 @@ from fastapi import FastAPI, WebSocket
 from fastapi.responses import HTMLResponse
 from starlette.websockets import WebSocketDisconnect
 
-from dbgrains import PID, Cluster, DbgrainsError, Grain, GrainError, Props, State, Terminated, Topics, transaction
+from dbgrains import PID, Cluster, DbgrainsError, Grain, GrainError, Props, State, Terminated, Topics
 from dbgrains.asgi import cluster_lifespan, health_app, http_body
 
 LINES_KEPT = timedelta(days=1)
@@ -57,7 +57,7 @@ class Connection:
     who: str
 
 
-class Room(Grain):
+class Room(Grain, transactional=True):
     """One room: who is there, and what may be said."""
 
     connections = State(list[Connection], default=[])
@@ -83,11 +83,10 @@ class Room(Grain):
             await self._change_people([one for one in self.connections.value if one.page != message.who])
 
     async def _change_people(self, connections: list[Connection]) -> None:
-        async with transaction(self):
-            self.connections.value = connections
-            self.version.value += 1
-            people = People(sorted({one.who for one in connections}), self.version.value)
-            await self.outbox.publish(topic_of(self.context.identity), people)
+        self.connections.value = connections
+        self.version.value += 1
+        people = People(sorted({one.who for one in connections}), self.version.value)
+        await self.outbox.publish(topic_of(self.context.identity), people)
 
 
 def topic_of(room: str) -> str:

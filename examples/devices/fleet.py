@@ -58,7 +58,10 @@ class EnteredZone:
 
 
 class Vehicle(Grain):
-    """The last position of one vehicle, and its geofence."""
+    """The last position of one vehicle, and its geofence.
+
+    The class is not transactional, because that would make each report a write.
+    """
 
     position: State[Position | None] = State(default=None)
     is_in_zone = State(bool, default=False)

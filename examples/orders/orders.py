@@ -16,20 +16,19 @@ from typing import Any
 from orders_grain import OrderBase
 from orders_pb2 import Details, Item
 
-from dbgrains import Cluster, Grain, GrainError, State, transaction, workflow
+from dbgrains import Cluster, Grain, GrainError, State, reentrant, transaction, workflow
 from dbgrains.grpc_server import GrpcServer, GrpcServerConfig
 
 PAYMENT_KEY = "payment"
 
 
-class Stock(Grain):
+class Stock(Grain, transactional=True):
     """How many of one article have left the shop."""
 
     taken = State(int, default=0)
 
-    @transaction  # applied once, even if the call is retried
     async def take(self, count: int) -> None:
-        self.taken.value += count
+        self.taken.value += count  # applied once, even if the job is retried
 
     async def has_taken(self) -> int:
         return self.taken.value
@@ -44,7 +43,7 @@ async def pay_back(receipt: str) -> None:
     """Stands for the same service. It pays back once for each receipt, however often it is asked."""
 
 
-class Payment(Grain):
+class Payment(Grain, transactional=True):
     """What was paid for the order with the same number."""
 
     receipt = State(str, default="")
@@ -62,6 +61,7 @@ class Payment(Grain):
                 await workflow.step("pay back", pay_back, receipt)
                 await self.set_receipt("")
 
+    @reentrant  # changes no state, so it needs no transaction
     async def settle(self, is_shipped: bool) -> None:
         """A job, so it is retried if it overtakes the start of the run."""
         try:
@@ -70,7 +70,6 @@ class Payment(Grain):
             if error.code != "run_ended":
                 raise
 
-    @transaction
     async def set_receipt(self, receipt: str) -> None:
         self.receipt.value = receipt
 
@@ -79,13 +78,17 @@ class Payment(Grain):
 
 
 class Order(OrderBase):
-    """One order. Its calls run one after the other; only `watch` runs beside them."""
+    """One order. Its calls run one after the other; only `watch` interleaves with them.
+
+    A generated base class does not take `transactional=True`, so the methods have `@transaction`.
+    """
 
     stored = State(bytes, default=b"")  # a Details, encoded
 
     async def on_started(self) -> None:
         self.changed = asyncio.Event()
 
+    @transaction
     async def add(self, request: Item) -> Details:
         if not request.sku or not request.count:
             raise GrainError("an item needs a sku and a count", code="invalid_argument")
@@ -93,6 +96,7 @@ class Order(OrderBase):
         changed.items[request.sku] += request.count
         return await self._save(changed)
 
+    @transaction
     async def place(self) -> Details:
         changed = self._copy("place", Details.OPEN)
         if not changed.items:
@@ -100,12 +104,14 @@ class Order(OrderBase):
         changed.status = Details.PLACED
         return await self._save(changed, [self._payment().collect.options(key=PAYMENT_KEY)])
 
+    @transaction
     async def ship(self) -> Details:
         changed = self._copy("ship", Details.PLACED)
         changed.status = Details.SHIPPED
         takes = [[self._stock(sku).take, count] for sku, count in changed.items.items()]
         return await self._save(changed, [self._payment().settle, True], *takes)
 
+    @transaction
     async def call_off(self) -> Details:
         changed = self._copy("call off", Details.OPEN, Details.PLACED)
         refunds = [[self._payment().settle, False]] if changed.status == Details.PLACED else []
@@ -116,7 +122,8 @@ class Order(OrderBase):
         shown = None
         while True:
             changed = self.changed  # before the caller gets the order, so that no change is missed meanwhile
-            details = self._details()  # the order may change while `yield` waits for a slow caller
+            async with transaction(self):  # waits for the commit of the call that has set the event
+                details = self._details()  # the order may change while `yield` waits for a slow caller
             if details != shown:
                 yield (shown := details)
             if details.status in (Details.SHIPPED, Details.CALLED_OFF):
@@ -147,10 +154,9 @@ class Order(OrderBase):
 
     async def _save(self, changed: Details, *calls: list[Any]) -> Details:
         """Save the order and have calls made that follow from it: both, or neither."""
-        async with transaction(self):
-            for call in calls:
-                await self.outbox.call(*call)
-            self.stored.value = changed.SerializeToString()
+        for call in calls:
+            await self.outbox.call(*call)
+        self.stored.value = changed.SerializeToString()
         self.changed.set()
         self.changed = asyncio.Event()
         return changed

@@ -14,8 +14,8 @@ from dbgrains.testing.redis_server import EmbeddedRedis
 
 @pytest.fixture
 def no_logs() -> Iterator[None]:
-    """Silence the log: a page shows the output of its examples without log lines."""
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
+    """Log through `logging`, which pytest captures: a page shows the output of its examples without log lines."""
+    structlog.reset_defaults()
     yield
     structlog.reset_defaults()
     for name in logging.root.manager.loggerDict:  # a page shows how to choose levels

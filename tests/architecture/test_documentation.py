@@ -12,6 +12,7 @@ from dbgrains import config, errors
 from tests.architecture import metrics_page, page_types, settings_page
 from tests.architecture.pages import examples, has_top_level_await, run_examples
 from tests.architecture.source import PACKAGE, ROOT, listed, sources
+from tests.support.check_warnings import no_check_warnings
 
 README = ROOT / "README.md"
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
@@ -32,7 +33,8 @@ def name_of(page: Path) -> str:
 )
 @pytest.mark.short_lease
 def test_page_examples_run(page: Path, request: pytest.FixtureRequest):
-    run_examples(page, request)
+    with no_check_warnings():
+        run_examples(page, request)
 
 
 def test_examples_have_no_top_level_await():

@@ -18,9 +18,10 @@ def run_pytest(directory, page, *options):
     """Run pytest with the configuration that `page` shows, and return its output."""
     [ini] = (block.text for block in blocks(page) if block.language == "ini")
     (directory / "pytest.ini").write_text(ini, encoding="utf-8")
-    command = [sys.executable, "-m", "pytest", "-q", *options]
+    command = [sys.executable, "-m", "pytest", "-q", "--log-file=warnings.log", *options]
     done = subprocess.run(command, cwd=directory, env={}, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+    assert "dbgrains.checks" not in (directory / "warnings.log").read_text(encoding="utf-8")
     return done.stdout
 
 

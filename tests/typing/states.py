@@ -116,3 +116,19 @@ class Usher(Hall):
         await super().on_receive(message=seat)
         self.names.append(seat.name)  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue]
         _ = self.sold + 1  # type: ignore[operator]  # pyright: ignore[reportOperatorIssue]
+
+
+class Till(Grain, transactional=True, kind="register"):
+    """Its methods keep their signatures."""
+
+    total = State(int, default=0)
+
+    async def sell(self, cents: int) -> int:
+        self.total.value += cents
+        return self.total.value
+
+
+async def sell(cluster: Cluster) -> None:
+    till = cluster.grain(Till, "front")
+    assert_type(await till.sell(5), int)
+    await till.sell("5")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]

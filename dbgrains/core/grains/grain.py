@@ -57,8 +57,9 @@ def reentrant(method: F) -> F:
 def cancellable(method: F) -> F:
     """Cancel the method when its caller times out or is cancelled: it gets `asyncio.CancelledError` at its `await`.
 
-    Cancellation propagates to the calls that it awaits, if those methods are `@cancellable` too. A method is never
-    cancelled inside a transaction. It notices within half a second that its caller has gone.
+    Cancellation propagates to the calls that it awaits, if those methods are `@cancellable` too. A method notices
+    within half a second that its caller has gone. In a `transactional=True` class, it is then rolled back. A commit, an
+    explicit `@transaction` and a transaction block are never interrupted.
 
     With an idempotency key, the latest caller decides. If the method was cancelled before it had any side effects, the
     next call with that key runs it again.

@@ -90,7 +90,7 @@ class GrainCalls:
         `timeout` applies to each call, in seconds; None uses `ClusterConfig.request_timeout_s`.
 
         With an `idempotency_key`, a call is retried even if it may already have run, and the grain deduplicates it. A
-        `@transaction` method stores the key with its state, so it is applied exactly once, even through a crash.
+        transactional method stores the key with its state, so it is applied exactly once, even through a crash.
 
         A key has 1 to 256 printable characters, and is scoped to one method of the grain. A
         duplicate must pass and omit the same arguments, or it fails with the code `idempotency_key_reused`. If the

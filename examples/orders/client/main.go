@@ -31,12 +31,13 @@ import (
 )
 
 // Calls go to all members in turn. UNAVAILABLE says that the grain has done nothing, or that the connection broke. Then a
-// call is sent again, with the same idempotency key. But a grain forgets its keys when its member is killed, so this is
-// only for methods that refuse to run twice by themselves. Add would add twice.
+// call is sent again, with the same idempotency key. The order commits the key with its state, so the call is applied
+// exactly once.
 const serviceConfig = `{
 	"loadBalancingConfig": [{"round_robin": {}}],
 	"methodConfig": [{
 		"name": [
+			{"service": "orders.v1.Order", "method": "Add"},
 			{"service": "orders.v1.Order", "method": "Place"},
 			{"service": "orders.v1.Order", "method": "Ship"},
 			{"service": "orders.v1.Order", "method": "CallOff"}

@@ -1,7 +1,8 @@
 """Cancels a running method: after its kind's `turn_timeout_s`, or when the caller of a `@cancellable` method has gone.
 
 Both cases use one `asyncio.timeout` around the method, which gets a CancelledError at its current await. When the
-`CallerSweep` finds that the caller has gone, it expires that timeout early, but never inside a transaction.
+`CallerSweep` finds that the caller has gone, it expires that timeout early, but never during a commit or an explicit
+transaction.
 """
 
 from __future__ import annotations
