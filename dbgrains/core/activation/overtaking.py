@@ -4,12 +4,16 @@ Every queue sends a grain dozens of jobs at once, and every run its call step. T
 only for seconds. So the other messages of a mailbox move ahead of the *stored calls*: jobs, reminders and call steps.
 Both groups keep their own order. For a stored call, that is the same as if it had arrived later.
 
+That is not true of a one-way call step: its run has continued, and later calls rely on its place. So it never moves
+back, and neither do the earlier steps of its run.
+
 Callers could then keep a grain busy for good. So they overtake only while the stored calls get half of the grain's
 time. That share is sampled at each purge of the mailbox, so that no turn has to be timed.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.cells.status import RUNNING
@@ -18,12 +22,16 @@ from dbgrains.actor.messages import PoisonPill
 from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, REMINDER_HEADER
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.core.grains.idempotency_key import KEEP_HEADER
+from dbgrains.core.grains.method import CallMessage
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
 
 STORED_CALL_HEADERS: Final = frozenset({OUTBOX_HEADER, REMINDER_HEADER, KEEP_HEADER})
 """A job, a reminder or a call step has one of these."""
+
+RUN_HEADER: Final = "dbgrains-run"
+"""In a call step: a hash of its run. Members of 0.6.0 omit it, so their steps count as those of one run."""
 
 DEBT_MAX: Final = 6
 """In samples. After a long turn of one caller, the next must not wait for as long again."""
@@ -51,9 +59,26 @@ class Overtaking:
         box = cell.box
         if type(box) is not WaitingMailbox or cell in self._debts:
             return
+        items = (*box, *(box.line or ()))
         # These end the activation, so the jobs behind them would be rejected, and could lose their order.
-        if not any(type(item[0]) in (PoisonPill, ForgetGrain) for item in (*box, *(box.line or ()))):
-            box._move_back(_is_stored_call)
+        if not any(type(item[0]) in (PoisonPill, ForgetGrain) for item in items):
+            pinned = _pinned_steps(items)
+            box._move_back(lambda item: _is_stored_call(item) and id(item) not in pinned)
+
+
+def _pinned_steps(items: Sequence[Queued]) -> set[int]:
+    """The `id` of each one-way call step, and of the steps that its run has sent before it."""
+    runs: set[str | None] = set()
+    pinned: set[int] = set()
+    for item in reversed(items):
+        message, _, headers, _ = item
+        if headers is None or KEEP_HEADER not in headers:
+            continue
+        run = headers.get(RUN_HEADER)
+        if run in runs or (isinstance(message, CallMessage) and message.method.oneway):
+            runs.add(run)
+            pinned.add(id(item))
+    return pinned
 
 
 def _is_stored_call(item: Queued) -> bool:

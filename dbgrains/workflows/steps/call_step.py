@@ -9,8 +9,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, cast
+from zlib import crc32
 
 from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.core.activation.overtaking import RUN_HEADER
 from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, KEEP_HEADER
 from dbgrains.errors import (
@@ -130,7 +132,8 @@ class CallStep:
         method, cluster = message.method, core_cluster(self.cell.system)
         # The key changes after a failure, because the receiver would repeat its cached error.
         key = self.key or f"{attempt.call_id}.{attempt.failures}"
-        headers = {IDEMPOTENCY_HEADER: key, KEEP_HEADER: str(KEEP_KEY_S)}
+        run_hash = f"{crc32(self.cell.identity.encode()):x}"
+        headers = {IDEMPOTENCY_HEADER: key, KEEP_HEADER: str(KEEP_KEY_S), RUN_HEADER: run_hash}
         timeout_s = REMINDERS.require(cluster).call_timeout_s
         # If the store can recognize a failover, read the epoch before the call, to also catch one during the call.
         if epochs.are_exact:

@@ -42,6 +42,15 @@ class Payer(Grain):
     async def pay_once(self, account: Account) -> None:
         await account.book(f"job {self.context.identity}")
 
+    @workflow
+    async def annotate(self, account: Account) -> None:
+        for number in range(5):
+            await account.note(f"note {number}")
+
+    @workflow
+    async def book_and_annotate(self, account: Account) -> None:
+        await asyncio.gather(account.book("note 0"), account.note("note 1"))
+
 
 def in_virtual_time(test):
     @functools.wraps(test)
@@ -52,7 +61,7 @@ def in_virtual_time(test):
 
 
 @asynccontextmanager
-async def a_busy_account(backlog="jobs", mailbox_count_max=None):
+async def a_busy_bank(backlog, mailbox_count_max=None):
     kinds = [Account.kind(mailbox_count_max=mailbox_count_max), Payer]
     async with cluster_of(1, kinds=kinds, client=True, config=ClusterConfig(), seed=1) as bank:
         account = bank.client.grain(Account, "ada")
@@ -61,7 +70,13 @@ async def a_busy_account(backlog="jobs", mailbox_count_max=None):
         else:
             await asyncio.gather(*(bank.client.grain(Payer, str(n)).pay_once.start(account) for n in range(JOBS)))
         await asyncio.sleep(1)
-        yield functools.partial(bank.client.grain, Account, "ada")
+        yield bank.client
+
+
+@asynccontextmanager
+async def a_busy_account(backlog="jobs", mailbox_count_max=None):
+    async with a_busy_bank(backlog, mailbox_count_max) as client:
+        yield functools.partial(client.grain, Account, "ada")
 
 
 def booked(entries, prefix):
@@ -105,3 +120,24 @@ async def test_callers_do_not_starve_jobs():
 
         assert booked(entries, "job") == list(range(JOBS))
         assert entries.index("call 0") < JOBS / 2
+
+
+@pytest.mark.parametrize(("backlog", "mailbox_count_max"), [("jobs", None), ("jobs", 8), ("call steps", None)])
+@in_virtual_time
+async def test_caller_overtakes_backlog_but_no_oneway_step(backlog, mailbox_count_max):
+    async with a_busy_bank(backlog, mailbox_count_max) as client:
+        account = client.grain(Account, "ada")
+        await client.grain(Payer, "auditor").annotate(account)
+        entries = await account.read()
+
+        assert booked(entries, "note") == list(range(5))
+        assert len(booked(entries, "job")) < JOBS
+
+
+@in_virtual_time
+async def test_oneway_step_stays_behind_earlier_step_of_its_run():
+    async with a_busy_bank("call steps") as client:
+        account = client.grain(Account, "ada")
+        await client.grain(Payer, "auditor").book_and_annotate(account)
+
+        assert booked(await account.read(), "note") == [0, 1]
