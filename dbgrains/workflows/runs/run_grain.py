@@ -43,8 +43,13 @@ WATCHERS_MAX: Final = 1000
 POLL_S: Final = 2.0
 """The longest wait of one `result` request. A deactivation waits for it."""
 
+CONFIRM_S: Final = 0.25
+"""How long the reply to an awaited start waits for the result. Until that reply, an outage can fail the caller."""
+
 PARENT_TIMEOUT_S: Final = 2.0
 """The timeout for a parent's status. It is short, because a start under the child's key waits for it."""
+
+_IN_PROGRESS: Final = ("running", "waiting", "paused")
 
 
 def _request(method: F) -> F:
@@ -61,6 +66,7 @@ class RunGrain(StoredRun):
 
     def __init__(self, host: WorkflowHost) -> None:
         self._host = host
+        self._is_awaited_by_starter = False
 
     async def on_started(self) -> None:
         self._cell = cast("GrainCell", self.context)
@@ -106,15 +112,13 @@ class RunGrain(StoredRun):
 
     @_request
     async def start_and_wait(self, request: StartRequest) -> Record:
-        """`start` and `result` in one request. Members of 0.5.0 lack it."""
+        """`start` and `result` in one request."""
         is_new = not self._store.record.exists
         await self.start(request)
+        self._is_awaited_by_starter |= is_new
         # Reply while the lease is valid, even in an outage. The caller takes a FencedError for a failed start.
         lease_s = self._cell.fence_deadline - self._cell.system.clock.boottime()
-        record = await self._wait_for_ending(min(POLL_S, lease_s / 2))
-        if is_new and record.ending is not None:  # its caller has the result, so it is unlikely to be needed again
-            self._cell.deactivate()
-        return record
+        return await self._wait_for_ending(min(CONFIRM_S, lease_s / 2))
 
     @_request
     async def signal(self, signal: Signal, key: str) -> None:
@@ -184,7 +188,10 @@ class RunGrain(StoredRun):
     async def result(self) -> Record:
         """The record, once the run has ended or is blocked, or after `POLL_S`."""
         await self.resume_if_fixed()
-        return await self._wait_for_ending(POLL_S)
+        is_from_grain = CHAIN_HEADER in self.context.headers
+        record = await self._wait_for_ending(POLL_S)
+        self._host.member.has_waiting_grain |= is_from_grain and record.state in _IN_PROGRESS
+        return record
 
     @_request
     async def status(self) -> Record:
@@ -306,14 +313,14 @@ class RunGrain(StoredRun):
             await limit.confirm(ticket)
 
     async def _wait_for_ending(self, timeout_s: float) -> Record:
-        is_from_grain = CHAIN_HEADER in self.context.headers
         self._existing()
-        try:
+        with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                await self._driver.wait_while("running", "waiting", "paused")
-        except TimeoutError:
-            self._host.member.has_waiting_grain |= is_from_grain
-        return self._existing()
+                await self._driver.wait_while(*_IN_PROGRESS)
+        record = self._existing()
+        if self._is_awaited_by_starter and record.ending is not None:
+            self._cell.deactivate()  # its caller gets the result, so it is unlikely to be needed again
+        return record
 
     async def _admit(self, request: StartRequest) -> Record:
         """The record of a new run. A child needs no capacity, because its parents might hold all of it."""

@@ -6,7 +6,6 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Grain, GrainError, Outcome, Reminders, RequestError, workflow
-from dbgrains.core.membership import releases
 from dbgrains.core.messaging.call import ClusterCall
 from dbgrains.testing import Simulation, Stage
 
@@ -83,8 +82,8 @@ async def lose_reply(sim, client, call, *, outage_s):
     return task
 
 
-@pytest.mark.parametrize(("release", "methods"), [("0.6.0", ["start_and_wait"]), ("0.5.0", ["start", "result"])])
-def test_one_request_once_all_members_are_upgraded(release, methods, monkeypatch):
+@pytest.mark.parametrize(("seconds", "methods"), [(0, ["start_and_wait"]), (1, ["start_and_wait", "result"])])
+def test_short_run_takes_one_request(seconds, methods, monkeypatch):
     sent, reply = [], ClusterCall.reply
 
     def record(call, *response):
@@ -94,20 +93,20 @@ def test_one_request_once_all_members_are_upgraded(release, methods, monkeypatch
 
     async def scenario(sim, host, client, order):
         monkeypatch.setattr(ClusterCall, "reply", record)
-        assert await client.process.run(order.fulfil(0)) == "ship"
+        assert await client.process.run(order.fulfil(seconds)) == "ship"
         assert sent == methods
 
-    monkeypatch.setitem(releases.RELEASE_LABELS, releases.RELEASE_LABEL, release)
     simulate(scenario)
 
 
-def test_run_leaves_memory_once_its_caller_has_the_result():
+@pytest.mark.parametrize("seconds", [0, 1])
+def test_run_leaves_memory_once_its_caller_has_the_result(seconds):
     async def scenario(sim, host, client, order):
         keyed = order.fulfil.options(key="once")
-        await client.process.run(keyed(0))
+        await client.process.run(keyed(seconds))
         await sim.until(lambda: not host.active("order.fulfil"), timeout_s=1)
 
-        assert await client.process.run(keyed(0)) == "ship"
+        assert await client.process.run(keyed(seconds)) == "ship"
         assert SEEN == ["pay", "ship"]
 
     simulate(scenario)
@@ -122,15 +121,38 @@ def test_wait_outlasts_request_timeout(seconds):
     simulate(scenario, timeout=0.5)
 
 
-@pytest.mark.parametrize("timeout", [1, 30], ids=["timed out", "resent"])
-def test_lost_reply_returns_result_of_first_run(timeout):
+def test_start_that_times_out_finds_its_run():
+    async def scenario(sim, host, client, order):
+        assert await client.process.run(client.cluster.grain(Order, "18", timeout=0.1).fulfil(1)) == "ship"
+        assert SEEN == ["pay", "ship"]
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("fault", ["crash", "lost request", "lost reply"])
+def test_unconfirmed_start_fails_at_its_timeout(fault):
+    async def scenario(sim, host, client, order):
+        if fault == "crash":
+            host.crash()
+        else:
+            sim.network.block(*(("client", "host") if fault == "lost request" else ("host", "client")))
+        task = client.spawn(order.fulfil(0))
+
+        await sim.until(task.done, timeout_s=2.8)
+        assert task.exception().outcome is Outcome.MAY_HAVE_RUN
+        sim.network.heal_everything()
+
+    simulate(scenario, timeout=2)
+
+
+def test_lost_reply_returns_result_of_first_run():
     async def scenario(sim, host, client, order):
         task = await lose_reply(sim, client, order.fulfil(0), outage_s=4)
 
         assert await outcome_of(sim, task) == "ship"
         assert SEEN == ["pay", "ship"]
 
-    simulate(scenario, timeout=timeout)
+    simulate(scenario)
 
 
 @pytest.mark.parametrize("is_awaited", [True, False])
@@ -152,7 +174,10 @@ def test_lost_reply_never_returns_result_for_other_arguments():
     async def scenario(sim, host, client, order):
         keyed = order.fulfil.options(key="once")
         await client.process.run(keyed(0))
-        task = await lose_reply(sim, client, keyed(0.1), outage_s=4)
+        sim.network.block("host", "client")
+        task = client.spawn(keyed(0.1))
+        await sim.sleep(1.2)  # the start has timed out, and the caller asks for the run's status
+        sim.network.heal_everything()
 
         with pytest.raises(RequestError) as raised:
             await outcome_of(sim, task)
