@@ -7,9 +7,10 @@ one dict entry. A pending identity is being activated or deactivated: `pending_a
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from dataclasses import dataclass
 from itertools import islice
+from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.actor.mailbox import Overflow, bounded
@@ -83,6 +84,8 @@ class HostedKind:
         self.turn_limits: dict[str, TurnLimit] = {}
         """For the methods that have recently failed after a nested timeout."""
         self.checks = CallChecks()
+        self.success_began_at = defaultdict[str, float](lambda: -inf)
+        """By method, the latest start of a turn that has succeeded. It has overtaken the older turns that still run."""
         self.shed_count = 0
         self.started_count = 0
         self.failed_count = 0

@@ -6,13 +6,13 @@ turns of the method run at once. It cannot see the queue in which their calls wa
 1. The method is *overloaded* if it only fails, after nested timeouts, in several grains and for several receivers. One
    slow or dead grain is then not the cause. This says nothing about callers that have much more time than those had.
 2. Its running turns are the queue. A shared queue is served in order, so a turn that a later one has overtaken waits
-   for something else, and does not count.
+   for something else. It is not part of the queue, and its timeout is no evidence of overload.
 3. By Little's law, a new turn ends within a time `t` if the queue is shorter than the number of turns that have ended
    within the last `t`. Each turn that ends early raises that limit, so it grows exponentially once the load is gone.
 4. An outage looks the same at first, and its callers would be served when it ends. So until a turn has succeeded again,
    those over the limit only wait. Then they all start, and turns are shed only if the failures return.
 
-Nothing is measured until a turn fails after a nested timeout.
+Until a turn fails after a nested timeout, only the start of each method's latest success is recorded.
 """
 
 from __future__ import annotations
@@ -226,9 +226,13 @@ def record_failed_turn(turn: Turn) -> None:
         limit.remove(turn)
     if turn.timed_out_on is None or (deadline := turn.waits_until) is None:
         return
+    began_at = _start_of(turn)
+    # The margin allows for the mailboxes in front of a shared queue, which reorder its calls a little.
+    is_overtaken = began_at + STREAK_S < turn.cell.hosted.success_began_at[turn.method]
+    if is_overtaken:
+        return
     if limit is None:
         limit = turn.cell.hosted.turn_limits[turn.method] = TurnLimit(now)
-    began_at = _start_of(turn)
     failed = TimedOutTurn(
         identity=turn.cell.identity,
         receiver=turn.timed_out_on,

@@ -161,8 +161,13 @@ class WaitingGrainActor(GrainActor):
             is_sampled = load.store_pending and load.store_served % SAMPLE_PERIOD == 0
             if (load.is_watched or is_sampled) and turn.is_late:
                 context.hosted.activator.shedder.missed(context.identity, message)
-            if context.hosted.turn_limits and not has_failed:
-                record_returned_turn(turn)
+            if not has_failed:
+                hosted = context.hosted
+                began_at = context.last_used if interleaved is None else turn.began_at
+                if began_at > hosted.success_began_at[method.name]:
+                    hosted.success_began_at[method.name] = began_at
+                if hosted.turn_limits:
+                    record_returned_turn(turn)
 
             if interleaved is None:
                 turn.is_over = True

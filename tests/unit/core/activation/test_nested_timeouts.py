@@ -124,7 +124,7 @@ async def start_shedding(client):
     load = asyncio.create_task(offer(showing(client, prefix="dead "), CAPACITY, 7))
     await asyncio.sleep(2)
     await client.grain(Page, "patient", timeout=10).show(0)
-    await asyncio.sleep(2)
+    await asyncio.sleep(2.5)  # not a multiple of the timeout, at which the few admitted turns end and free their places
     return load
 
 
@@ -196,6 +196,19 @@ async def test_healthy_callers_are_not_shed(cause, healthy_rate):
 
         assert "ok" not in failed
         assert set(healthy) == {"ok"}
+
+
+@pytest.mark.parametrize("is_reentrant", [False, thorough(True)])
+@in_virtual_time
+async def test_overtaken_timeouts_get_no_call_shed(is_reentrant):
+    method = "show_reentrant" if is_reentrant else "show"
+    async with a_site() as client:
+        hanging, healthy = await asyncio.gather(
+            offer(showing(client, method, prefix="dead ", timeout_s=3), 10, 8),
+            offer(showing(client, method, timeout_s=3), 0.8, 8),
+        )
+
+        assert (set(hanging), set(healthy)) == ({"failed"}, {"ok"})
 
 
 @pytest.mark.parametrize("offered_s", [thorough(3.6), 6], ids=["calls end first", "calls continue"])
