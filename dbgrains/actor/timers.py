@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.actor.cells.status import Phase
 from dbgrains.actor.fence import FencedHeaders
-from dbgrains.actor.mailbox import Mailbox, Overflow
+from dbgrains.actor.mailbox import Mailbox, Overflow, Queued
 from dbgrains.actor.mailbox.batching import MessageBatch
 from dbgrains.actor.pid import PID
 from dbgrains.config import check_flag
@@ -97,7 +97,7 @@ class Timer:
         return self._handle is not None
 
     def cancel(self) -> None:
-        """Cancel the timer, and the late ticks that are not in the mailbox yet. Idempotent."""
+        """Cancel the timer. Ticks that were already due are still delivered. Idempotent."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
@@ -158,7 +158,7 @@ class PacedTimer(Timer):
 
     A tick that is due while another is queued is *owed*. When the queued tick starts its turn, one owed tick goes to
     the back of the mailbox. Owed ticks count against the mailbox's capacity here, as if they were queued. With
-    `skips_late`, they are dropped instead.
+    `skips_late`, they are dropped instead. A cancelled timer still sends the ticks that it owes.
     """
 
     __slots__ = ("_cell", "_owed_count", "_queued_headers", "_skips_late", "_timers")
@@ -183,19 +183,27 @@ class PacedTimer(Timer):
         """Identifies the last tick that was queued: each message of an actor to itself has its own headers object."""
 
     def cancel(self) -> None:
-        super().cancel()
-        self._set_owed(0)
-        self._queued_headers = None
+        if self.is_active:
+            super().cancel()
+            self._follow_due_ticks()
+
+    def _follow_due_ticks(self) -> None:
+        """Poll a cancelled timer until its ticks have run. After a lapse of the lease, no turn sends the next."""
+        self._update_owing()
+        if self in self._timers._owing:
+            self._cell.system.loop.call_soon(self._send_owed)
+            self._cell.system.loop.call_later(FENCED_RETRY_S, self._follow_due_ticks)
 
     def _tick(self) -> None:
-        if self._cell._is_fenced():
+        if self._cell._is_fenced() or not self._cell._is_reachable:
             return
         box = self._cell.box
         if self._owed_count == 0 and self._may_send():
             self._send_and_track()
             return
         if not self._skips_late and (box is None or box.has_capacity_for(self._owed_count + 1)):
-            self._set_owed(self._owed_count + 1)
+            self._owed_count += 1
+            self._update_owing()
         self._send_owed()
 
     def _turn_begins(self, message: object, headers: Headers | None) -> None:
@@ -204,34 +212,59 @@ class PacedTimer(Timer):
             self._cell.system.loop.call_soon(self._send_owed)
 
     def _send_owed(self) -> None:
-        if self._owed_count and self._may_send() and not self._cell._is_fenced():
-            self._set_owed(self._owed_count - 1)
+        if self._owed_count and self._cell._is_reachable and self._may_send() and not self._cell._is_fenced():
+            self._owed_count -= 1
             self._send_and_track()
+            self._update_owing()
 
     def _may_send(self) -> bool:
-        """True if the mailbox has space and no tick. It is searched, as an overflow may have dropped the tick."""
-        if self._queued_headers is not None:
-            if any(headers is self._queued_headers for _, _, headers, _ in self._cell.box or ()):
-                return False
+        return not self._has_queued_tick() and not self._would_overflow()
+
+    def _has_queued_tick(self) -> bool:
+        """The mailbox is searched, because an overflow may have dropped the tick."""
+        if self._queued_headers is not None and not any(
+            headers is self._queued_headers for _, _, headers, _ in self._cell.box or ()
+        ):
             self._queued_headers = None
-        return not self._would_overflow()
+        return self._queued_headers is not None
+
+    def _is_tick(self, item: Queued) -> bool:
+        _, _, headers, _ = item
+        return headers is not None and headers is self._queued_headers
+
+    def _drop_queued(self) -> int:
+        """Remove the tick from the mailbox, and return how many there were."""
+        return 0 if self._cell.box is None else len(self._cell.box.drop(self._is_tick))
+
+    def _drop_owed(self) -> int:
+        """Drop the owed ticks, and return how many there were."""
+        count, self._owed_count = self._owed_count, 0
+        self._queued_headers = None
+        self._update_owing()
+        return count
+
+    def _log_dropped(self, count: int) -> None:
+        if count:
+            self._cell.system.summary.warning(
+                "late ticks dropped", {"actor": self._cell.describe(), "ticks": count},
+                help="make the handler faster than its timer, or pass skip_late=True if it need not get every tick",
+            )  # fmt: skip
 
     def _send_and_track(self) -> None:
         """Send a tick, and record it if it was queued. It may also run inline, or be dropped by sender middleware."""
         cell = self._cell
         length_before = len(cell.box or ())
         self._send()
-        if cell.box is not None and len(cell.box) > length_before and self.is_active:
+        if cell.box is not None and len(cell.box) > length_before:
             *_, (_, _, headers, _) = cell.box
             if type(headers) is FencedHeaders and headers.cell is cell:
                 self._queued_headers = headers
 
-    def _set_owed(self, count: int) -> None:
-        if count and not self._owed_count:
-            self._timers._owing += (self,)
-        elif self._owed_count and not count:
-            self._timers._owing = tuple(timer for timer in self._timers._owing if timer is not self)
-        self._owed_count = count
+    def _update_owing(self) -> None:
+        owing = self._timers._owing
+        is_owing = self._owed_count > 0 or (not self.is_active and self._has_queued_tick())
+        if is_owing != (self in owing):
+            self._timers._owing = (*owing, self) if is_owing else tuple(one for one in owing if one is not self)
 
 
 class Timers:
@@ -244,7 +277,7 @@ class Timers:
         self._owner = owner
         self._cell = cell
         self._owing: tuple[PacedTimer, ...] = ()
-        """The timers that owe ticks."""
+        """The timers that owe ticks, and the cancelled ones whose last tick is in the mailbox."""
         self._active: set[Timer] = set()
         self._closed = False
 
@@ -298,6 +331,15 @@ class Timers:
         """Cancel every timer and reject new ones, because the owner has stopped."""
         self._closed = True
         self.cancel_all()
+        for timer in self._owing:
+            timer._log_dropped(timer._drop_owed())
+
+    def _cancel_paced(self) -> tuple[PacedTimer, ...]:
+        """Cancel the paced timers, and return all that still have due ticks."""
+        for timer in list(self._active):
+            if isinstance(timer, PacedTimer):
+                timer.cancel()
+        return self._owing
 
     @property
     def _are_all_from_start(self) -> bool:

@@ -390,6 +390,11 @@ class ActorCell(LifecycleCell):
                 rare.timers.close()
         return rare.timers
 
+    @property
+    def _is_reachable(self) -> bool:
+        """False if messages to the actor's PID no longer reach it, although its timers still run."""
+        return True
+
     def _timer_started(self) -> None:
         """Called in the turn or task that has started a timer."""
 

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakSet
 
 from dbgrains.actor.cells.actor_cell import ActorCell
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.fence import Fence
     from dbgrains.actor.future import Future
     from dbgrains.actor.props import Props
+    from dbgrains.actor.timers import PacedTimer
     from dbgrains.core.activation.hosted_kind import HostedKind
     from dbgrains.core.activation.pending_activation import PendingActivation
     from dbgrains.core.activation.protocols import ActivationClient, ActivationHost
@@ -54,9 +55,6 @@ if TYPE_CHECKING:
     from dbgrains.interfaces.plugins import Granted
 
 G = TypeVar("G", bound="TypedGrain")
-
-DELETED_DELAY_MAX_S: Final = 0.5
-"""How long the interleaved methods of a deleted grain may delay a call to its next activation."""
 
 
 @with_old_members
@@ -166,13 +164,15 @@ class GrainCell(ActorCell):
         self._activator.stopping.limit_methods(self)
 
     def _deactivate_deleted(self) -> None:
-        """Deactivate a grain whose data was deleted. Its interleaved methods can no longer save, so they may delay
-        the next call only briefly, unless one of them has deleted the grain and still has to respond.
-        """
+        """Deactivate a grain whose data was deleted. Its due ticks are dropped, as they could bring it back."""
+        for timer in self._cancel_paced_timers():
+            timer._drop_queued()
+            timer._drop_owed()
         self.deactivate()
-        turn, turns = CURRENT_TURN.get(), self._running_turns
-        if turns is None or turn not in turns.interleaved_methods:
-            self._activator.stopping.limit_methods(self, DELETED_DELAY_MAX_S)
+
+    def _cancel_paced_timers(self) -> tuple[PacedTimer, ...]:
+        """Cancel the grain's recurring timers to itself, and return those that still have due ticks."""
+        return () if self._rare is None or self._rare.timers is None else self._rare.timers._cancel_paced()
 
     def only_waiting(self) -> AbstractContextManager[None]:
         """Let a leaving member stop other grains while this stopping grain waits in the block. For built-in kinds."""
@@ -251,6 +251,10 @@ class GrainCell(ActorCell):
     def _spawn(self, props: Props, name: str) -> PID:
         record_effect(responsible_turns(self))  # the child's effects cannot be tracked
         return super()._spawn(props, name)
+
+    @property
+    def _is_reachable(self) -> bool:
+        return self.hosted.receiver(self.identity) is self
 
     def _timer_started(self) -> None:
         record_effect(responsible_turns(self))
@@ -536,6 +540,8 @@ class GrainCell(ActorCell):
         super()._track_activity(message, headers)
         if self.hosted.starts_without_turn and getattr(headers, "cell", None) is not self:
             self.hosted.turn_begins(self.identity, message)
+        if self.hosted.pending and self._activator.stopping.runs_last_ticks(self):
+            self.stop_cell()  # the stop was postponed only for this turn
 
     def _on_cell_started(self) -> None:
         self.hosted.activator.starting.cell_started(self)
@@ -571,7 +577,8 @@ class GrainCell(ActorCell):
             self._activator.stopping.restart_stop_timeout(self)  # a slow restart must not shorten a later deactivation
 
     def _defers_stop(self) -> bool:
-        return self._activator.stopping.keeps_draining(self)
+        stopping = self._activator.stopping
+        return stopping.keeps_draining(self) or stopping.try_queue_last_tick(self)
 
     async def _stop(self) -> None:
         """Stop the activation. Without a valid lease `on_stopping` would be skipped, so wait for a renewal first."""

@@ -62,8 +62,8 @@ class PendingActivation:
     """An identity that is being activated or deactivated, and the requests that wait for it."""
 
     __slots__ = (
-        "_capacity", "cell", "drain_until", "during_drain", "error", "has_leftovers", "hosted", "identity",
-        "methods_delay_max_s", "missed_deadline", "only_deletes", "parked", "phase", "timer", "was_active",
+        "_capacity", "admits_tick", "cell", "drain_until", "during_drain", "error", "has_leftovers", "hosted",
+        "identity", "limits_methods", "missed_deadline", "only_deletes", "parked", "phase", "timer", "was_active",
     )  # fmt: skip
 
     def __init__(self, hosted: HostedKind, identity: str, phase: Phase, cell: GrainCell | None = None) -> None:
@@ -81,8 +81,10 @@ class PendingActivation:
         self.has_leftovers = False
         """True if some parked requests were sent to an earlier activation, which did not run them."""
         self.drain_until = -inf
-        self.methods_delay_max_s: float | None = None
-        """Set if the grain has deactivated itself: see `ActivationStopper.limit_methods`."""
+        self.limits_methods = False
+        """True if the grain has deactivated itself: see `ActivationStopper.limit_methods`."""
+        self.admits_tick = False
+        """True while `LastTicks` sends a tick. A stopping grain gets no other message to its PID."""
         self.during_drain = False
         """True if the member is draining, and activates this grain because a stopping grain calls it."""
         self.missed_deadline: float | None = None

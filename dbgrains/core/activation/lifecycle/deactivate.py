@@ -20,12 +20,14 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import POISON_PILL, PoisonPill, Stopping
-from dbgrains.actor.process import ReplyTo, is_abandoned
+from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.scheduler.budget import Slices
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.delivery import deliver, reject
 from dbgrains.core.activation.lifecycle.deferred_releases import DeferredReleases
+from dbgrains.core.activation.lifecycle.last_ticks import LastTicks
 from dbgrains.core.activation.lifecycle.lost_work import LostWork
+from dbgrains.core.activation.lifecycle.waiting_calls import CALLERS_POLL_S, WaitingCalls
 from dbgrains.core.activation.pending_activation import ACTIVATING, PendingActivation, Phase
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.errors import ActivationFailedError, DbgrainsError, FencedError, Outcome, RequestCancelledError
@@ -51,20 +53,7 @@ CUT_OFF_AFTER_S: Final = 1.0
 
 LEASE_POLL_S: Final = 0.05
 
-CALLERS_POLL_S: Final = 0.05
-"""How often a grain that waits for its interleaved methods checks whether they delay a call."""
-
 log = get_logger("dbgrains.activation.lifecycle.deactivate")
-
-
-def _earliest_deadline(items: Iterable[Queued], now: float) -> float | None:
-    """When the first caller that still waits for one of these messages times out. None if no caller waits."""
-    deadlines = (
-        deadline or sender.waits_until or inf
-        for _, sender, _, deadline in items
-        if isinstance(sender, ReplyTo) and not sender.has_response and not is_abandoned(sender, deadline, now)
-    )
-    return min(deadlines, default=None)
 
 
 def _any_used_half_its_time(items: Iterable[Queued], waiting_since: float, now: float) -> bool:
@@ -95,6 +84,10 @@ class ActivationStopper:
         """When `wait_for_lease` first and last saw the lease in doubt."""
         self.follow_ups_until = -inf
         """Until when the grains of a leaving member still run their messages to themselves."""
+        self.last_ticks_until = inf
+        """Until when the grains of a leaving member still run the ticks that were due."""
+        self._last_ticks: dict[GrainCell, LastTicks] = {}
+        """The activations that have postponed their stop for such ticks."""
         self.count = 0
         """Activations between the start of their deactivation and their release."""
         self._draining: dict[PendingActivation, float] = {}
@@ -104,8 +97,8 @@ class ActivationStopper:
 
     @property
     def working_count(self) -> int:
-        """Stopping activations, without those that only wait."""
-        return self.count - len(self._draining) - self._waiting_count
+        """Stopping activations, without those that only wait or have postponed their stop."""
+        return self.count - len(self._draining) - len(self._last_ticks) - self._waiting_count
 
     @contextmanager
     def only_waiting(self) -> Iterator[None]:
@@ -158,6 +151,7 @@ class ActivationStopper:
         if pending is None or pending.phase in (Phase.FENCED, Phase.RELEASING):
             return
         self._advance(pending, Phase.FENCED)
+        self._end_last_ticks(cell)
         about = {"identity": cell.identity}
         self.summary.warning(
             "activation dropped", about, member=self._system.id, kind=cell.kind, reason=reason,
@@ -266,51 +260,60 @@ class ActivationStopper:
 
     # --- STOPPING and FENCED ------------------------------------------------------------------------------
 
+    def try_queue_last_tick(self, cell: GrainCell) -> bool:
+        """Called by a cell that is about to stop. True postpones the stop for the turn of one tick that was due."""
+        ticks = self._last_ticks.get(cell)
+        is_first = ticks is None
+        if ticks is None:
+            timers = [timer for timer in cell._cancel_paced_timers() if not timer._skips_late]
+            if not timers or (pending := self._make_pending(cell)) is None:
+                return False
+            if pending.phase is Phase.DRAINING:
+                self._advance(pending, Phase.STOPPING)
+            ticks = self._last_ticks[cell] = LastTicks(pending, cell, timers)
+            self._activator.tasks.made_progress()
+        self.requeue(cell, ticks.take_other_messages(), first=is_first)
+        return ticks.try_queue_next(self.last_ticks_until)
+
+    def runs_last_ticks(self, cell: GrainCell) -> bool:
+        return cell in self._last_ticks
+
+    def _end_last_ticks(self, cell: GrainCell) -> None:
+        if (ticks := self._last_ticks.pop(cell, None)) is not None:
+            ticks.close()
+
     def cell_stopping(self, cell: GrainCell) -> None:
         """Called by the cell before its Stopping turn. Starts the stop timeout."""
+        self._end_last_ticks(cell)
         pending = self._make_pending(cell)
         if pending is not None and pending.phase is Phase.DRAINING:
             self._advance(pending, Phase.STOPPING)
         if pending is not None and pending.timer is None:
             pending.timer = self._system.loop.call_later(self._timeout_s, self._timed_out, cell)
-            if pending.methods_delay_max_s is not None and cell.has_interleaved_methods:
-                self._system.loop.call_soon(self._poll_callers, pending, cell, pending.methods_delay_max_s, None)
+            if pending.limits_methods and cell.has_interleaved_methods:
+                self._system.loop.call_soon(self._poll_callers, pending, cell, WaitingCalls(pending, cell))
 
-    def limit_methods(self, cell: GrainCell, delay_max_s: float = inf) -> None:
+    def limit_methods(self, cell: GrainCell) -> None:
         """Keep the interleaved methods of a stopping grain from making a call to its next activation time out.
 
-        They are cancelled once a call has waited for half of its time, or for `delay_max_s`. While no call waits, they
-        have the usual stop timeout.
+        They are cancelled shortly before that would happen. Otherwise they have the usual stop timeout.
         """
         pending = cell.hosted.pending_of(cell)
         if pending is not None:
-            pending.methods_delay_max_s = min(delay_max_s, pending.methods_delay_max_s or inf)
+            pending.limits_methods = True
 
-    def _poll_callers(
-        self, pending: PendingActivation, cell: GrainCell, delay_max_s: float, waiting_since: float | None
-    ) -> None:
-        """Cancel the methods that delay a grain's stop, before a call that waits for its next activation times out.
-
-        A stopping grain waits for its interleaved methods, such as `@reentrant` ones. This polls until they end, or
-        until calls have waited for `delay_max_s` or for half of the most urgent call's time. `waiting_since` is the
-        time since which every poll has found a waiting call.
-        """
+    def _poll_callers(self, pending: PendingActivation, cell: GrainCell, calls: WaitingCalls) -> None:
+        """Poll until the interleaved methods of a stopping grain have ended, or must be cancelled for a call."""
         if pending.phase is not Phase.STOPPING or not cell.is_draining_methods:
             return
-        now = self._system.clock.now()
-        deadline = _earliest_deadline((*(cell.box or ()), *pending.parked), now)  # `box` is the mailbox
-        if deadline is None:  # no caller is waiting
-            waiting_since = None
-        elif waiting_since is None:
-            waiting_since = now
-        elif now - waiting_since >= min(deadline - now, delay_max_s):
+        if calls.is_about_to_time_out(self._system.clock.now()):
             self.restart_stop_timeout(cell)  # the rest of the stop gets the full time
             event = "interleaved methods cancelled, because a call waits for the next activation"
             self.summary.warning(event, {"identity": cell.identity}, member=self._system.id, kind=cell.kind)
             text = f"{cell.describe()} was deactivated, and another call was waiting for this method to end"
             cell.cancel_awaited(RequestCancelledError(text, outcome=Outcome.MAY_HAVE_RUN))
             return
-        self._system.loop.call_later(CALLERS_POLL_S, self._poll_callers, pending, cell, delay_max_s, waiting_since)
+        self._system.loop.call_later(CALLERS_POLL_S, self._poll_callers, pending, cell, calls)
 
     def restart_stop_timeout(self, cell: GrainCell) -> None:
         """Restart the stop timeout, if it is running, so that the next step of the stop has the full time."""

@@ -63,7 +63,7 @@ class Schedule(NamedTuple):
     """The deadlines of a drain, in order. A turn is *stuck* if its grain was stopping at the previous deadline."""
 
     replies_until: float
-    """Until then, grains keep running while callers wait for their replies."""
+    """Until then, grains keep running while callers wait for their replies, or ticks are due."""
     cancel_methods_at: float
     """Stuck methods are cancelled, so that their grains can still save and run `on_stopping`."""
     cancel_hooks_at: float
@@ -97,7 +97,9 @@ async def drain(
     activator.stopping.follow_ups_until = now() + FOLLOW_UPS_S  # until then, grains run their messages to themselves
     activator.close(reason, successor)  # activate no more grains,
     activator.starts_during_drain = True  # except those that the stopping grains call
-    await _Drain(activator, reason, Schedule.between(now(), until)).run()
+    schedule = Schedule.between(now(), until)
+    activator.stopping.last_ticks_until = schedule.replies_until
+    await _Drain(activator, reason, schedule).run()
     await activator.cancel_tasks()
     # Idle grains were stopped without releasing their identities. Those that are not released in time are freed when
     # the membership ends.

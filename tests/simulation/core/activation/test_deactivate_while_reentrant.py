@@ -69,16 +69,28 @@ def test_next_call_does_not_time_out(how, stops, timeout, is_queued_before):
     Simulation(plain_stage(Chat)).run(scenario)
 
 
-def test_deleted_grain_reopens_within_a_second():
+@pytest.mark.parametrize("how", ["deactivate", "forget"])
+@pytest.mark.parametrize(("left_s", "timeout"), [(8.5, 10), (1.3, 2)])
+def test_method_may_use_most_of_a_waiting_calls_time(how, left_s, timeout):
     async def work(cluster):
-        poll = await start_poll(cluster, 30)
+        poll = await start_poll(cluster, 0.5 + left_s)
+        await chat(cluster).end(how)
+        await chat(cluster, timeout).count_stops()
+        return await poll
+
+    assert run_on_member(work, plain_stage(Chat)) == "finished"
+
+
+def test_late_call_with_short_timeout_waits_too():
+    async def work(cluster):
+        poll = await start_poll(cluster, 6)
         await chat(cluster).end("forget")
+        patient = asyncio.ensure_future(chat(cluster).count_stops())
+        await asyncio.sleep(5)
+        await asyncio.gather(patient, chat(cluster, 1).count_stops())
+        return await poll
 
-        async with asyncio.timeout(1):
-            await chat(cluster).count_stops()
-        await asyncio.gather(poll, return_exceptions=True)
-
-    run_on_member(work, plain_stage(Chat))
+    assert run_on_member(work, plain_stage(Chat)) == "finished"
 
 
 @pytest.mark.parametrize("next_call", ["none", "cancelled", "has time"])

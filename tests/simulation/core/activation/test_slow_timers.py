@@ -81,14 +81,18 @@ def test_timers_with_equal_messages_owe_their_own_ticks():
     assert with_meter(scenario) == ["a"] * 10 + ["b"] * 5
 
 
-def test_cancel_drops_owed_ticks():
+def test_due_ticks_follow_calls_after_cancel():
     async def scenario(meter):
         await meter.start()
+        await meter.slow_down(1)
         await meter.block(5.2, then_cancel=True)
-        await asyncio.sleep(3)
-        return await meter.read()
+        early = await meter.read()
+        await asyncio.sleep(10)
+        return early, await meter.read()
 
-    assert with_meter(scenario) == "a"
+    early, late = with_meter(scenario)
+    assert early in ("a", "aa")
+    assert late == "aaaaa"
 
 
 def ticks_after_blocking(props_of, *, is_grain=True, skip_late=False, flood=0):

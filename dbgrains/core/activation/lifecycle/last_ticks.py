@@ -1,0 +1,74 @@
+"""LastTicks: the timer ticks that were due when a grain began to stop.
+
+The grain postpones its stop for one tick at a time. Each tick is an ordinary turn, which requests the stop again. All
+other messages go to the next activation, so their callers wait for the ticks, but only while they have time.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import TYPE_CHECKING
+
+from dbgrains.core.activation.lifecycle.waiting_calls import CALLERS_POLL_S, WaitingCalls
+from dbgrains.errors import Outcome, RequestCancelledError
+
+if TYPE_CHECKING:
+    from dbgrains.actor.mailbox import Queued
+    from dbgrains.actor.timers import PacedTimer
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.pending_activation import PendingActivation
+
+
+class LastTicks:
+    """Feeds one stopping grain the due ticks of its cancelled `timers`."""
+
+    def __init__(self, pending: PendingActivation, cell: GrainCell, timers: list[PacedTimer]) -> None:
+        self._pending, self._cell, self._timers = pending, cell, timers
+        self._calls = WaitingCalls(pending, cell)
+        self._tick_began_at = cell.system.clock.now()
+        self._longest_tick_s = 0.0
+        self._poll = cell.system.loop.call_later(CALLERS_POLL_S, self._poll_callers)
+
+    def take_other_messages(self) -> list[Queued]:
+        """Leave only the ticks in the mailbox, and return the rest."""
+        box = self._cell.box
+        return [] if box is None else box.take(lambda item: not any(one._is_tick(item) for one in self._timers))
+
+    def try_queue_next(self, until: float) -> bool:
+        """Queue a tick. Returns False if none is left, or if it would end too late for a call or for `until`."""
+        cell = self._cell
+        now = cell.system.clock.now()
+        tick_s = self._longest_tick_s = max(self._longest_tick_s, now - self._tick_began_at)
+        self._tick_began_at = now
+        if self._pending.drain_until > -inf:  # the grain migrates, and calls may wait on its next member
+            until = min(until, self._pending.drain_until)
+        if not cell.may_act or now + tick_s >= until or not self._calls.has_time_for(tick_s, now):
+            return False
+        self._pending.admits_tick = True
+        try:
+            for timer in self._timers:
+                timer._send_owed()
+        except Exception as error:  # noqa: BLE001 - sender middleware must not prevent the stop
+            cell.system.summary.failure("actor failed while stopping", {"actor": cell.describe()}, error)
+        finally:
+            self._pending.admits_tick = False
+        return bool(cell.box)
+
+    def close(self) -> None:
+        """Drop the remaining ticks."""
+        self._poll.cancel()
+        for timer in self._timers:
+            timer._log_dropped(timer._drop_queued() + timer._drop_owed())
+
+    def _poll_callers(self) -> None:
+        """Cancel a tick that takes longer than expected, before it makes a call time out."""
+        cell, system = self._cell, self._cell.system
+        if not self._calls.is_about_to_time_out(system.clock.now()):
+            self._poll = system.loop.call_later(CALLERS_POLL_S, self._poll_callers)
+            return
+        self.close()
+        cell.stop_cell()
+        text = f"{cell.describe()} was deactivated, and another call was waiting for this turn to end"
+        if cell.cancel_turn(RequestCancelledError(text, outcome=Outcome.MAY_HAVE_RUN)):
+            event = "late tick cancelled, because a call waits for the next activation"
+            system.summary.warning(event, {"identity": cell.identity}, member=system.id, kind=cell.kind)
