@@ -10,13 +10,13 @@ from contextlib import suppress
 from dataclasses import fields
 from datetime import timedelta
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, cast, overload
 
 from dbgrains.config.checks import check_positive
 
 Read = TypeVar("Read")
 Given = TypeVar("Given")
-Settings = TypeVar("Settings", bound="DataclassInstance")
+Settings = TypeVar("Settings")
 
 _HELD_TYPES: Final = {"Seconds": "float", "OptionalSeconds": "float | None", "SecondsRange": "tuple[float, float]"}
 _DECLARED_TYPE: Final = "dbgrains.declared_type"
@@ -48,7 +48,7 @@ def seconds(default: float | tuple[float, float] | None) -> Any:
 
 def holds_seconds(cls: type[Settings]) -> type[Settings]:
     """Class decorator that shows a dataclass's `Seconds` fields as `float`. Applications parse settings by type."""
-    for field in fields(cls):
+    for field in fields(cast("type[DataclassInstance]", cls)):
         if isinstance(field.type, str) and field.type in _HELD_TYPES:
             field.metadata = MappingProxyType({_DECLARED_TYPE: field.type})
             field.type = cls.__annotations__[field.name] = _HELD_TYPES[field.type]
