@@ -115,6 +115,7 @@ def test_moved_modules_keep_their_logger_names():
         ("dbgrains.interfaces.plugins", "ClusterPart", "Extension"),
     ],
 )
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # the first import of the old module warns too
 def test_promoted_class_stays_in_old_module(module, old, new):
     with pytest.warns(DeprecationWarning, match=rf"{old} is dbgrains\.{new} now"):
         found = getattr(importlib.import_module(module), old)
@@ -123,6 +124,7 @@ def test_promoted_class_stays_in_old_module(module, old, new):
 
 
 @pytest.mark.parametrize(("module", "name"), [("grains.grain", "Grain"), ("grains.context", "GrainContext")])
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # the first import of the old module warns too
 def test_facade_grain_stays_in_old_module(module, name):
     with pytest.warns(DeprecationWarning, match=rf"dbgrains\.{name} now"):
         found = getattr(importlib.import_module(f"dbgrains.{module}"), name)
