@@ -1,6 +1,7 @@
 """`outbox.publish`: messages that commit with a transaction."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -32,8 +33,10 @@ class Hall(Grain):
         await self.context.cluster.publisher().publish("bookings", 0)
 
     @transaction
-    async def announce_early(self) -> None:
+    async def announce_early(self, rolls_back: bool) -> None:
         await self.announce()
+        if rolls_back:
+            raise GrainError("sold out")
 
     async def numbers(self) -> list[int]:
         return self.sold.value
@@ -82,11 +85,12 @@ async def test_unpublishable_message_is_rejected(topic, message, error, text):
             await cluster.outbox.publish(topic, message)
 
 
-@pytest.mark.parametrize(("method", "count"), [("announce", 0), ("announce_early", 1)])
-async def test_direct_publish_in_transaction_warns_once(method, count):
+@pytest.mark.parametrize("rolls_back", [False, True])
+async def test_direct_publish_before_a_rollback_warns_once(rolls_back):
     async with Cluster("shop", kinds=[Hall]) as cluster:
         with capture_logs() as logs:
             for name in "ab":
-                await getattr(cluster.grain(Hall, name), method)()
+                with suppress(GrainError):
+                    await cluster.grain(Hall, name).announce_early(rolls_back)
 
-    assert sum("outbox.publish" in line.get("help", "") for line in logs) == count
+    assert sum("outbox.publish" in line.get("help", "") for line in logs) == rolls_back
