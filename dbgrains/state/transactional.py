@@ -6,6 +6,7 @@ The transactions of such a class also track map entries and list items (`commit/
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Final, TypeAlias
@@ -18,13 +19,17 @@ from dbgrains.core.grains.contract import FORWARDED, defining_class
 from dbgrains.core.grains.hooks import HOOKS
 from dbgrains.errors import ConfigError
 from dbgrains.reminders.calls import SKIPS_DUPLICATES
+from dbgrains.state.checks import mistakes
 from dbgrains.state.declaration import attach_loader
 from dbgrains.state.receipts.exactly_once import in_block
+from dbgrains.state.session import session_of
 from dbgrains.state.transaction import Transaction
 
 _Method: TypeAlias = Callable[..., Awaitable[object]]
 
 _INTERLEAVED: Final = frozenset({"readonly", "reentrant"})
+
+_RETRIES: Final = re.compile("retry|retries|backoff|tenacity|stamina", re.IGNORECASE)
 
 
 def apply_transactional(cls: type[GrainBase], option: bool | None, bases: tuple[type, ...]) -> None:
@@ -49,6 +54,7 @@ def apply_transactional(cls: type[GrainBase], option: bool | None, bases: tuple[
         if owner in bases:
             continue
         if _needs_transaction(method):
+            _warn_of_retries(cls, name, method)
             method = _in_transaction(method if owner is cls else _forwarding(cls, name, method))
         # An unwrapped method is set too, if the wrapper of another base class would hide it.
         if method is not inspect.getattr_static(cls, name):
@@ -63,6 +69,15 @@ def _needs_transaction(method: object) -> bool:
         return False
     is_async = inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(inspect.unwrap(method))
     return is_async and _INTERLEAVED.isdisjoint(getattr(method, "__dbgrains__", ()))
+
+
+def _warn_of_retries(cls: type, name: str, method: object) -> None:
+    """Report a retry decorator, which the transaction cannot get below. Only its name or its module reveals it."""
+    while inspect.isfunction(method) and (wrapped := getattr(method, "__wrapped__", None)) is not None:
+        if _RETRIES.search(f"{method.__globals__.get('__name__')} {method.__code__.co_qualname}"):
+            mistakes.log_mistake(mistakes.RETRY_IN_TRANSACTION, cls, name)
+            return
+        method = wrapped
 
 
 def _in_transaction(method: _Method) -> _Method:
@@ -89,7 +104,9 @@ def _unshielded(method: _Method) -> _Method:
 
     @wraps(method)
     async def run(self: GrainBase, /, *args: object, **kwargs: object) -> object:
-        if (turn := method_turn(self.context)) is None:
+        turn, session = method_turn(self.context), session_of(self)
+        block = None if session is None else session.block
+        if turn is None or block is None or not block._has_shield:
             return await method(self, *args, **kwargs)
         turn.cancel_shields -= 1
         try:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
+from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.core.activation.methods.call_checks import CallChecks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, method_turn
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
@@ -12,13 +16,22 @@ from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.reminders.calls import is_acknowledged, is_queue_call
 from dbgrains.state.checks import mistakes
 from dbgrains.state.checks.call_record import CALL_RECORD, CallRecord
-from dbgrains.state.commit.sharing import shares_objects
+from dbgrains.state.commit.mutation_watch import Entry
+from dbgrains.state.commit.sharing import ids_within, shares_objects
 from dbgrains.state.commit.value_in_memory import NO_OBJECT, ValueInMemory, is_mutable
 from dbgrains.state.commit.writer import CLEAN
 from dbgrains.state.session import StateSession
 
 VALUE_BYTES_MAX: Final = 256_000
 """Larger values are checked only in development, because encoding them would delay the call."""
+
+BACKGROUND_TRANSACTION_S: Final = 2.0
+
+CACHING_GRAINS_MAX: Final = 20
+"""The grains per kind whose cached map entries are watched from one call to the next."""
+
+_cached_entries: Final = WeakKeyDictionary[CallChecks, dict[str, list[Entry]]]()
+"""By identity. They are not in the session, because a field there would enlarge every grain."""
 
 
 class CallCheck:
@@ -39,6 +52,8 @@ class CallCheck:
                 held = value.used_outside_methods
                 if held is not NO_OBJECT and held is not value.current and value.draft is None and is_mutable(held):
                     self._outdated.append((value, held, value.snapshot(held)))
+        for codec, key, entry in _cached_entries.get(self._context.hosted.checks, {}).pop(self._context.identity, ()):
+            self._record.reads.add(codec, entry, key=key)
         CALL_RECORD.set(self._record)
         self._context.hosted.checks.running += 1
 
@@ -59,7 +74,16 @@ class CallCheck:
             maps, lists = record.reads.mutated()
             self._report_states(mistakes.MAP_ENTRY, maps)
             self._report_states(mistakes.LIST_ITEM, lists)
+            self._remember_cached_entries()
         record.close()
+
+    def _remember_cached_entries(self) -> None:
+        """Let the grain's next checked call watch the map entries that it keeps in attributes."""
+        by_identity = _cached_entries.setdefault(self._context.hosted.checks, {})
+        if len(by_identity) < CACHING_GRAINS_MAX and (entries := self._record.reads.entries()):
+            kept = ids_within(vars(self._grain).values())
+            if cached := [(codec, key, entry) for codec, key, entry in entries if id(entry) in kept]:
+                by_identity[self._context.identity] = cached
 
     def _check_receipt(self) -> None:
         """Report a write that a retry of this call would not recognize."""
@@ -126,12 +150,23 @@ class CallCheck:
             is_exempt = self._attribute != "on_receive"
         else:
             is_exempt = method.is_stream or method.mode is not TurnMode.EXCLUSIVE
-        mistakes.report(mistake, self._context, type(self._grain), self._attribute, is_exempt=is_exempt, **fields)
+        if mistake.advice_if_exempt and (is_exempt or self._session.is_transactional):
+            mistake = mistake._replace(advice=mistake.advice_if_exempt)
+        mistakes.report(mistake, self._context, type(self._grain), self._attribute, **fields)
+
+
+def report_if_left_open(session: StateSession) -> asyncio.TimerHandle:
+    """Report the transaction of the running background task, unless it ends soon and cancels the returned timer."""
+    task, context = asyncio.current_task(), session.context
+    attribute = getattr(task and task.get_coro(), "__name__", "task")
+    mistake, cls = mistakes.BACKGROUND_TRANSACTION, type(grain_in(context))
+    return context.system.loop.call_later(BACKGROUND_TRANSACTION_S, mistakes.report, mistake, context, cls, attribute)
 
 
 def check_deactivation(session: StateSession) -> None:
     """Report the unsaved values that no checked call explains, such as those of a background task."""
     context = session.context
+    _cached_entries.get(context.hosted.checks, {}).pop(context.identity, None)
     for value in session.values:
         if _is_unsaved(value) and value.name not in context.hosted.checks.unsaved_states:
             context.system.summary.warning_once(

@@ -18,7 +18,7 @@ class Mistake(NamedTuple):
     advice: str
     """What to write in an ordinary method."""
     advice_if_exempt: str = ""
-    """What to write in a method that `transactional=True` does not wrap, if that differs."""
+    """What to write where adding `transactional=True` would not help, if that differs."""
 
 
 _USE_TRANSACTION: Final = "add `transactional=True` to the class, or `@transaction` to the method"
@@ -57,22 +57,32 @@ CALL_BEFORE_ROLLBACK: Final = Mistake(
     "use `self.outbox.call` or `self.outbox.publish`, which commit with the state. If the called method only reads, "
     "mark it @readonly",
 )
+RETRY_IN_TRANSACTION: Final = Mistake(
+    "a retry decorator runs inside its method's transaction, so a failed attempt is not rolled back",
+    "add @transaction below that decorator, which gives each attempt its own transaction",
+)
+BACKGROUND_TRANSACTION: Final = Mistake(
+    "a background task keeps a transaction open, which blocks the grain and stores nothing until it ends",
+    "a public method is one transaction. Run a loop in a private method, and call a public one for each change",
+)
 
 
-def report(mistake: Mistake, context: GrainCell, cls: type, attribute: str, *, is_exempt: bool, **fields: str) -> None:
+def report(mistake: Mistake, context: GrainCell, cls: type, attribute: str, **fields: str) -> None:
     """Log a mistake of the method `attribute`, once per member."""
-    method, reported = f"{cls.__name__}.{attribute}", context.hosted.checks.reported
-    if (method, mistake.event) in reported:
-        return
-    reported.add((method, mistake.event))
+    key, reported = (f"{cls.__name__}.{attribute}", mistake.event), context.hosted.checks.reported
+    if key not in reported:
+        reported.add(key)
+        log_mistake(mistake, cls, attribute, **fields, kind=context.kind, identity=context.identity)
+
+
+def log_mistake(mistake: Mistake, cls: type, attribute: str, **fields: str) -> None:
+    method = f"{cls.__name__}.{attribute}"
     logger = f"{LOGGER}.{method}"
     get_logger(logger).warning(
         mistake.event,
         method=method,
         at=source_of(getattr(cls, attribute, None)),
         **fields,
-        kind=context.kind,
-        identity=context.identity,
-        help=mistake.advice_if_exempt if is_exempt and mistake.advice_if_exempt else mistake.advice,
+        help=mistake.advice,
         if_deliberate=f'logging.getLogger("{logger}").setLevel(logging.ERROR)',
     )

@@ -79,6 +79,7 @@ class Block:
     _nested_receipts: list[Receipt]
     """The receipts of the blocks in this one, which take effect only if it commits."""
     _must_write: bool
+    _has_shield: bool
     _reset_token: Token[OpenTransaction | None]
 
     def __init__(self, grain: GrainBase) -> None:
@@ -129,11 +130,16 @@ class Block:
         # Nested transactions fail together. A nested `atomic` block can fail alone, so it collects its own changes.
         collector = outermost if self.is_isolated else innermost
         collector._changes.add(changes)
+        if changes.forgets:
+            self._forgetting()
         # An earlier write without a reply may yet turn out to be applied, so that these values came from stale state.
         # `corrections` counts such discoveries, and the commit is rejected if it has risen since the first save.
         for block in blocks:
             if changes.saves and block._corrections_at_save is None:
                 block._corrections_at_save = self._session.corrections
+
+    def _forgetting(self) -> None:
+        """Called when the block's body deletes the grain."""
 
     def _too_many_changes(self) -> ValueError:
         return ValueError(f"Cannot save {self._session.what}: more than {CHANGES_MAX:,} changes in one {self.noun}")
@@ -298,7 +304,8 @@ class Block:
         session.add_open(self._changes)  # a rollback after another call's failure must preserve these saves
         self._reset_token = OPEN_TRANSACTION.set(self)
         self._turn = CURRENT_TURN.get()
-        if self._turn is not None:
+        self._has_shield = outer is None or not session.is_transactional  # there, every helper is a nested block
+        if self._turn is not None and self._has_shield:
             self._turn.cancel_shields += 1  # a caller that gives up must not cancel the method inside the block
         return self
 
@@ -334,7 +341,7 @@ class Block:
     def _unregister(self) -> None:
         """Release what the block has held since its entry."""
         self._session.remove_open(self._changes)
-        if self._turn is not None:
+        if self._turn is not None and self._has_shield:
             self._turn.cancel_shields -= 1
 
     def _pass_on_acknowledgement(self) -> None:

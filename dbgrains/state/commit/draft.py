@@ -73,6 +73,10 @@ class Draft(Generic[T]):
         if self._memory.current is self._original and self._is_mutable:
             self._memory.roll_back_to(self._snapshot)
 
+    def is_changed_since(self, snapshot: bytes | None) -> bool:
+        """True if `value` differs from `snapshot`, or for None from the value before the transaction."""
+        return self._differs(self.value) if snapshot is None else self._memory.snapshot(self.value) != snapshot
+
     def _differs(self, value: T) -> bool:
         """True if `value` may differ from the value before the transaction."""
         before = self._snapshot

@@ -7,12 +7,15 @@ limits the cost of a scan.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from dbgrains.state.commit.value_in_memory import is_mutable
 
 if TYPE_CHECKING:
     from dbgrains.state.encoding.versioned import VersionedCodec
+
+Entry: TypeAlias = tuple["VersionedCodec", bytes, object]
+"""An object of a map, with the codec of that map and its key."""
 
 READS_MAX: Final = 100
 
@@ -55,6 +58,15 @@ class MutationWatch:
     def discard_entries(self) -> None:
         """Stop watching all maps after a failure, which may have come before the `put`. A mutated item stays."""
         self._reads = {codec: reads for codec, reads in self._reads.items() if None in reads}
+
+    def entries(self) -> list[Entry]:
+        return [
+            (codec, key, read.value)
+            for codec, by_key in self._reads.items()
+            for key, reads in by_key.items()
+            if key is not None
+            for read in reads
+        ]
 
     def clear(self) -> None:
         self._reads.clear()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections import deque
-from collections.abc import Hashable, Iterable
+from collections.abc import Container, Hashable, Iterable
 from functools import lru_cache
 from typing import Final, Protocol
 
@@ -26,6 +26,11 @@ def shares_objects(value: object, others: Iterable[object]) -> bool:
     theirs = _parts(list(others))
     shared = theirs.keys() & _parts([value]).keys() if theirs else ()
     return any(not isinstance(theirs[key], tuple | frozenset) for key in shared)
+
+
+def ids_within(values: Iterable[object]) -> Container[int]:
+    """The ids of the collections and records in `values`, at any depth."""
+    return _parts(list(values))
 
 
 def _parts(level: list[object]) -> dict[int, object]:

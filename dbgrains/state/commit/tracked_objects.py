@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
 from dbgrains.state.commit.changes import Changes
+from dbgrains.state.commit.mutation_watch import Entry
 from dbgrains.state.commit.sharing import is_frozen, is_referenced_elsewhere
 from dbgrains.state.commit.value_in_memory import is_mutable
 from dbgrains.state.encoding.versioned import VersionedCodec
@@ -116,7 +117,7 @@ class TrackedObjects:
         self.maps: dict[VersionedCodec, TrackedEntries[Any]] = {}
         self.lists: dict[VersionedCodec, TrackedItems[Any]] = {}
 
-    def entries(self) -> Iterator[tuple[VersionedCodec, bytes, object]]:
+    def entries(self) -> Iterator[Entry]:
         for codec, entries in self.maps.items():
             for key, entry in entries.by_key.items():
                 yield codec, key, entry.value

@@ -7,6 +7,7 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from datetime import timedelta
+from functools import wraps
 
 import pytest
 
@@ -24,7 +25,7 @@ from dbgrains import (
     transaction,
 )
 from dbgrains.state.checks import mistakes
-from dbgrains.testing import cluster_of
+from dbgrains.testing import cluster_of, virtual_clock
 
 BODIES = []
 
@@ -256,6 +257,79 @@ async def test_code_that_a_transactional_class_does_not_wrap_is_checked(reported
 
     names = ["on_started", "peek", "late", "stream", "on_stopping"]
     assert [method for method, _ in reported()] == [f"Counter.{name}" for name in names]
+
+
+async def test_entries_that_a_commit_cannot_see_are_reported(reported):
+    class Deck(Grain, transactional=True):
+        cards = StateMap(str, list[int])
+
+        async def cache(self) -> None:
+            self.card = []
+            await self.cards.put("a", self.card)
+
+        async def mutate_cached(self) -> None:
+            self.card.append(1)
+
+        async def mutate_default(self) -> None:
+            (await self.cards.get("b", [])).append(1)
+
+    async with Cluster("bank", kinds=[Deck]) as cluster:
+        deck = cluster.grain(Deck, "a")
+        await deck.cache()
+        await deck.mutate_default()
+        await deck.mutate_cached()
+
+    assert reported() == [(f"Deck.mutate_{name}", mistakes.MAP_ENTRY.event) for name in ("default", "cached")]
+
+
+def test_a_decorator_that_repeats_the_body_is_reported(reported):
+    def retry(method):
+        @wraps(method)
+        async def run(self):
+            with suppress(ConnectionError):
+                return await method(self)
+            return await method(self)
+
+        return run
+
+    class Payer(Grain, transactional=True):
+        @retry
+        async def wrong(self) -> None: ...
+
+        @retry
+        @transaction
+        async def right(self) -> None: ...
+
+    assert reported() == [("Payer.wrong", mistakes.RETRY_IN_TRANSACTION.event)]
+
+
+@pytest.mark.parametrize("loop", ["poll", "_poll"])
+def test_a_public_background_loop_is_reported(reported, loop):
+    class Feed(Grain, transactional=True):
+        count = State(int, default=0)
+
+        async def start(self) -> None:
+            self.task = asyncio.create_task(getattr(self, loop)())
+
+        async def poll(self) -> None:
+            await self._poll()
+
+        async def _poll(self) -> None:
+            for _ in range(5):
+                await self.add()
+                await asyncio.sleep(1)
+
+        async def add(self) -> None:
+            self.count.value += 1
+
+    async def scenario():
+        async with Cluster("news", kinds=[Feed]) as cluster:
+            await cluster.grain(Feed, "a").start()
+            await asyncio.sleep(6)
+
+    virtual_clock.run(scenario())
+
+    assert reported() == ([("Feed.poll", mistakes.BACKGROUND_TRANSACTION.event)] if loop == "poll" else [])
 
 
 async def test_on_receive_is_checked(reported):

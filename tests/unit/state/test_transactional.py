@@ -297,6 +297,11 @@ async def invalidate_entry(self):
     (await self.vouchers.get(0)).amount = "ten"
 
 
+async def change_after_forget(self):
+    await self.forget()
+    self.total.value = 5
+
+
 async def catch_own_error(self):
     with suppress(GrainError):
         await self.add(-5)
@@ -308,6 +313,7 @@ async def catch_own_error(self):
         (mutate_item, "item of Shop.history"),
         (mutate_appended, "item of Shop.history"),
         (invalidate_entry, "must be Voucher"),
+        (change_after_forget, "changed Shop.total after"),
         (catch_own_error, "move its code to a private method"),
     ],
 )
@@ -323,6 +329,19 @@ async def test_a_change_that_cannot_be_stored_fails_the_call(mistake, error):
         with pytest.raises(GrainError, match=error):
             await shop.run(body(change))
         assert await stored(shop) == (0, [], {0: Voucher()}, [Voucher()])
+
+
+async def test_forget_discards_earlier_changes():
+    async def close(self):
+        self.total.value += 1
+        await self.forget()
+        return self.total.value + len(self.tags.value)
+
+    async with open_shop() as (_, shop):
+        await shop.add(1)
+
+        assert await shop.run(body(close)) == 2
+        assert await stored(shop) == (0, [], {}, [])
 
 
 async def test_a_list_can_be_rewritten():
@@ -371,7 +390,7 @@ def test_a_cancellable_method_is_cancelled_and_rolled_back():
         @cancellable
         async def hang(self) -> None:
             self.total.value = 1
-            await asyncio.Event().wait()
+            await self.run(body(lambda _: asyncio.Event().wait()))
 
     async def scenario():
         async with open_shop(Slow) as (cluster, shop):
