@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import json
+import pickle
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -25,6 +26,15 @@ def test_default_rate_is_a_number_that_survives_copies():
     assert all(one.balance_per_s is ADAPTIVE_RATE for one in copies)
     assert "balance_per_s" not in config.__getstate__()  # so it survives pickling too
     assert copy.deepcopy(replace(config, balance_per_s=50.0)).balance_per_s is not ADAPTIVE_RATE
+
+
+def test_default_rate_pickled_by_0_6_stays_adaptive():
+    pickled = (  # without the other settings
+        b"\x80\x02cdbgrains.config.cluster\nClusterConfig\n)\x81}X\r\x00\x00\x00balance_per_s"
+        b"cdbgrains.config.cluster\nAdaptiveRate\nG@I\x00\x00\x00\x00\x00\x00\x85\x81sb."
+    )
+
+    assert pickle.loads(pickled).balance_per_s is ADAPTIVE_RATE
 
 
 def test_backs_off_when_nothing_can_move():
