@@ -161,7 +161,7 @@ class PacedTimer(Timer):
     `skips_late`, they are dropped instead. A cancelled timer still sends the ticks that it owes.
     """
 
-    __slots__ = ("_cell", "_owed_count", "_queued_headers", "_skips_late", "_timers")
+    __slots__ = ("_cell", "_owed_count", "_queued_headers", "_recent_headers", "_skips_late", "_timers")
 
     def __init__(
         self,
@@ -181,6 +181,8 @@ class PacedTimer(Timer):
         self._owed_count = 0
         self._queued_headers: Headers | None = None
         """Identifies the last tick that was queued: each message of an actor to itself has its own headers object."""
+        self._recent_headers: tuple[Headers, ...] = ()
+        """Identifies the last two ticks. At most one is queued, so a running tick is among them."""
 
     def cancel(self) -> None:
         if self.is_active:
@@ -253,12 +255,15 @@ class PacedTimer(Timer):
     def _send_and_track(self) -> None:
         """Send a tick, and record it if it was queued. It may also run inline, or be dropped by sender middleware."""
         cell = self._cell
-        length_before = len(cell.box or ())
+        length_before, was_idle = len(cell.box or ()), cell.is_idle
         self._send()
         if cell.box is not None and len(cell.box) > length_before:
             *_, (_, _, headers, _) = cell.box
             if type(headers) is FencedHeaders and headers.cell is cell:
                 self._queued_headers = headers
+                self._recent_headers = (*self._recent_headers[-1:], headers)
+        elif was_idle and cell._headers is not None:
+            self._recent_headers = (cell._headers,)
 
     def _update_owing(self) -> None:
         owing = self._timers._owing
@@ -333,6 +338,13 @@ class Timers:
         self.cancel_all()
         for timer in self._owing:
             timer._log_dropped(timer._drop_owed())
+
+    def _end_sender_of(self, headers: Headers | None) -> None:
+        """Cancel the paced timer whose tick has these headers, if any, and drop the ticks that it owes."""
+        for timer in (*self._active, *self._owing):
+            if isinstance(timer, PacedTimer) and any(one is headers for one in timer._recent_headers):
+                timer.cancel()
+                timer._log_dropped(timer._drop_owed())
 
     def _cancel_paced(self) -> tuple[PacedTimer, ...]:
         """Cancel the paced timers, and return all that still have due ticks."""

@@ -159,9 +159,21 @@ class GrainCell(ActorCell):
 
         In the Started turn this fails the activation, and callers get `ActivationFailedError`.
         """
+        self._end_timer_of_tick()
         self._activator.starting.cell_deactivates_itself(self)
         self._activator.passivate(self)
         self._activator.stopping.limit_methods(self)
+
+    def stop(self, target: PID) -> None:
+        if target == self.self:
+            self._end_timer_of_tick()
+        super().stop(target)
+
+    def _end_timer_of_tick(self) -> None:
+        """A tick that deactivates its grain is its timer's last. Each late tick would repeat its final work."""
+        timers = None if self._rare is None else self._rare.timers
+        if timers is not None and self._status & RUNNING and self.current_turn() is self._mailbox_turn:
+            timers._end_sender_of(self._headers)
 
     def _deactivate_deleted(self) -> None:
         """Deactivate a grain whose data was deleted. Its due ticks are dropped, as they could bring it back."""

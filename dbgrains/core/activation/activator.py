@@ -273,7 +273,7 @@ class Activator:
             reject(request, queue_full_error, self.system)
             return
         if cell is not None and headers is not None and cell.waits_for(headers):  # the grain itself awaits the request
-            self._post_awaited_request(request, cell, pending.phase)
+            self._post_awaited_request(request, cell, pending)
         else:
             pending.park(request)
             # After a member has crashed, activations are rate-limited. Those with the most parked requests go first.
@@ -289,12 +289,12 @@ class Activator:
         """
         cell.accept_buffered(marks=None)
 
-    def _post_awaited_request(self, request: Queued, cell: GrainCell, phase: Phase) -> None:
+    def _post_awaited_request(self, request: Queued, cell: GrainCell, pending: PendingActivation) -> None:
         """Deliver or reject a request that the pending grain itself awaits, because parking it would deadlock.
 
         For example, the grain's `on_started` has called another grain, which now calls back.
         """
-        if phase is Phase.DRAINING:  # the grain still runs calls, so the usual reentrancy rules can decide
+        if pending.phase is Phase.DRAINING or pending.runs_last_ticks:  # the usual reentrancy rules still apply
             deliver(request, cell)
             return
         message, _, headers, _ = request

@@ -62,8 +62,9 @@ class PendingActivation:
     """An identity that is being activated or deactivated, and the requests that wait for it."""
 
     __slots__ = (
-        "_capacity", "admits_tick", "cell", "drain_until", "during_drain", "error", "has_leftovers", "hosted",
-        "identity", "limits_methods", "missed_deadline", "only_deletes", "parked", "phase", "timer", "was_active",
+        "_capacity", "cell", "drain_until", "during_drain", "error", "has_leftovers", "hosted",
+        "identity", "limits_methods", "missed_deadline", "only_deletes", "parked", "phase", "runs_last_ticks", "timer",
+        "was_active",
     )  # fmt: skip
 
     def __init__(self, hosted: HostedKind, identity: str, phase: Phase, cell: GrainCell | None = None) -> None:
@@ -83,8 +84,8 @@ class PendingActivation:
         self.drain_until = -inf
         self.limits_methods = False
         """True if the grain has deactivated itself: see `ActivationStopper.limit_methods`."""
-        self.admits_tick = False
-        """True while `LastTicks` sends a tick. A stopping grain gets no other message to its PID."""
+        self.runs_last_ticks = False
+        """True while `LastTicks` postpones the stop. The grain still gets messages to its PID, and calls back to it."""
         self.during_drain = False
         """True if the member is draining, and activates this grain because a stopping grain calls it."""
         self.missed_deadline: float | None = None

@@ -24,6 +24,7 @@ class LastTicks:
 
     def __init__(self, pending: PendingActivation, cell: GrainCell, timers: list[PacedTimer]) -> None:
         self._pending, self._cell, self._timers = pending, cell, timers
+        pending.runs_last_ticks = True
         self._calls = WaitingCalls(pending, cell)
         self._tick_began_at = cell.system.clock.now()
         self._longest_tick_s = 0.0
@@ -44,18 +45,17 @@ class LastTicks:
             until = min(until, self._pending.drain_until)
         if not cell.may_act or now + tick_s >= until or not self._calls.has_time_for(tick_s, now):
             return False
-        self._pending.admits_tick = True
+        cell.timers.cancel_all()  # their messages would reactivate the grain
         try:
             for timer in self._timers:
                 timer._send_owed()
         except Exception as error:  # noqa: BLE001 - sender middleware must not prevent the stop
             cell.system.summary.failure("actor failed while stopping", {"actor": cell.describe()}, error)
-        finally:
-            self._pending.admits_tick = False
         return bool(cell.box)
 
     def close(self) -> None:
         """Drop the remaining ticks."""
+        self._pending.runs_last_ticks = False
         self._poll.cancel()
         for timer in self._timers:
             timer._log_dropped(timer._drop_queued() + timer._drop_owed())

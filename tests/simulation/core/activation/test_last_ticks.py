@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import ClusterKind, Grain, Props, Stopping
+from dbgrains import ClusterKind, Grain, Props, Stopping, reentrant
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.testing import Simulation
@@ -92,6 +92,70 @@ def test_ticks_are_dropped_before_a_call_times_out(tick_s, finished, cancelled):
 @pytest.mark.parametrize(("then", "skip_late"), [("forget", False), ("cancel, forget", False), ("forget", True)])
 def test_forget_drops_due_ticks(then, skip_late):
     assert events_of(lambda meter: meter.fall_behind(5, 0, then, skip_late)) == []
+
+
+class Auction(Grain):
+    left = None
+
+    async def open(self, ticks: int, busy_s: float) -> None:
+        self.left = ticks
+        self.context.timers.send_repeatedly(1, self.context.self, "tick")
+        await asyncio.sleep(busy_s)
+
+    @reentrant
+    async def close(self) -> None:
+        self.context.deactivate()
+
+    async def on_receive(self, message: str) -> None:
+        if self.left is not None:
+            self.left -= 1
+            if self.left <= 0:
+                EVENTS.append(await asyncio.sleep(3.5, "charged"))
+                if self.context.identity == "stop":
+                    self.context.stop(self.context.self)
+                else:
+                    self.context.deactivate()
+
+
+@pytest.mark.parametrize(("busy_s", "is_closed"), [(0, False), (6.5, False), (6.5, True)])
+@pytest.mark.parametrize("how", ["deactivate", "stop"])
+def test_tick_that_deactivates_is_not_repeated(how, busy_s, is_closed):
+    async def work(cluster):
+        auction = cluster.grain(Auction, how, timeout=10)
+        opening = asyncio.ensure_future(auction.open(3, busy_s))
+        if is_closed:
+            await asyncio.sleep(6.2)
+            await auction.close()
+        await opening
+        await asyncio.sleep(30)
+
+    run_on_member(work, plain_stage(Auction))
+    assert EVENTS == ["charged"]
+
+
+class Reporter(Meter):
+    async def on_receive(self, message: str) -> None:
+        if message != "tick":
+            EVENTS.append(message)
+            return
+        await self.context.grain(Reporter, "other").call_back(self.context.identity)
+        self.context.send(self.context.self, "follow-up")
+
+    async def call_back(self, identity: str) -> None:
+        await self.context.grain(Reporter, identity).read()
+
+    @reentrant
+    async def read(self) -> None:
+        EVENTS.append("read")
+
+
+def test_due_ticks_can_be_called_back_and_send_to_their_grain():
+    async def work(cluster):
+        await cluster.grain(Reporter, "r").fall_behind(3, 0, "deactivate")
+        await asyncio.sleep(5)
+        return list(EVENTS)
+
+    assert run_on_member(work, plain_stage(Reporter)) == ["read"] * 3 + ["stopping"] + ["follow-up"] * 3
 
 
 def test_skip_late_does_not_delay_the_stop():
