@@ -14,8 +14,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, cast
 
 from dbgrains.errors import StateFencedError, StorageUnavailableError
-from dbgrains.state.commit.changes import Changes
-from dbgrains.state.commit.value_in_memory import UNCHANGED
 from dbgrains.state.commit.writer import Ended
 from dbgrains.util.time_slice import TURNS_PER_STEP, paced
 
@@ -136,7 +134,7 @@ class WriteBehind:
 
 async def try_pending_saves(session: StateSession) -> Exception | None:
     """Save the grain's pending values in one write. If they are still pending, log the error and return it."""
-    if (changes := _pending_changes(session)) is None:
+    if (changes := session.pending_changes()) is None:
         return None
     try:
         await session.save(changes)
@@ -187,27 +185,3 @@ def report_lost_saves(session: StateSession) -> None:
         {"identity": context.identity, "states": [value.name for value in session.values if value.has_pending_save]},
         kind=context.kind,
     )
-
-
-def _pending_changes(session: StateSession) -> Changes | None:
-    """Encode the pending values. An invalid one is logged and rolled back, because every retry would fail on it."""
-    merged: Changes | None = None
-    for value in session.values:
-        if not value.has_pending_save:
-            continue
-        try:
-            changes = value.start_save(UNCHANGED)
-        except Exception as error:  # noqa: BLE001 - the application's serializers may raise anything
-            value.discard_pending_save()
-            session.context.system.summary.error(
-                "changes are lost, because save_later found an invalid value",
-                {"identity": session.context.identity},
-                error,
-                state=value.name,
-            )
-            continue
-        if merged is None:
-            merged = changes
-        else:
-            merged.add(changes)
-    return merged

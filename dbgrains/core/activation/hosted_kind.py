@@ -84,6 +84,8 @@ class HostedKind:
         self.turn_limits: dict[str, TurnLimit] = {}
         """For the methods that have recently failed after a nested timeout."""
         self.checks = CallChecks()
+        self.states_saved_later: set[str] = set()
+        """The storage keys of the values on which a grain has called `save_later`."""
         self.success_began_at = defaultdict[str, float](lambda: -inf)
         """By method, the latest start of a turn that has succeeded. It has overtaken the older turns that still run."""
         self.shed_count = 0

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -77,8 +77,8 @@ class Changes:
     """
 
     __slots__ = (
-        "_callbacks", "done_calls", "external", "forgets", "handled", "index", "lists", "maps", "reminders", "saves",
-        "size", "values",
+        "_callbacks", "done_calls", "external", "forgets", "handled", "included", "index", "lists", "maps", "reminders",
+        "saves", "size", "values",
     )  # fmt: skip
 
     def __init__(
@@ -108,6 +108,8 @@ class Changes:
         self.external: list[Callable[[], Awaitable[None]]] = []
         """Changes in other databases, which a block makes just before its write. They cannot be rolled back."""
         self.handled: list[HandledCall] = []
+        self.included: Collection[str] = ()
+        """The keys in `values` that `include` has added."""
         self._callbacks = [] if saved is None else [saved]
         self.size = len(self.values) + len(self.reminders) + int(forgets)
         """The number of changes that were requested, including those that later ones have replaced."""
@@ -139,6 +141,15 @@ class Changes:
         self.external += later.external
         self._callbacks += later._callbacks
         self.size += later.size
+
+    def include(self, pending: Changes) -> None:
+        """Add the pending values of `save_later`. They stay pending if the write fails, and are not rolled back."""
+        self.included = pending.values.keys()
+        self.saves = list(self.saves)  # the caller keeps the original list, for its rollback
+        self.add(pending)
+
+    def will_replace(self, value: object) -> bool:
+        return any(save.of is value and save.will_replace for save in self.saves)
 
     def _merge_reminders(self, later: Mapping[str, ReminderWrite]) -> None:
         for name, change in later.items():
@@ -280,7 +291,7 @@ def partially_overwrites(earlier: Write, later: Write) -> bool:
     if later.forgets:  # deleting the grain replaces everything
         return False
     # One boolean for each thing that `earlier` wrote: whether `later` replaces it.
-    replaced = [name in later.values for name in earlier.values if not _is_metadata(name)]
+    replaced = [name in later.values for name in earlier.values if not is_metadata(name)]
     replaced += [name in later.reminders for name in earlier.reminders]
     for name, earlier_map in earlier.maps.items():
         later_map = later.maps.get(name) or MapWrite()
@@ -290,7 +301,7 @@ def partially_overwrites(earlier: Write, later: Write) -> bool:
     return any(replaced) and not all(replaced)
 
 
-def _is_metadata(name: str) -> bool:
+def is_metadata(name: str) -> bool:
     """True for an internal value that only describes other data, such as "@dbgrains.keys".
 
     A deduplication record, such as "@topic orders", is not metadata: it must not outlive the changes of its message.

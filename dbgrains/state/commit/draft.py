@@ -105,6 +105,7 @@ class Draft(Generic[T]):
         if is_mutable(self.value) and self._shares_objects_with_other_state():
             self.value = encoded.copy  # so that a later mutation changes only one of the two
         self._commit_save = memory.new_save(self.value)
+        self._commit_save.is_conflicting = memory.history.last_requested > self._included_save_later
         changes = memory.changes(self._commit_save, encoded)
         changes.on_saved(self._committed)
         return changes
@@ -129,9 +130,9 @@ class Draft(Generic[T]):
     def _committed(self) -> None:
         """Reject the plain saves that were computed from the old value: they would undo the commit."""
         self._is_write_applied = True
+        if self._memory.draft is self:  # other calls may run before `close`, and must not detach from a committed value
+            self._memory.draft = None
         self._memory.invalidate_reads()
-        if self._memory.history.last_requested > self._included_save_later:
-            self._memory.report_overwritten_changes()
         for save in self._waiting_saves():
             if save not in self._included_saves and save is not self._commit_save:
                 save.is_conflicting = True

@@ -73,10 +73,13 @@ class SqlTransaction:
     async def commit(self, changes: Changes) -> None:
         """Commit `changes` together with the application's statements, and apply them to memory."""
         with Operation(responsible_turns(self._writer.context)):
+            replacement = self._writer.begin_write(changes)
             try:
                 await self._write_and_commit(changes)
-                await self._writer.finish_write(changes)
+                await self._writer.finish_write(changes, replacement)
             finally:
+                if replacement is not None:
+                    replacement.end()
                 self._release_lock()
 
     async def _write_and_commit(self, changes: Changes) -> None:

@@ -31,7 +31,7 @@ from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, method_turn
 from dbgrains.errors import StateError
 from dbgrains.state.commit.changes import Changes
-from dbgrains.state.commit.value_save import SaveHistory, SaveKind
+from dbgrains.state.commit.value_save import SaveHistory, SaveKind, ValidForm
 from dbgrains.state.commit.value_save import ValueSave as ValueSave
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ class ValueInMemory(Generic[T]):
 
     __slots__ = (
         "_has_unknown_fields", "_known_object", "_metadata", "_spec", "_stored", "current", "draft", "history",
-        "session", "storage_key", "used_outside_methods",
+        "last_valid", "session", "storage_key", "used_outside_methods",
     )  # fmt: skip
 
     current: T
@@ -117,6 +117,8 @@ class ValueInMemory(Generic[T]):
         self._metadata = metadata
 
         self.history = SaveHistory()
+        self.last_valid: ValidForm | None = None
+        """Set while a `save_later` is pending."""
         self._stored: bytes | None = None
         self._has_unknown_fields: bool | None = None
         """True if the stored bytes have fields that this version of the class lacks. None if not checked yet."""
@@ -305,11 +307,7 @@ class ValueInMemory(Generic[T]):
         if self.draft is not None:
             self.draft.detach()  # or this could store the uncommitted mutations of another call's transaction
         if value is UNCHANGED:
-            self._check_not_rolled_back()
-            # Saving the current object also reads it, which an `atomic` block and the running method both track.
-            if OPEN_TRANSACTION.get() is not None:
-                self.prepare_access()
-            self.record_use(self.current)
+            self.prepare_save_in_place()
             save = self.new_save(self.current, SaveKind.MUTATION)
         elif value is not self.current:
             save = self.new_save(value, SaveKind.REPLACEMENT)
@@ -317,27 +315,44 @@ class ValueInMemory(Generic[T]):
             was_assigned = value is not self._known_object  # by `items.value = ...`, since the last save
             may_have_changed = was_assigned or _is_unhashable(value)  # an unhashable object is taken to be mutable
             save = self.new_save(value, SaveKind.MUTATION if may_have_changed else SaveKind.SAME_VALUE)
-        return self.changes(save, self._encode_save(save))
+        return self.changes(save, self.encode_save(save))
 
-    def request_save(self) -> None:
-        """Record a `save_later`. Only the first one since the last save encodes the value, to report a wrong type."""
-        if not self.has_pending_save:
-            self.start_save(UNCHANGED)
-        else:
-            if self.draft is not None:
-                self.draft.detach()
-            self._check_not_rolled_back()
-            self.record_use(self.current)
-            self.history.last_started += 1
-        self.history.last_requested = self.history.last_started
+    def prepare_save_in_place(self) -> None:
+        """Make `current` ready to be saved by the running code. Raises StateError if it lacks that code's mutations."""
+        if self.draft is not None:
+            self.draft.detach()
+        self._check_not_rolled_back()
+        # Saving the current object also reads it, which an `atomic` block and the running method both track.
+        if OPEN_TRANSACTION.get() is not None:
+            self.prepare_access()
+        self.record_use(self.current)
 
     @property
     def has_pending_save(self) -> bool:
         """True if the store may lack changes for which the grain has called `save_later`."""
-        return self.history.last_requested > self.history.last_applied
+        return self.last_valid is not None
 
     def discard_pending_save(self) -> None:
-        self.history.last_requested = 0
+        self.history.last_requested, self.last_valid = 0, None
+
+    def record_valid(self, save: ValueSave[T], encoded: Encoded) -> None:
+        self.last_valid = ValidForm(save.number, encoded.payload, encoded.index_key)
+
+    @property
+    def has_unchecked_changes(self) -> bool:
+        """True if `last_valid` lacks the change of a `save_later`, as it may for a large value."""
+        return self.last_valid is not None and self.last_valid.number < self.history.last_requested
+
+    def restore_last_valid(self) -> None:
+        assert self.last_valid is not None
+        self.current = self._known_object = self._decoded(self.last_valid.payload)
+        self.last_valid.number = self.history.last_started
+        self.invalidate_reads()
+
+    def report_invalid_changes(self, error: BaseException) -> None:
+        context = self.session.context
+        event = "changes are lost, because save_later found an invalid value"
+        context.system.summary.error(event, {"identity": context.identity}, error, state=self.name)
 
     def report_overwritten_changes(self) -> None:
         """Log that a commit or a save has replaced the object on which a concurrent call had called `save_later`."""
@@ -358,7 +373,7 @@ class ValueInMemory(Generic[T]):
         self._known_object = self.current
         return ValueSave(self, value, kind, number=history.last_started, replacements_at_start=history.replacements)
 
-    def _encode_save(self, save: ValueSave[T]) -> Encoded:
+    def encode_save(self, save: ValueSave[T]) -> Encoded:
         """Encode the saved object now, because the grain may mutate it while the save waits for earlier writes.
 
         If another state field holds the same object, `save` gets a copy. That happens in `archive.save(cart.value)`,
@@ -367,8 +382,15 @@ class ValueInMemory(Generic[T]):
         try:
             encoded = self.encode(save.value)
         except BaseException as error:  # an invalid mutation must not stay in memory, where every save would fail on it
-            self.session.roll_back_after(error, [save])
+            if self.last_valid is not None and save.is_in_place:  # a rollback would discard the pending changes
+                if self.has_unchecked_changes:
+                    self.report_invalid_changes(error)
+                self.restore_last_valid()
+            else:
+                self.session.roll_back_after(error, [save])
             raise
+        if self.last_valid is not None and save.is_in_place:
+            self.record_valid(save, encoded)
         if self.is_held_by_other_state(save.value):
             save.value = encoded.copy
             if save.is_in_place:  # the shared object is already `current`, as after `archive.value = cart.value`
@@ -404,6 +426,8 @@ class ValueInMemory(Generic[T]):
         # A `save_later` that came after this save was meant for the object that has just been replaced.
         if history.last_requested > save.number and history.replacements != replacements_before:
             self.report_overwritten_changes()
+        if history.last_requested <= save.number:
+            self.last_valid = None
         if save.number >= history.last_failed:  # this save supersedes the failed one, so no rollback is needed
             history.last_failed = 0
 

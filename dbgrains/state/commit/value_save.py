@@ -46,6 +46,14 @@ class SaveHistory(msgspec.Struct, gc=False):
     """Counts the rollbacks and transactions after which an object that was read earlier is outdated."""
 
 
+class ValidForm(msgspec.Struct, gc=False):
+    """A value as the save with this `number` has validated and encoded it."""
+
+    number: int
+    payload: bytes | None
+    index_key: bytes | None
+
+
 class ValueSave(msgspec.Struct, Generic[T], eq=False):
     """One save of a value, from the `save` call until its outcome is known."""
 
@@ -59,7 +67,7 @@ class ValueSave(msgspec.Struct, Generic[T], eq=False):
     index: dict[str, bytes | None] = {}
     """The value's key by index name. Empty if the state has no index."""
     is_conflicting: bool = False
-    """True if a transaction changed the value while this save waited. Writing it would undo that change."""
+    """True if a transaction or a `save_later` changed the value after it was read. Writing it would undo that."""
     is_rolled_back: bool = False
     """True if its transaction failed after the write was sent. The grain then sees the value from before it."""
 
@@ -81,6 +89,12 @@ class ValueSave(msgspec.Struct, Generic[T], eq=False):
     def is_replaced(self) -> bool:
         """True if another save or a rollback has replaced the value's object since this save started."""
         return self.of.history.replacements != self.replacements_at_start
+
+    @property
+    def will_replace(self) -> bool:
+        """True if the value gets another object once this save is applied."""
+        is_applied = self.number <= self.of.history.last_applied
+        return not is_applied and (self.is_rolled_back or self.kind is SaveKind.REPLACEMENT or self.is_replaced)
 
     def failed(self) -> None:
         """Record that the write was rejected or got no reply."""

@@ -24,6 +24,7 @@ from dbgrains.errors import StateError
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.state.commit.changes import Changes
     from dbgrains.state.commit.writer import StateWriter
 
 WAIT_S: Final = 30.0
@@ -38,6 +39,8 @@ class WriteLock(msgspec.Struct, eq=False):
     is_in_transaction: bool = False
     holder: Turn | None = None
     """The turn of the transaction that holds the lock."""
+    sending: Changes | None = None
+    """The holder's changes, while their write is in flight."""
     waiters: deque[asyncio.Future[None]] | None = None
     """Oldest first. Each future completes when the lock has passed to its waiter."""
 
@@ -67,6 +70,7 @@ def release(writer: StateWriter) -> None:
     """Pass the lock to the oldest waiter, or free it. It is never free in between, so no new write can overtake."""
     lock = writer.lock
     assert lock is not None
+    lock.sending = None
     if lock.is_in_transaction:
         lock.transactions -= 1  # `acquire` has counted this holder
         lock.is_in_transaction, lock.holder = False, None

@@ -23,12 +23,9 @@ from enum import Enum, auto
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias, TypeVar, cast
 
-from dbgrains.actor.process import CHAIN_HEADER, Headers
 from dbgrains.actor.propagation import around_step
 from dbgrains.actor.scheduler.load import yield_to_other_writes
 from dbgrains.core.activation.turns.effects import Operation, record_effect
-from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, REMINDER_HEADER
-from dbgrains.core.activation.turns.running_turns import RunningTurns
 from dbgrains.core.activation.turns.turn import Turn, method_turn, responsible_turns
 from dbgrains.errors import (
     ReminderOutdatedError,
@@ -50,8 +47,12 @@ from dbgrains.interfaces.state_store import (
 )
 from dbgrains.logger import get_logger
 from dbgrains.state.commit import write_lock
-from dbgrains.state.commit.changes import Changes, is_retry_of
+from dbgrains.state.commit.changes import Changes, is_metadata, is_retry_of
+from dbgrains.state.commit.held_calls import PendingCommit, Replacement
 from dbgrains.state.commit.lost_reply_guard import LostReplyGuard
+from dbgrains.state.commit.pending_saves import pending_changes
+from dbgrains.state.commit.value_in_memory import ValueInMemory
+from dbgrains.state.commit.value_save import SaveKind
 from dbgrains.util.full_database import is_database_full
 
 if TYPE_CHECKING:
@@ -82,6 +83,27 @@ class InDoubt:
     """`SaveHistory.replacements` of each saved value when the write failed."""
     has_sql: bool
     """True if the application's own SQL was part of the commit. No later write is then an identical retry."""
+    was_sent: bool
+    """False if it is known not to have left this process."""
+
+    @property
+    def own_write(self) -> Write:
+        """The write without the pending values that it has included. They do not depend on its outcome."""
+        values = {key: payload for key, payload in self.write.values.items() if key not in self.changes.included}
+        return replace(self.write, values=values)
+
+    @property
+    def has_one_change(self) -> bool:
+        """True if it only saves one value, so that overwriting that value is as if it had never been applied."""
+        keys = [key for key in self.changes.values if key not in self.changes.included and not is_metadata(key)]
+        return len(keys) == 1 and not (self.write.maps or self.write.reminders or self.has_sql)
+
+    def supersede(self, value: ValueInMemory[Any]) -> None:
+        """Keep the value's object even if this write was applied. Its caller got an error, so a later change wins."""
+        for position, save in enumerate(self.changes.saves):
+            if save.of is value:
+                save.kind, save.is_rolled_back = SaveKind.MUTATION, False
+                self.replacements[position] = save.replacements_at_start = value.history.replacements
 
     @property
     def may_have_stale_reads(self) -> bool:
@@ -123,42 +145,6 @@ class Settlement(Enum):
     APPLIED = auto()
 
 
-class PendingCommit:
-    """Keeps the jobs and reminders that a write stores from overtaking it. Enter it while the write is in flight.
-
-    Once the database has applied a write, any member may start the calls in it, even before the writer has its reply.
-    Such a call, or a grain that it calls, could then read the writer's state from before the write. The mailbox
-    prevents that only between exclusive methods. So the activation's methods wait for the reply if a grain, an outbox
-    or a reminder has called them.
-    """
-
-    def __init__(self, turns: RunningTurns, settle: Callable[[], Awaitable[None]]) -> None:
-        """`settle` determines whether the write was applied, if it got no reply."""
-        self._turns = turns
-        self._settle = settle
-        self._returned = asyncio.Event()
-
-    def __enter__(self) -> None:
-        self._turns.pending_commit = self._wait
-
-    def __exit__(self, *_: object) -> None:
-        self._returned.set()
-
-    def end(self) -> None:
-        """Stop delaying calls: the outcome of the write is known."""
-        self._turns.pending_commit = None
-        self._turns.drop_if_unused()
-
-    async def _wait(self, headers: Headers | None) -> None:
-        if headers is None:
-            return
-        is_stored = OUTBOX_HEADER in headers or REMINDER_HEADER in headers
-        if is_stored or CHAIN_HEADER in headers:
-            await self._returned.wait()
-        if is_stored:  # it fails during an outage, and is retried; other calls may read the old state then
-            await self._settle()
-
-
 class StateWriter:
     """Sends the state writes of one active grain to its store, one at a time under `lock`. Each is a compare-and-set on
     `version`. A write without a reply is *in doubt* until it is *settled*: found to be applied, or ruled out. If it was
@@ -169,7 +155,7 @@ class StateWriter:
 
     __slots__ = (
         "_guard", "_pending_commit", "context", "corrections", "defaults", "index", "lock", "on_first_save", "state",
-        "store", "version",
+        "store", "values", "version",
     )  # fmt: skip
 
     after_conflict: ClassVar[str] = "the grain is recreated from the stored state"
@@ -178,6 +164,7 @@ class StateWriter:
     def __init__(self, context: GrainCell, store: StateStore) -> None:
         self.context = context
         self.store = store
+        self.values: tuple[ValueInMemory[Any], ...] = ()
         self.lock: write_lock.WriteLock | None = None
         """None unless a write or a transaction is in progress."""
         self.version = 0
@@ -250,7 +237,9 @@ class StateWriter:
                 await write_lock.acquire(self)
             was_overlapping, load.writes_overlap = load.writes_overlap, load.store_pending > 0
             load.store_pending += 1  # load shedding watches the store's backlog
+            replacement = None
             try:
+                replacement = self.begin_write(changes)
                 if was_overlapping:
                     await yield_to_other_writes()  # saves CPU time on a busy member
                 is_based_on_stale_read = corrections != self.corrections
@@ -259,7 +248,7 @@ class StateWriter:
                 with around_step(self.context, "save state"):  # a tracing span
                     await self._send(changes)
                 load.store_served += 1
-                await self.finish_write(changes)
+                await self.finish_write(changes, replacement)
             except StorageUnavailableError as error:
                 # Even if this attempt was not sent, an earlier one may have been applied, which the error must report.
                 if self._guard is not None:  # `guard` creates it on demand, so None means that no reply was ever lost
@@ -267,8 +256,26 @@ class StateWriter:
                 raise
             finally:
                 load.store_pending -= 1
+                if replacement is not None:
+                    replacement.end()
                 if not is_locked:
                     write_lock.release(self)
+
+    def begin_write(self, changes: Changes) -> Replacement | None:
+        """Reconcile a write with `save_later`. The caller holds `lock`, and must end the result if the write fails."""
+        assert self.lock is not None
+        self.lock.sending = changes
+        hosted = getattr(self.context, "hosted", None)  # an application's test may pass a fake context
+        if hosted is None or not hosted.states_saved_later or changes.forgets:
+            return None
+        replacing = [save for save in changes.saves if save.kind is SaveKind.REPLACEMENT]
+        for save in replacing:
+            save.is_conflicting |= save.of.history.last_requested > save.number
+        # These changes may depend on the pending values, so a crash must not keep them without those.
+        if (pending := pending_changes(self.values, besides=changes.values)) is not None:
+            changes.include(pending)
+        is_shared = any(save.of.storage_key in hosted.states_saved_later for save in replacing)
+        return Replacement(self.context.running_turns) if is_shared else None
 
     async def _send(self, changes: Changes) -> None:
         """Return once the store has applied `changes`, or raise. The caller holds `lock`."""
@@ -299,8 +306,8 @@ class StateWriter:
         for save in changes.saves:
             if save.is_conflicting:
                 raise StateError(
-                    f"Cannot save {save.of.name} of {self.what}: a concurrent transaction changed it. Nothing was "
-                    "written. Make this change in a `transaction` too"
+                    f"Cannot save {save.of.name} of {self.what}: a concurrent transaction changed it, or a call with "
+                    "`save_later` did. Nothing was written. Retry the call, or make both changes in transactions"
                 )
         write = changes.to_write(self.index)
         return replace(write, values={**self.defaults, **write.values}) if self.defaults else write
@@ -326,13 +333,16 @@ class StateWriter:
         if self.index is not None and self.index.values:
             self.index = no_index_changes(self.index.versions)
 
-    async def finish_write(self, changes: Changes) -> None:
+    async def finish_write(self, changes: Changes, replacement: Replacement | None) -> None:
         """Show `changes` to the grain, now that they are stored."""
         if self._guard is not None:
             self._guard.clear_doubt()
         changes.apply_to_memory()
         if self.on_first_save is not None:
             await self._report_first_save()
+        if replacement is not None:
+            replacement.end()
+            await asyncio.sleep(0)  # the held calls go first, or a loop of commits would hold them forever
 
     async def _report_first_save(self) -> None:
         """Call `on_first_save` once the record exists. This is not deferred, as the grain may be about to stop."""
@@ -485,7 +495,8 @@ class StateWriter:
             # could be rejected too, and would then block even the deletion of this grain.
             return
 
-        in_doubt = self._describe_doubt(write, changes, has_sql=has_sql)
+        was_sent = is_resend or not isinstance(error, StorageUnavailableError) or error.was_sent
+        in_doubt = self._describe_doubt(write, changes, has_sql=has_sql, was_sent=was_sent)
         self.enter(in_doubt)
         if isinstance(error, StorageUnavailableError):
             error.mark_as_write()
@@ -493,7 +504,7 @@ class StateWriter:
                 return
         self._mark_unsafe_to_retry(in_doubt.turn)
 
-    def _describe_doubt(self, write: Write, changes: Changes, *, has_sql: bool) -> InDoubt:
+    def _describe_doubt(self, write: Write, changes: Changes, *, has_sql: bool, was_sent: bool) -> InDoubt:
         """Collect what will later show whether any code could read the state from before an unacknowledged write.
 
         Suppose that a deposit seems to fail, and the next call reads the old balance. If the deposit was applied, that
@@ -503,7 +514,7 @@ class StateWriter:
         is_topic_handler = bool(changes.handled)
         turn = self.guard.saving_turn if is_topic_handler else method_turn(self.context)
         replacements = [save.of.history.replacements for save in changes.saves]
-        return InDoubt(write, changes, turn=turn, replacements=replacements, has_sql=has_sql)
+        return InDoubt(write, changes, turn=turn, replacements=replacements, has_sql=has_sql, was_sent=was_sent)
 
     def _mark_unsafe_to_retry(self, turn: Turn | None) -> None:
         """Keep later errors of the running call from reporting that it had no effect: its write may be applied."""
@@ -591,7 +602,7 @@ class StateWriter:
         """Have `guard` reject the saves that would undo or repeat a write that was applied despite its error."""
         if applied.may_have_stale_reads:
             self.corrections += 1
-            self.guard.last_correction = applied.write
+            self.guard.last_correction = applied.own_write
         if applied.turn is not None and applied.turn.is_method:
             self.guard.record_applied_additions(applied.turn, applied.changes)
 
@@ -615,7 +626,7 @@ class StateWriter:
             # The exception: a stopping grain gets no retry, so it may save values that the earlier write did not touch.
             self.guard.mark_stale_reads()  # so that its further saves are checked too
         following = None if changes is None else self.build_write(changes)
-        self.guard.check_no_partial_overwrite(earlier.write, following)
+        self.guard.check_no_partial_overwrite(earlier.own_write, following)
         return Settlement.APPLIED
 
     async def settle_for_transaction(self, values: Iterable[object]) -> None:

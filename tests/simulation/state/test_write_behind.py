@@ -4,6 +4,7 @@ import asyncio
 import random
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 
 import pytest
 from structlog.testing import capture_logs
@@ -11,6 +12,7 @@ from structlog.testing import capture_logs
 from dbgrains import (
     ClusterConfig,
     ConfigError,
+    DbgrainsError,
     Grain,
     GrainError,
     Outcome,
@@ -80,6 +82,7 @@ class Writes:
 
     def __init__(self, database):
         self.count = 0
+        self.delay = 0
         self.fail_at = None
         """ "request" loses writes before they are applied, and "reply" afterwards."""
         database.on_request = lambda verb: self._hook(verb, "request")
@@ -88,6 +91,8 @@ class Writes:
     async def _hook(self, verb, stage):
         if verb == "write":
             self.count += stage == "request"
+            if self.delay:
+                await asyncio.sleep(self.delay)
             if self.fail_at == stage:
                 raise StorageUnavailableError("no reply")
 
@@ -261,16 +266,103 @@ def test_call_that_fails_afterwards_is_not_retryable():
     with_diary(scenario)
 
 
-def test_change_that_a_concurrent_commit_overwrites_is_reported():
+class Busy(Diary):
+    is_closed = State(bool, default=False)
+
+    @reentrant
+    async def write(self, how: str, lines: list[str]) -> None:
+        for line in lines:
+            if how == "save":
+                await self.lines.save([*self.lines.value, line])
+            else:
+                await self.commit(line)
+
+    @reentrant
+    async def add_after(self, delay: float, line: str) -> None:
+        await asyncio.sleep(delay)
+        await self.add(line)
+
+    async def on_receive(self, line: str) -> bool:
+        await self.add(line)
+        return True
+
+    @transaction
+    async def seal(self) -> None:
+        self.is_closed.value = bool(self.lines.value)
+
+    async def seal_with_save(self) -> None:
+        await self.is_closed.save(True)
+
+    @transaction
+    async def length(self) -> int:
+        return len(self.lines.value)
+
+
+@pytest.mark.parametrize("method", ["seal", "seal_with_save"])
+def test_write_includes_the_pending_values(method):
+    async def scenario(diary, writes):
+        await diary.add("a")
+        assert (await diary.length(), writes.count) == (1, 0)
+        await getattr(diary, method)()
+        assert (await stored(diary), writes.count) == (["a"], 1)
+
+    assert with_diary(scenario, Busy) == []
+
+
+@pytest.mark.parametrize("stage", ["request", "reply"])
+def test_failed_commit_leaves_the_values_that_it_included_pending(stage):
+    async def scenario(diary, writes):
+        await diary.add("a", within=600)
+        writes.fail_at = stage
+        with pytest.raises(GrainError):
+            await diary.seal()
+        await diary.add("b", within=600)
+        await asyncio.sleep(60)  # leaves the settling to the deactivation
+        writes.fail_at = None
+        assert await stored(diary) == ["a", "b"]
+
+    assert with_diary(scenario, Busy) == []
+
+
+@pytest.mark.parametrize("how", ["commit", "save"])
+@pytest.mark.parametrize("is_message", [False, True])
+def test_call_waits_for_a_write_that_replaces_its_value(how, is_message):
+    async def scenario(cluster, database):
+        diary, writes = cluster.grain(Busy, "ada"), Writes(database)
+        await cluster.grain(Busy, "bob").add("shows that this kind uses save_later")
+        writes.delay = 0.1
+        writing = asyncio.ensure_future(diary.write(how, ["a", "c"]))
+        await asyncio.sleep(0.05)
+        await (cluster.request("ada", "busy", "b") if is_message else diary.add("b"))
+        await writing
+        assert await stored(diary) == ["a", "b", "c"]
+
+    on_memory_database(scenario, Busy)
+
+
+def test_running_call_fails_if_a_commit_would_overwrite_its_change():
+    async def scenario(diary, writes):
+        await diary.add("a")
+        writes.delay = 0.1
+        added, _ = await asyncio.gather(
+            diary.add_after(0.05, "x"), diary.write("commit", ["b"]), return_exceptions=True
+        )
+        assert "a concurrent write is replacing it" in str(added)
+        assert await stored(diary) == ["a", "b"]
+
+    assert with_diary(scenario, Busy) == []
+
+
+def test_open_transaction_fails_if_it_would_overwrite_a_change():
     async def scenario(diary, _):
         committing = asyncio.ensure_future(diary.commit_slowly("a"))
         await asyncio.sleep(0.5)
         await diary.add("b")
-        await committing
-        assert await stored(diary) == ["a"]
+        with pytest.raises(GrainError, match="Nothing was written"):
+            await committing
+        assert await stored(diary) == ["b"]
 
-    (error,) = with_diary(scenario)
-    assert "a concurrent write replaced the value" in error
+    assert with_diary(scenario) == []
 
 
 def test_first_invalid_value_fails_its_call():
@@ -283,14 +375,25 @@ def test_first_invalid_value_fails_its_call():
     with_diary(scenario)
 
 
-def test_later_invalid_value_is_reported_and_rolled_back():
+def test_later_invalid_value_fails_only_its_call():
     async def scenario(diary, _):
-        await diary.add_now("a")
+        await diary.add("a")
         await diary.add("b")
+        with pytest.raises(GrainError, match="must be list"):
+            await diary.add_number()
+        await diary.add("c")
+        assert await stored(diary) == ["a", "b", "c"]
+
+    assert with_diary(scenario) == ["grain method failed"]
+
+
+def test_large_invalid_value_is_reported_and_returns_to_its_last_check():
+    async def scenario(diary, _):
+        await diary.add("a" * 3000)
         await diary.add_number()
         await asyncio.sleep(6)
         await diary.add("c")
-        assert await stored(diary) == ["a", "c"]
+        assert await stored(diary) == ["a" * 3000, "c"]
 
     assert with_diary(scenario) == ["changes are lost, because save_later found an invalid value"]
 
@@ -390,11 +493,9 @@ def test_background_task_loses_no_accepted_change(seed):
 
 
 @pytest.mark.parametrize("number", thorough_after_first(range(20)))
-def test_random_calls_lose_nothing_silently(seed, number):
-    """Only a commit whose reply was lost can overwrite later changes, and that is logged."""
+def test_random_calls_lose_nothing(seed, number):
     choose = random.Random(f"{seed} {number}")
     acknowledged, rejected, found = [], [], []
-    may_lose_commits = number % 4 == 3
 
     async def scenario(diary, writes):
         for line in map(str, range(100)):
@@ -402,7 +503,7 @@ def test_random_calls_lose_nothing_silently(seed, number):
             if choose.random() < 0.2:
                 writes.fail_at = choose.choice([None, None, "request", "reply"])
             call = choose.choice(["add"] * 6 + ["add_now", "add_now_or_later", "commit", "reject", "close"])
-            if call == "close" or (call == "commit" and not may_lose_commits):
+            if call == "close":
                 writes.fail_at = None
             with suppress(GrainError):
                 if call == "close":
@@ -419,4 +520,36 @@ def test_random_calls_lose_nothing_silently(seed, number):
     errors = with_diary(scenario)
 
     assert found == sorted(set(found) - set(rejected), key=int)
-    assert set(acknowledged) <= set(found) or any("a concurrent write replaced" in error for error in errors)
+    assert set(acknowledged) <= set(found)
+    assert errors == []
+
+
+@pytest.mark.parametrize("number", thorough_after_first(range(20)))
+def test_random_concurrent_calls_lose_nothing(seed, number):
+    choose = random.Random(f"{seed} {number}")
+    acknowledged, found = [], []
+
+    async def call_randomly(diary, writes, name):
+        for line in (f"{name}{count}" for count in range(30)):
+            await asyncio.sleep(choose.choice([0, 0.01, 0.1, 0.5]))
+            if choose.random() < 0.1:
+                writes.fail_at = choose.choice([None, None, None, "request", "reply"])
+            calls = [partial(diary.add, line, 0.5), partial(diary.add_after, 0.01, line)] * 3
+            calls += [partial(diary.write, "commit", [line]), partial(diary.commit_slowly, line)]
+            with suppress(DbgrainsError):
+                await choose.choice([*calls, partial(diary.add_now_or_later, line)])()
+                acknowledged.append(line)
+                if choose.random() < 0.1:
+                    await diary.seal_with_save()
+
+    async def scenario(diary, writes):
+        writes.delay = 0.02
+        await asyncio.gather(*(call_randomly(diary, writes, name) for name in "abc"))
+        writes.fail_at = None
+        found.extend(await stored(diary))
+
+    errors = with_diary(scenario, Busy)
+
+    assert len(found) == len(set(found))
+    assert set(acknowledged) <= set(found)
+    assert not [error for error in errors if "lost" in error]

@@ -85,7 +85,7 @@ class WaitingGrainActor(GrainActor):
             return self._receive_other(context, message)
         turns = context._running_turns
         # The call may have to wait for interleaved methods, or for an earlier write whose outcome is unknown.
-        may_have_to_wait = turns is not None and (turns.interleaved or turns.pending_commit)
+        may_have_to_wait = turns is not None and (turns.interleaved or turns.pending_commit or turns.replacement)
         if may_have_to_wait or not handler.is_simple:
             return self._admit(context, handler, message)
 
@@ -128,6 +128,9 @@ class WaitingGrainActor(GrainActor):
             turns = context._running_turns
             if turns is not None and turns.pending_commit is not None:
                 await turns.pending_commit(turn.headers)  # first settle an earlier write whose outcome is unknown
+            if turns is not None and method.mode is not TurnMode.SHARED:
+                while (turns := context._running_turns) is not None and turns.replacement is not None:
+                    await turns.replacement.wait()
             if handler.responds_later:
                 await self._start_deferred(context, handler, message, turn)
                 return None
@@ -238,7 +241,7 @@ class WaitingGrainActor(GrainActor):
         # call is a job: a durable call, whose completion is stored.
         is_job = OUTBOX_HEADER in (context._headers or ())
         turns = context._running_turns
-        can_suspend = handler.waits or is_job or (turns is not None and turns.pending_commit)
+        can_suspend = handler.waits or is_job or (turns is not None and (turns.pending_commit or turns.replacement))
         if not can_suspend:
             return self._run_without_waiting(context, handler, message)
         if holds_mailbox or handler.responds_later:  # the latter returns early, and replies through a callback
@@ -521,6 +524,8 @@ class WaitingGrainActor(GrainActor):
             # distinguishes them from the hook's own tasks, which inherit it.
             CURRENT_TURN.set(context._record_mailbox_turn())
         try:
+            while (turns := context._running_turns) is not None and turns.replacement is not None:
+                await turns.replacement.wait()
             work = self._on_receive(context, message)  # calls the hook, with tracing and deduplication
             if message.__class__ not in context.hosted.checks.finished:
                 work = context.hosted.checks.run(self._grain, "on_receive", work, message.__class__)

@@ -56,6 +56,8 @@ class RunningTurns(msgspec.Struct, eq=False):
     one_way_line: OnewayLine | None = None
     pending_commit: Callable[[Headers | None], Awaitable[None]] | None = None
     """If set, it is awaited before a method starts. State sets it while a write with outbox calls is in doubt."""
+    replacement: asyncio.Event | None = None
+    """If set, calls that may change state wait for it. State sets it while a write would overwrite their changes."""
     streams: dict[int, StreamSource] = _NO_STREAMS
     deferred: set[DeferredReply] = _EMPTY
     changed: asyncio.Future[None] | None = None
@@ -65,7 +67,7 @@ class RunningTurns(msgspec.Struct, eq=False):
 
     def drop_if_unused(self) -> None:
         """Remove this object from its activation if nothing is in progress, so that an idle grain stays small."""
-        if self.is_busy or self.waiting_count or self.pending_commit or self.is_finishing:
+        if self.is_busy or self.waiting_count or self.pending_commit or self.replacement or self.is_finishing:
             return
         context = self.context
         concerns_queued_calls = self.has_unstarted_method or (self.has_queued_reentrant and context.box)

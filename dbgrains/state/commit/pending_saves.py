@@ -1,0 +1,89 @@
+"""The rules that protect the changes of `save_later` until they are stored. `write_behind` only schedules their write.
+
+These changes are acknowledged but exist only in memory, so nothing may replace the value's object or make it invalid.
+docs/design/transactions.md lists the races.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+from typing import Any, Final
+
+from dbgrains.core.activation.turns.effects import record_effect
+from dbgrains.core.activation.turns.turn import responsible_turns
+from dbgrains.errors import DbgrainsError, StateError, StorageUnavailableError
+from dbgrains.state.commit.changes import Changes
+from dbgrains.state.commit.value_in_memory import Encoded, ValueInMemory
+from dbgrains.state.commit.value_save import SaveKind
+
+CHECKED_BYTES_MAX: Final = 2_000
+"""Up to this size, each `save_later` validates the value. A larger one is validated once per write, to save CPU."""
+
+
+def request_save(value: ValueInMemory[Any]) -> None:
+    """Record a `save_later`. Raises if its change could not be stored, and then undoes that change."""
+    session, history = value.session, value.history
+    value.prepare_save_in_place()
+    if (error := _conflict_of(value)) is not None:
+        if not value.has_pending_save:
+            value.roll_back_to(None)
+        elif value.has_unchecked_changes:  # undoing this change would discard those too
+            record_effect(responsible_turns(session.context))
+        else:
+            value.restore_last_valid()
+        if session.in_doubt is not None:
+            session.roll_back_after(error, (), even_outside_methods=True)  # keeps trying to settle that write
+        raise error
+    save = value.new_save(value.current, SaveKind.MUTATION)
+    if value.last_valid is None or len(value.last_valid.payload or b"") <= CHECKED_BYTES_MAX:
+        value.record_valid(save, value.encode_save(save))
+    history.last_requested = save.number
+    session.context.hosted.states_saved_later.add(value.storage_key)
+
+
+def _conflict_of(value: ValueInMemory[Any]) -> DbgrainsError | None:
+    """The error for a `save_later` if a write that is already sent may replace the value's object."""
+    session = value.session
+    if (doubt := session.in_doubt) is not None and doubt.was_sent and doubt.changes.will_replace(value):
+        if not doubt.has_one_change:
+            return StorageUnavailableError(
+                f"Cannot save {value.name} of {session.what} later: a commit that changes it got no reply, and may "
+                "still overwrite this change. Retry the call"
+            )
+        doubt.supersede(value)
+    if session.lock is not None and session.lock.sending is not None and session.lock.sending.will_replace(value):
+        return StateError(
+            f"Cannot save {value.name} of {session.what} later: a concurrent write is replacing it. Retry the call, or "
+            "make this change in a `transaction` too"
+        )
+    return None
+
+
+def pending_changes(values: Iterable[ValueInMemory[Any]], besides: Container[str] = ()) -> Changes | None:
+    """Encode the pending values, except those with the storage keys `besides`. None if there are none."""
+    merged: Changes | None = None
+    for value in values:
+        if value.has_pending_save and value.storage_key not in besides:
+            encoded = _encode_pending(value)
+            save = value.new_save(value.current, SaveKind.MUTATION)
+            value.record_valid(save, encoded)
+            changes = value.changes(save, encoded)
+            if merged is None:
+                merged = changes
+            else:
+                merged.add(changes)
+    return merged
+
+
+def _encode_pending(value: ValueInMemory[Any]) -> Encoded:
+    """An invalid value returns to its last valid form, because every retry would fail on it."""
+    valid = value.last_valid
+    assert valid is not None
+    # Usually nothing has changed since `save_later`, and a snapshot costs much less than another validation.
+    if value.has_unchecked_changes or valid.payload is None or value.snapshot(value.current) != valid.payload:
+        try:
+            return value.encode(value.current)
+        except Exception as error:  # noqa: BLE001 - the application's serializers may raise anything
+            value.report_invalid_changes(error)
+            value.restore_last_valid()
+    return Encoded(valid.payload, valid.index_key, None)
