@@ -11,7 +11,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.api.grain import Grain
-from dbgrains.core.grains.grain import idempotent, internal
+from dbgrains.core.cluster.extensions import core_cluster
+from dbgrains.core.grains.grain import idempotent, internal, reentrant
 from dbgrains.model.identity import LIMIT_KIND, key_form
 from dbgrains.reminders.schedule import NEVER_US, SECOND_US, from_us
 from dbgrains.reminders.slot import REMINDERS
@@ -29,6 +30,15 @@ if TYPE_CHECKING:
 
 GRANTS_MAX: Final = 100
 """The grants that one transaction sends."""
+
+SKIPS_MAX: Final = 2_000
+"""The tickets of unhosted workflows that one transaction passes over."""
+
+RECHECK_MIN_US: Final = 5 * SECOND_US
+RECHECK_MAX_US: Final = 60 * SECOND_US
+"""The interval at which a limit looks for their hosts. It grows with their absence."""
+
+HOLDERS_SHOWN: Final = 10
 
 AUDIT_MIN: Final = timedelta(minutes=1)
 AUDIT_MAX: Final = timedelta(days=1)
@@ -54,12 +64,18 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
 
     def __init__(self, run_class: Callable[[str], type[RunGrain]]) -> None:
         self._run_class = run_class
+        self._unhosted: set[str] = set()
+        """The workflows whose tickets were passed over, because no member hosts them."""
+        self._unhosted_since_us = 0
+        self._scan_from = ""
+        """All tickets before this key are of those workflows, so that each release need not read them again."""
 
     @internal
     @transaction
     async def request(self, run_id: str, ticket: Ticket) -> None:
         if await self.holders.get(ticket.key) is None:
-            self.usage.value.adopt_numbers(ticket)
+            self._adopt_numbers(ticket, run_id)
+            self._scan_from = min(self._scan_from, ticket.key)
             await self.waiting.put(ticket.key, Request(run_id, ticket))
             if self.usage.value.has_slot_for(ticket):  # otherwise a release will advance the queue
                 await self._advance()
@@ -117,6 +133,29 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
         else:
             await self._advance()
 
+    @internal
+    @idempotent
+    @reentrant
+    async def oldest_holders(self) -> list[str]:
+        """The ids of the first runs that have a grant. Members of 0.6.0 lack this method."""
+        run_ids: list[str] = []
+        async for _, holder in self.holders.items():
+            run_ids.append(holder.run_id)
+            if len(run_ids) == HOLDERS_SHOWN:
+                break
+        return run_ids
+
+    def _adopt_numbers(self, ticket: Ticket, run_id: str) -> None:
+        """The latest numbers apply, because they may come from a deployment. But two workflows may also disagree."""
+        if conflicts := self.usage.value.conflicts_with(ticket):
+            self.context.system.summary.warning(
+                "a run has changed the numbers of a limit that is in use",
+                {"limit": ticket.limit, "change": conflicts, "run": run_id},
+                workflow=RunName.parse(run_id).kind,
+                help="they now apply to all runs. Pass the same numbers wherever you use this name",
+            )
+        self.usage.value.adopt_numbers(ticket)
+
     async def _advance(self) -> None:
         """Grant what the limit allows. Then schedule the next call of this method, or delete an unused limit."""
         usage, now_us = self.usage.value, self._now_us
@@ -138,18 +177,37 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
             self._wake_queue_after_commit()  # so that the new reminder and grants do not wait for a poll
 
     async def _grant_in_order(self, now_us: int) -> int | None:
-        """Returns the time at which the next ticket may be granted, or None if the queue is empty."""
-        usage, sent = self.usage.value, 0
-        async for key, request in self.waiting.items():
+        """Returns the time at which the next ticket may be granted, or None if the queue is empty.
+
+        A run that no member hosts could neither use nor return a slot. It is passed over, and keeps its place.
+        """
+        hosts_of = core_cluster(self.context.system).member_list.topology.hosting
+        if any(map(hosts_of, self._unhosted)):
+            self._unhosted, self._scan_from = set(), ""
+        usage, sent, skipped = self.usage.value, 0, 0
+        async for key, request in self.waiting.items(self._scan_from):
+            if not hosts_of(workflow := RunName.parse(request.run_id).kind):
+                if workflow not in self._unhosted:
+                    self._unhosted.add(workflow)
+                    self._unhosted_since_us = now_us
+                if not sent:  # a rollback would put a granted ticket back
+                    self._scan_from = key
+                if (skipped := skipped + 1) == SKIPS_MAX:
+                    return now_us
+                continue
             due_us = max(usage.earliest_grant_us(request.ticket), now_us)
             if due_us > now_us or sent == GRANTS_MAX:
-                return due_us
+                return min(due_us, self._recheck_us(now_us)) if self._unhosted else due_us
             usage.grant(request.ticket, now_us)
             await self.waiting.remove(key)
             await self.holders.put(key, request)
             await self._send_grant(request)
             sent += 1
-        return None
+        is_empty = not self._unhosted or await anext(self.waiting.items(), None) is None
+        return None if is_empty else self._recheck_us(now_us)
+
+    def _recheck_us(self, now_us: int) -> int:
+        return now_us + min(max(RECHECK_MIN_US, (now_us - self._unhosted_since_us) // 10), RECHECK_MAX_US)
 
     async def _send_grant(self, request: Request) -> None:
         name = RunName.parse(request.run_id)

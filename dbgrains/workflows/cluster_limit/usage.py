@@ -39,6 +39,15 @@ class Usage(msgspec.Struct, omit_defaults=True):
         self.concurrency = ticket.concurrency or self.concurrency
         self.per_second = ticket.per_second or self.per_second
 
+    def conflicts_with(self, ticket: Ticket) -> str:
+        """Describe the ticket's numbers that differ from those of earlier grants. Empty if there are none."""
+        changes = []
+        if self.slots_taken and ticket.concurrency not in (None, self.concurrency):
+            changes.append(f"concurrency from {self.concurrency} to {ticket.concurrency}")
+        if self.paced_us and ticket.per_second not in (None, self.per_second):
+            changes.append(f"per_second from {self.per_second:g} to {ticket.per_second:g}")
+        return ", ".join(changes)
+
     def has_slot_for(self, ticket: Ticket) -> bool:
         return not ticket.concurrency or self.slots_taken < self.concurrency
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Literal
 
@@ -94,7 +94,10 @@ async def read_history(caller: Caller, run_id: str, *, with_values: bool = False
     read = grain.history_with_values if with_values else grain.history
     due_us = None if record.state == "running" else record.due_us
     due_at = None if due_us is None or due_us >= NEVER_US else from_us(due_us)
-    history = History(run_id=run_id, status=status_of(record), cause=record.cause, parent=record.parent, due_at=due_at)
+    status = status_of(record)
+    if status.limit_holders:
+        status = replace(status, problem=f"{status.problem}\nThe limit is held by {', '.join(status.limit_holders)}")
+    history = History(run_id=run_id, status=status, cause=record.cause, parent=record.parent, due_at=due_at)
     reader = _Reader(history, record.parameters)
     first = 0
     while first < record.entries:

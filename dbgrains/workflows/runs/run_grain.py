@@ -17,8 +17,10 @@ from msgspec.structs import replace
 from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.core.activation.idempotency.keyed_run import cache_no_reply
 from dbgrains.core.activation.turns.job_attempt import SUSPENDED
+from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.grains.grain import idempotent, internal, reentrant
 from dbgrains.core.grains.method import InvalidValue
+from dbgrains.core.membership.releases import all_run
 from dbgrains.errors import DbgrainsError, GrainError, IdentityRefusedError, NonRetryableError, OverloadedError
 from dbgrains.jobs.preconditions import check_same_database
 from dbgrains.reminders.calls import calling_outbox
@@ -48,6 +50,8 @@ CONFIRM_S: Final = 0.25
 
 PARENT_TIMEOUT_S: Final = 2.0
 """The timeout for a parent's status. It is short, because a start under the child's key waits for it."""
+
+HOLDERS_TIMEOUT_S: Final = 1.0
 
 _IN_PROGRESS: Final = ("running", "waiting", "paused")
 
@@ -199,7 +203,9 @@ class RunGrain(StoredRun):
         self._driver.check_not_expiring()
         record = self._existing()
         ending = record.ending and replace(record.ending, payload=b"")
-        return replace(record, headers={}, other_parents=(), ending=ending, delay=self._driver.delay)
+        shown = replace(record, headers={}, other_parents=(), ending=ending, delay=self._driver.delay)
+        ticket = next((one for one in record.tickets if not one.is_granted), None)
+        return shown if ticket is None else replace(shown, limit_holders=await self._holders_of(ticket.limit))
 
     @_request
     async def history(self, first: int) -> list[Entry]:
@@ -299,6 +305,21 @@ class RunGrain(StoredRun):
             yield record
             if record.exists and session.version == version:
                 await self._store.check_stored()
+
+    async def _holders_of(self, limit: str) -> tuple[str, ...]:
+        """Empty if the limit does not respond quickly, because a status must not depend on it."""
+        cluster = core_cluster(self._cell.system)
+        if not all_run(cluster.member_list.topology.members, (0, 7)):
+            return ()
+        try:
+            run_ids = await self._cell.cluster.grain(LimitGrain, limit, timeout=HOLDERS_TIMEOUT_S).oldest_holders()
+        except DbgrainsError:
+            return ()
+        # A caller that a policy limits to this workflow must not learn the identities of other grains.
+        names = map(RunName.parse, run_ids)
+        return tuple(
+            one.id if cluster.config.access is None or one.kind == self._cell.kind else one.kind for one in names
+        )
 
     async def _report_to_limit(self, ticket: Ticket, current: Ticket, *, is_in_block: bool) -> None:
         """Respond to the grant of `ticket`. `current` has the `concurrency` and `per_second` of today's code."""
