@@ -5,6 +5,8 @@
 #   docker compose up -d --build                       rebuild the image after a code change
 #   docker compose kill -s KILL member                 kill all members; `docker kill` kills one
 #   docker compose stop load                           read every counter and report lost writes
+#
+# REDIS_PASSWORD, in the environment or in .env, gives Redis a password. It must be safe in a URL.
 
 name: dbgrains-demo
 
@@ -20,12 +22,15 @@ x-node: &node
 
 services:
   redis:
-    image: redis:7.0
+    image: redis:8
     # noeviction: evicting a lease or record is data loss. The append-only file lets acknowledged writes survive a
     # restart. With `everysec`, a crash can lose up to two seconds; `always` loses nothing, but syncs on every write.
     command: >
       redis-server --dir /data --save "" --appendonly yes --appendfsync everysec
       --maxmemory 600mb --maxmemory-policy noeviction --bind 0.0.0.0 --protected-mode no
+      --requirepass "${REDIS_PASSWORD:-}"
+    environment:
+      REDISCLI_AUTH: ${REDIS_PASSWORD:-}
     volumes:
       - redis-data:/data
     # Check the output: redis-cli also exits with 0 while Redis is still loading its data.
@@ -41,7 +46,9 @@ services:
     <<: *node
     # --insecure: no TLS between members, because the Compose network is private.
     # On a shared network, set RemoteConfig.tls instead.
-    command: dbgrains.demo.member --redis redis://redis:6379 --host 0.0.0.0 --insecure --ready-file /tmp/ready
+    command: >
+      dbgrains.demo.member --redis redis://:${REDIS_PASSWORD:-}@redis:6379
+      --host 0.0.0.0 --insecure --ready-file /tmp/ready
     # With shared process locks, the others take over from a killed member without waiting for its lease.
     environment:
       DBGRAINS_PROCESS_LOCK_FOLDER: /run/dbgrains
@@ -64,7 +71,7 @@ services:
 
   load:
     <<: *node
-    command: dbgrains.demo.driver --redis redis://redis:6379
+    command: dbgrains.demo.driver --redis redis://:${REDIS_PASSWORD:-}@redis:6379
     depends_on:
       redis:
         condition: service_healthy

@@ -1,5 +1,6 @@
 # The booking service on one host: Redis, and a container with two members.
 #
+#   echo "REDIS_PASSWORD=$(openssl rand -hex 24)" >> deploy/.env            once; without it, Redis has no password
 #   docker compose -f deploy/compose.yaml up --build --wait                 http://localhost:8000/concerts/jazz
 #   docker compose -f deploy/compose.yaml exec booking dbgrains doctor      check the configuration
 #
@@ -9,11 +10,14 @@ name: booking
 
 services:
   redis:
-    image: redis:7.0
+    image: redis:8
     # noeviction: evicting a lease or state is data loss. everysec: a Redis crash can lose up to two seconds.
     command: >
       redis-server --dir /data --save "" --appendonly yes --appendfsync everysec
       --maxmemory 600mb --maxmemory-policy noeviction --bind 0.0.0.0 --protected-mode no
+      --requirepass "${REDIS_PASSWORD:-}"
+    environment:
+      REDISCLI_AUTH: ${REDIS_PASSWORD:-}
     volumes: [redis-data:/data]
     # Check the output: redis-cli also exits with 0 while Redis is still loading its data.
     healthcheck:
@@ -32,7 +36,7 @@ services:
       network: host # some engines disable the network for builds by default
     command: ["--workers", "2"] # members in one container use loopback, so they need no fixed port or TLS
     environment:
-      DBGRAINS_REDIS: redis://redis:6379
+      DBGRAINS_REDIS: redis://:${REDIS_PASSWORD:-}@redis:6379
       DBGRAINS_PROGRAM: booking:new_cluster # for `dbgrains doctor` and the other commands
       DBGRAINS_PROCESS_LOCK_FOLDER: /run/dbgrains
     volumes: [process-locks:/run/dbgrains] # a restarted container takes over without waiting for the old leases

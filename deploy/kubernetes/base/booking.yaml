@@ -33,10 +33,13 @@ spec:
         ports:
         - {name: http, containerPort: 8000}
         - {name: members, containerPort: 8090}
+        envFrom: # REDIS_PASSWORD; the Secret takes precedence
+        - configMapRef: {name: booking-defaults}
+        - secretRef: {name: booking-redis-password, optional: true}
         env:
         - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
         - {name: BOOKING_MEMBER_PORT, value: "8090"}
-        - {name: DBGRAINS_REDIS, value: "redis://booking-redis:6379"} # use a Secret if it has a password
+        - {name: DBGRAINS_REDIS, value: "redis://:$(REDIS_PASSWORD)@booking-redis:6379"}
         - {name: BOOKING_LAME_DUCK_S, value: "5"} # longer than the load balancer needs to stop routing here
         - {name: DBGRAINS_PROGRAM, value: "booking:new_cluster"} # for `dbgrains doctor` and the other commands
         - {name: DBGRAINS_PROCESS_LOCK_FOLDER, value: /run/dbgrains}
@@ -51,6 +54,12 @@ spec:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}
+---
+# Without the Secret, Redis has no password. Kubernetes would leave an undefined $(REDIS_PASSWORD) unexpanded.
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: booking-defaults, labels: {app: booking}}
+data: {REDIS_PASSWORD: ""}
 ---
 apiVersion: v1
 kind: Service

@@ -4,6 +4,8 @@ kind: StatefulSet
 metadata: {name: booking-redis, labels: {app: booking-redis}}
 spec:
   serviceName: booking-redis
+  # `kubectl apply` must not restart Redis while members stop and save. To apply a change, delete the pod.
+  updateStrategy: {type: OnDelete}
   selector: {matchLabels: {app: booking-redis}}
   template:
     metadata: {labels: {app: booking-redis}}
@@ -17,11 +19,16 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: redis
-        image: redis:7.0
+        image: redis:8
         # noeviction: evicting a lease or state is data loss. maxmemory: a full Redis rejects writes instead of being
         # killed. Rewriting the append-only file can double the memory usage.
         command: [redis-server, --dir, /data, --save, "", --appendonly, "yes", --maxmemory, 600mb,
-                  --maxmemory-policy, noeviction, --bind, "0.0.0.0", --protected-mode, "no"]
+                  --maxmemory-policy, noeviction, --bind, "0.0.0.0", --protected-mode, "no",
+                  --requirepass, "$(REDIS_PASSWORD)"]
+        envFrom: # REDIS_PASSWORD; the Secret takes precedence
+        - configMapRef: {name: booking-defaults}
+        - secretRef: {name: booking-redis-password, optional: true}
+        env: [{name: REDISCLI_AUTH, value: "$(REDIS_PASSWORD)"}]
         ports: [{name: redis, containerPort: 6379}]
         # Check the output: redis-cli also exits with 0 while Redis is still loading its data.
         readinessProbe: {exec: {command: [sh, -c, "redis-cli ping | grep -q PONG"]}, periodSeconds: 2, timeoutSeconds: 3}
