@@ -1,7 +1,7 @@
 # Long runs, included by the Makefile. `make long` lists them; `make long NAME=chaos` and `make chaos` start one.
 
 LONG_RUNS := bench-page chaos collector compose-test deposits fuzz matrix mutants orders packages peers proof registries \
-    rehearsal reminders rolling sim soak states twins workflows
+    rehearsal reminders rolling sim soak states stops twins workflows
 PEERS ?= remote_peers durable_http workflows steady_state outbox
 PEERS_ENV ?= .matrix/peers
 OPTIMIZED := .matrix/optimized
@@ -21,8 +21,9 @@ collector: $(VENV)/.dev  ## test traces with a real OpenTelemetry Collector; bui
 	cd tests/long/collector && CGO_ENABLED=0 go build -o ../../build/collector .
 	DBGRAINS_COLLECTOR=$(CURDIR)/build/collector $(BIN)/python -m pytest -q tests/multiprocess/telemetry/test_tracing.py $(ARGS)
 
-compose-test: $(VENV)/.dev  ## run compose.yaml in Docker under load, kill a member, restart Redis
+compose-test: $(VENV)/.dev  ## run compose.yaml in Docker under load, kill a member, restart Redis; test PID 1
 	$(BIN)/python -m tests.long.compose
+	$(BIN)/python -m tests.long.compose.pid1
 
 deposits: $(VENV)/.dev  ## make 10,000 keyed deposits through repeated kill -9, and check the sum; ARGS="--store postgres"
 	$(BIN)/python -m tests.multiprocess.state.deposits $(ARGS)
@@ -88,6 +89,9 @@ soak: $(VENV)/.dev  ## look for leaks in a monitored deployment under load, for 
 
 states: $(VENV)/.dev  ## compare each state store with a model in an hour of random programs; MINUTES=5 ARGS="-k redis"
 	DBGRAINS_STATE_MINUTES=$(or $(MINUTES),60) nice $(BIN)/python -m pytest -q -rP --show-capture=stdout --timeout 0 tests/conformance/state/test_random_states.py $(ARGS)
+
+stops: $(VENV)/.dev | $(BIN)/uv  ## count lost saves in 20 stops under load, in Docker and under uv run; ARGS="--hosts uv"
+	$(BIN)/python -m tests.long.compose.stops $(ARGS)
 
 twins: $(VENV)/.dev  ## compare the Lua scripts with their in-memory twin in 20,000 random operations per server
 	DBGRAINS_TWIN_OPERATIONS=20000 nice $(BIN)/python -m pytest -q --timeout 3600 tests/conformance/lookups/test_storage_model.py $(ARGS)

@@ -1,8 +1,9 @@
 """Run a dedicated member process: join, serve until a signal arrives, then shut down gracefully.
 
 The first SIGTERM or SIGINT starts `Cluster.shutdown`, which drains within `ClusterConfig.shutdown_timeout_s`. A second
-signal exits immediately, with code 128 + the signal number. A service manager should wait a little longer than that
-timeout before it sends SIGKILL (`stop_grace_period`, `terminationGracePeriodSeconds`).
+signal exits immediately, with code 128 + the signal number, unless it is a duplicate (`StopRequest`). A service manager
+should wait a little longer than that timeout before it sends SIGKILL (`stop_grace_period`,
+`terminationGracePeriodSeconds`).
 """
 
 from __future__ import annotations
@@ -250,8 +251,8 @@ class Signals:
     If the application installs its own handler, such as a web server started by `until`, that handler gets the first
     signal. `asked` is then set after `application_s` seconds, or by the next signal.
 
-    A worker ignores the second signal. systemd signals every process of a service, and the supervisor forwards its own
-    signal, so one request arrives twice. To stop a worker immediately, the supervisor kills it.
+    A worker ignores even a late second signal, such as a stop during a reload. To stop a worker immediately, the
+    supervisor kills it.
     """
 
     NUMBERS = (signal.SIGTERM, signal.SIGINT)
@@ -262,7 +263,7 @@ class Signals:
         self._asked = asked
         self._application_s = application_s
         self._limit: asyncio.TimerHandle | None = None
-        self._first = FirstHandler(self.NUMBERS, self._received)
+        self._first = FirstHandler(self.NUMBERS, self._received, self._received_duplicate)
 
     def __enter__(self) -> None:
         self._first.__enter__()
@@ -274,12 +275,17 @@ class Signals:
         if self._is_worker:  # it is already exiting, which its supervisor does not know
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
 
+    def _received_duplicate(self, number: int) -> None:
+        """Stop waiting for an application that has removed its handler: uvicorn then re-raises the signal."""
+        if not self._asked.is_set() and not self._first.is_replaced(number):
+            self._received(number)
+
     def _received(self, number: int) -> None:
         """Start the graceful shutdown, or let the application stop first. A signal during the shutdown exits."""
         name = signal.Signals(number).name
         self.has_received = True
         if self._asked.is_set():
-            if self._is_worker:  # one request can arrive twice: from systemd, and forwarded by the supervisor
+            if self._is_worker:
                 return
             log.warning("second signal, exiting immediately", signal=name)
             os._exit(128 + number)

@@ -28,7 +28,7 @@ def cluster_lifespan(cluster: Cluster | Callable[[], Cluster], *, lame_duck_s: f
 
     With `lame_duck_s`, SIGTERM makes `/readyz` return 503 immediately, and reaches the server that many seconds later.
     This gives a load balancer time to stop routing requests before the server stops listening. A second SIGTERM is not
-    delayed.
+    delayed, but is ignored within two seconds of the first.
 
     If the cluster stops unexpectedly or an operator drains it, the server receives SIGTERM. It finishes its requests
     and exits, so that the process manager can replace it.

@@ -21,9 +21,13 @@ from __future__ import annotations
 import gc
 import sys
 
+from dbgrains.util import pid1
+
 
 def main() -> None:
     """Run the CLI. Without the `cli` extra, exit with the name of the missing package."""
+    if sys.argv[1:2] == ["run"]:
+        pid1.exit_on_sigterm()  # before the slow imports, ours and the application's
     gc.disable()  # imports create little garbage, but collections take a fifth of their time
     try:
         from dbgrains.cli.application import application_for

@@ -4,6 +4,6 @@ time and pacing    clock, time_slice, backoff, rate_limit, circuit_breaker, read
 asyncio            tasks, thread_call, daemon_threads, own_loop, event_loop, periodic, awaitables, can_wait
 errors and logs    failure, failure_text, bugs, log_summary, visible_text
 databases          full_database, refused_login
-processes          signals, web_worker, request_scope, process_memory
+processes          signals, pid1, web_worker, request_scope, process_memory
 Python             introspection, lazy_exports
 """

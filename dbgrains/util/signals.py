@@ -15,27 +15,63 @@ import os
 import signal
 import socket
 import sys
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from types import FrameType
-from typing import Any, Final, TypeGuard
+from typing import Any, ClassVar, Final, TypeGuard
+
+from dbgrains.util import pid1
 
 CHECK_INTERVAL_S: Final = 1.0
 """Interval between checks for a handler that has replaced ours."""
+
+DUPLICATE_WINDOW_S: Final = 2.0
+"""How long after a stop request a SIGTERM is a duplicate. uvicorn's parent takes up to 0.5 s to forward one."""
 
 Handler = Callable[[int, FrameType | None], Any] | int | None
 """Handler as `signal.getsignal` returns it; signal.SIG_DFL and SIG_IGN are ints."""
 
 
+class StopRequest:
+    """Recognizes the duplicates of the first SIGTERM or SIGINT.
+
+    systemd signals every process of a service, and a parent such as `uv run` also forwards its own signal. Some parents
+    forward Ctrl-C as SIGTERM. A SIGINT is never a duplicate, so that a second Ctrl-C takes effect immediately.
+    """
+
+    def __init__(self) -> None:
+        self._first_at: float | None = None
+
+    def record(self, number: int) -> bool:
+        """Record the arrival of a signal. Returns False if it is a duplicate."""
+        if self._first_at is None:
+            self._first_at = time.monotonic()
+            return True
+        return number != signal.SIGTERM or time.monotonic() - self._first_at >= DUPLICATE_WINDOW_S
+
+
 class FirstHandler:
     """Context manager that calls `received` on the event loop for each of these signals, instead of other handlers.
+
+    A duplicate of a `StopRequest` goes to `received_duplicate` instead, and is ignored by default.
 
     `pass_on` forwards a signal to the other handlers. Like all signal handling, it works only in the main thread.
     """
 
-    def __init__(self, numbers: Iterable[signal.Signals], received: Callable[[int], object]) -> None:
+    _is_passing_on: ClassVar[bool] = False
+    """True during any `pass_on`. Its signal may reach another instance, and is not a duplicate there."""
+
+    def __init__(
+        self,
+        numbers: Iterable[signal.Signals],
+        received: Callable[[int], object],
+        received_duplicate: Callable[[int], object] = lambda _: None,
+    ) -> None:
         self._numbers = tuple(numbers)
         self._received = received
+        self._received_duplicate = received_duplicate
+        self._request = StopRequest()
         self._loop = asyncio.get_running_loop()
         self.process: Final = os.getpid()
         self._handlers_at_entry: dict[int, Handler] = {}
@@ -67,14 +103,18 @@ class FirstHandler:
     def pass_on(self, number: int) -> None:
         """Re-raise the signal for the other handlers."""
         self._restore()
+        FirstHandler._is_passing_on = True
         try:
             signal.raise_signal(number)
         finally:
+            FirstHandler._is_passing_on = False
             self._install()
 
     def notify(self, number: int) -> None:
         """Schedule `received`. Runs in a signal handler, which can interrupt any code."""
-        self._loop.call_soon_threadsafe(self._received, number)
+        # Decide now: a busy event loop may run the callback after the window for duplicates.
+        is_new = self._request.record(number) or FirstHandler._is_passing_on
+        self._loop.call_soon_threadsafe(self._received if is_new else self._received_duplicate, number)
 
     def _previous(self, number: int) -> Handler:
         handler = signal.getsignal(number)
@@ -119,7 +159,7 @@ class _Interceptor:
         is_forked = os.getpid() != self.owner.process
         if self.owner.is_first and not is_forked:
             self.owner.notify(number)
-        elif callable(self.previous):
+        elif callable(self.previous) and self.previous is not pid1.default_action:
             self.previous(number, frame)
         elif is_forked:
             # A forked child inherits the handlers but not the event loop, so apply the default action.

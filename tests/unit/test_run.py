@@ -102,15 +102,20 @@ async def test_server_drains_before_member_leaves(cluster: Cluster, monkeypatch:
         await finished.wait()
         signal.signal(signal.SIGTERM, found)
         signal.raise_signal(signal.SIGTERM)
+        await asyncio.Event().wait()
 
     serving = asyncio.create_task(serve(cluster, until=web_server))
     await until(lambda: cluster.state is ClusterState.RUNNING)
     await until(lambda: ready)
-    os.kill(os.getpid(), signal.SIGTERM)
+    signal.raise_signal(signal.SIGTERM)
+    signal.raise_signal(signal.SIGTERM)  # a duplicate
     await told.wait()
+    for _ in range(20):
+        await asyncio.sleep(0)
     assert cluster.state is ClusterState.RUNNING
     finished.set()
 
+    await until(serving.done, cluster.config.shutdown_timeout_s / 2)
     assert await serving == EXIT_LEFT
 
 

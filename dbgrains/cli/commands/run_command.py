@@ -72,9 +72,9 @@ def run(
 ) -> None:
     """Run an application's cluster in one or more member processes.
 
-    Ctrl-C or SIGTERM starts a graceful shutdown, and a second signal exits immediately. Exits with 0 after a graceful
-    shutdown, 74 if that lost pending saves or on_stopping hooks, 69 if Redis or another server is unavailable at
-    startup, and 78 for a configuration error.
+    Ctrl-C or SIGTERM starts a graceful shutdown. A second Ctrl-C, or a SIGTERM after two seconds, exits immediately.
+    Exits with 0 after a graceful shutdown, 74 if that lost pending saves or on_stopping hooks, 69 if Redis or another
+    server is unavailable at startup, and 78 for a configuration error.
     """
     level = logging.getLevelNamesMapping().get("INFO" if log_level is None else log_level.upper())
     if level is None:

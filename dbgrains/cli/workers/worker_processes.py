@@ -23,6 +23,7 @@ from typing import Final
 
 from dbgrains.api.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, EXIT_WORK_LOST
 from dbgrains.util.backoff import backoff_s
+from dbgrains.util.signals import StopRequest
 
 EXIT_NOT_LOADED: Final = 80
 """A worker's exit code if the application raised while it was loaded."""
@@ -73,6 +74,7 @@ class WorkerProcesses:
         self._running: set[Process] = set()
         self._reloading: set[Process] = set()
         """Workers that were stopped for a reload."""
+        self._request = StopRequest()
         self._stopping = asyncio.Event()
         self._changed = asyncio.Event()
         self._exit_code = EXIT_LEFT
@@ -84,7 +86,7 @@ class WorkerProcesses:
         """
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._signalled)
+            loop.add_signal_handler(number, self._signalled, number)
         watching = None if reload_folder is None else asyncio.create_task(self._watch(reload_folder))
         # Nothing is written to this pipe. It closes when the supervisor dies, which makes the workers exit.
         pipe, our_end = os.pipe()
@@ -102,7 +104,9 @@ class WorkerProcesses:
                     await watching
         return self._exit_code
 
-    def _signalled(self) -> None:
+    def _signalled(self, number: int) -> None:
+        if not self._request.record(number):
+            return
         if self._stopping.is_set():
             self._signal_all(signal.SIGKILL)
         else:

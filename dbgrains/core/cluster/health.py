@@ -27,6 +27,7 @@ from dbgrains.core.cluster.garbage_collection.throttle import throttle
 from dbgrains.core.membership.heartbeat import ActorStatistics, MemberHeartbeat, MemberState
 from dbgrains.errors import ConfigError
 from dbgrains.logger import Logger, get_logger
+from dbgrains.util import pid1
 from dbgrains.util.clock import SHORTEST_TIMER_S
 from dbgrains.version import __version__
 
@@ -299,6 +300,7 @@ class HardFence:
         self._boottime = boottime
         self._log = log
         self._is_announced = False
+        self._has_reported_handler = False
         # The fences must close before the kill even with the tight margins of tests.
         self._after_fences_s = config.margin_s - min(LEAD_S, config.margin_s * 0.4)
         self._fences_shut_at: dict[int, float] = {}
@@ -350,11 +352,25 @@ class HardFence:
         if not self._fences_shut_at or debuggers.was_used.is_set():
             signal.setitimer(signal.ITIMER_REAL, 0)
             return
+        self._ensure_alarm_kills()
         left_s = min(self._fences_shut_at.values()) - self._boottime()
         # Two timers race. If the event loop is running, its timer fires first and resets the kernel's. The kernel's
         # delay must be positive even if the lease has expired, because 0 would disarm it.
         signal.setitimer(signal.ITIMER_REAL, max(_NOW_S, left_s + self._after_fences_s))
         self._timer = asyncio.get_running_loop().call_later(max(SHORTEST_TIMER_S, left_s), self._fences_have_shut)
+
+    def _ensure_alarm_kills(self) -> None:
+        """Make SIGALRM fatal, or warn that it is not. The application can replace or reset its handler at any time."""
+        handler = signal.getsignal(signal.SIGALRM)
+        if handler is signal.SIG_DFL:
+            pid1.exit_on_sigalrm()
+        elif not self._has_reported_handler:
+            self._has_reported_handler = True
+            self._log.warning(
+                "hard fence has no effect, the SIGALRM handler was replaced",
+                handler=repr(handler),
+                advice='remove that handler, or set hard_fence="off"',
+            )
 
     def _fences_have_shut(self) -> None:
         """Drop the expired leases. The loop is running, so their fences are closed and the kill is not needed."""

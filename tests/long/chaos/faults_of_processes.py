@@ -15,6 +15,7 @@ from pathlib import Path
 
 from dbgrains import ActorFailedError, Outcome, RequestError
 from dbgrains.testing.member_process import MemberProcess, ProcessFailedError
+from dbgrains.util.signals import DUPLICATE_WINDOW_S
 from tests.long.chaos.deployment import Deployment
 from tests.long.chaos.driver import TIMEOUT_S
 from tests.long.chaos.judge import CallLog, failures, longest_s, p99_s, recovery_s
@@ -119,6 +120,8 @@ async def signalled_twice(deployment: Deployment, seen: Seen) -> None:
         process = deployment.members["c"]
         process.send_signal(signal.SIGTERM)
         await until(lambda process=process: "leaving the cluster" in process.output, timeout=30)  # type: ignore[misc]
+        if number == signal.SIGTERM:
+            await asyncio.sleep(DUPLICATE_WINDOW_S)
         at = now()
         process.send_signal(number)
         found = await process.wait(20)

@@ -187,3 +187,28 @@ def test_changed_file_restarts_member(tmp_path: Path):
         command.process.send_signal(signal.SIGTERM)
 
         assert command.ended()[0] == 0
+
+
+SIGNALS_SUPERVISOR = """
+import asyncio, os, signal
+from dbgrains import Cluster
+
+class Signalling(Cluster):
+    async def shutdown(self):
+        os.kill(os.getppid(), signal.{name})
+        await asyncio.sleep({shutdown_s})
+        await super().shutdown()
+
+cluster = Signalling("alone")
+"""
+
+
+@pytest.mark.parametrize(("name", "shutdown_s", "code"), [("SIGTERM", 0.3, 0), ("SIGINT", 60, 128 + signal.SIGKILL)])
+def test_supervisor_ignores_only_duplicate_sigterm(tmp_path: Path, name, shutdown_s, code):
+    (tmp_path / "twice.py").write_text(SIGNALS_SUPERVISOR.format(name=name, shutdown_s=shutdown_s))
+    with running(tmp_path, "twice:cluster", "--reload") as command:
+        command.wait_for("joined cluster='alone'")
+
+        command.process.send_signal(signal.Signals[name])
+
+        assert command.ended()[0] == code

@@ -234,7 +234,18 @@ class TestLameDuck:
             assert (await client.post("/baskets/ada")).json() == 1
             await until(lambda: heard == [signal.SIGTERM])
 
-    async def test_second_signal_is_not_delayed(self, heard: list[int]):
+    async def test_duplicate_signal_is_ignored(self, heard: list[int]):
+        cluster = new_cluster()
+        async with running(application(cluster, lame_duck_s=3600.0)) as client:
+            signal.raise_signal(signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
+            await until(lambda: cluster.is_leaving)
+
+            assert (await client.post("/baskets/ada")).json() == 1
+            assert heard == []
+
+    async def test_second_signal_is_not_delayed(self, heard: list[int], monkeypatch):
+        monkeypatch.setattr("dbgrains.util.signals.DUPLICATE_WINDOW_S", 0)
         cluster = new_cluster()
         async with running(application(cluster, lame_duck_s=3600.0)):
             os.kill(os.getpid(), signal.SIGTERM)

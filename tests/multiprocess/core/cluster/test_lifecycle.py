@@ -131,9 +131,9 @@ async def test_second_signal_exits_immediately(tmp_path: Path):
 
         process.send_signal(signal.SIGTERM)
         await until(lambda: "leaving the cluster" in process.output)
-        process.send_signal(signal.SIGTERM)
+        process.send_signal(signal.SIGINT)
 
-        assert await process.wait(2) == 128 + signal.SIGTERM
+        assert await process.wait(2) == 128 + signal.SIGINT
         busy.cancel()
         await asyncio.gather(busy, return_exceptions=True)
 

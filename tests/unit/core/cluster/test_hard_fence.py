@@ -112,3 +112,16 @@ def test_timer_already_in_use_is_rejected(other: str):
 
     assert code == 1
     assert "uses SIGALRM or ITIMER_REAL already" in output
+
+
+def test_replaced_handler_is_logged_once():
+    code, output, _ = run(
+        """signal.signal(signal.SIGALRM, lambda *_: None)
+    with structlog.testing.capture_logs() as logs:
+        fence.renewed(0, boottime() + 5)
+        fence.renewed(0, boottime() + 6)
+    print(logs)"""
+    )
+
+    assert code == 0
+    assert output.count("the SIGALRM handler was replaced") == 1
