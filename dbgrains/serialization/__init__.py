@@ -6,7 +6,7 @@ The rule:
 2. A pydantic model is sent whole: with secrets, excluded fields and `model_fields_set`.
 3. An untyped position (`Any`, a bare `dict` or `list`) deserializes to plain dicts, lists and scalars.
 4. A value that does not round-trip logs a warning. `save` rejects one that would lose fields or become a string.
-5. Web clients see no more than FastAPI would show. The `gateway` docstring lists two exceptions.
+5. Web clients see no more than FastAPI would show. The `gateway` docstring has the one exception.
 
 The type tree:
 
@@ -30,6 +30,7 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     changes                         compares a value with its round trip
     redaction                       removes input values from validation errors
     stable_digest                   recognizes equal arguments across processes and deployments
+    json_trailer                    carries the web form of a message that has no keys
     web                             hides secrets from web clients, and reads and writes their JSON
     annotations, pydantic_api       helpers for `typing` and pydantic
     plain, references               scalars and msgpack extensions; grain references

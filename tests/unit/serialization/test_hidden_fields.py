@@ -1,6 +1,7 @@
 """The gateway shows no data that a FastAPI route hides, for each way to hide it and each position in a value."""
 
 import dataclasses
+import json
 from collections.abc import AsyncIterator
 from datetime import datetime
 from typing import Annotated, Any, Generic, NamedTuple, TypeVar
@@ -282,3 +283,36 @@ def test_revealing_array_message_is_rejected():
 
     with pytest.raises(SerializationError, match="cannot hide secrets"):
         serializers.encode(Pair(WAYS["secret"][1]))
+
+
+@pytest.mark.parametrize("name", WAYS)
+def test_list_message_hides_what_pydantic_hides(name):
+    annotation, value = WAYS[name]
+    messages = [
+        pydantic.RootModel[list[annotation]].model_construct([value]),
+        pydantic.RootModel[list[Any]]([value, [value], {"user": value}, SecretStr(SECRET)]),
+        pydantic.RootModel[Any](value),
+    ]
+
+    for message in messages:
+        is_public = SECRET in message.model_dump_json(warnings=False)
+        for shown in as_topic_message(message, "json"):
+            assert PUBLIC in shown
+            assert is_public or SECRET not in shown
+
+
+def test_list_message_is_plain_json_for_older_members():
+    message = pydantic.RootModel[list[Any]]([SecretStr(SECRET), WAYS["exclude"][1]])
+    older_payload = b'["hunter2",{"name":"ada","word":"hunter2"}]'
+    serializers = Serializers()
+    serializers.register(type(message))
+
+    wire, payload = serializers.encode(message)
+
+    decode = serializers.decoder(wire)
+    assert json.loads(payload) == decode(payload).root == json.loads(older_payload)
+    assert decode(older_payload) == as_shown(decode, older_payload) == decode(payload)
+    assert as_shown(decode, payload).root == ["**********", {"name": PUBLIC}]
+    for cut in (1, 4):
+        with pytest.raises((ValueError, SerializationError), match="trailer"):
+            as_shown(decode, payload[:-cut])
