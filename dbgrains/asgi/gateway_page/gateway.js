@@ -178,11 +178,19 @@ function search() {
     section.hidden = !section.querySelector("details:not([hidden])");
 }
 
+let shownPaths = null;
+
 async function run() {
   try {
-    const response = await fetch("openapi.json");
+    const credentials = document.getElementById("credentials").value;
+    const response = await fetch("openapi.json", { headers: credentials ? { Authorization: credentials } : {} });
     if (!response.ok) throw new Error(await response.text());
     const description = await response.json();
+    status.className = "";
+    status.textContent = "Each method is called with an identity and a JSON object of its arguments.";
+    const listed = Object.keys(description.paths).join();
+    if (listed === shownPaths) return; // keeps what the user has typed
+    shownPaths = listed;
     schemas = description.components.schemas;
     document.title = document.getElementById("title").textContent = description.info.title;
     const kinds = new Map();
@@ -199,7 +207,6 @@ async function run() {
       ),
       classes() ?? "",
     );
-    status.textContent = "Each method is called with an identity and a JSON object of its arguments.";
   } catch (error) {
     status.className = "bad";
     status.textContent = `There is no description: ${error.message}`;
@@ -207,5 +214,6 @@ async function run() {
 }
 
 filter.addEventListener("input", search);
+document.getElementById("credentials").addEventListener("change", run);
 document.getElementById("find").addEventListener("submit", (event) => event.preventDefault());
 run();

@@ -1,5 +1,6 @@
 """Whom the dashboard and the gateway admit, given what `login` and `caller` return."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import httpx
@@ -143,6 +144,34 @@ async def test_description_is_served_if_caller_expects_credentials(caller):
 
     assert response.status_code == 200
     assert "total" in response.text
+
+
+class Payroll(Grain):
+    async def raise_salary(self) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("caller", "is_enforced", "methods"),
+    [
+        (lambda _: "root", True, ["total", "raise_salary"]),
+        (lambda _: "user:ada", True, ["total"]),
+        (lambda _: "eve.members.shop", True, []),
+        (lambda request: request.headers["x-user"], True, []),
+        (None, True, []),
+        (None, False, ["total", "raise_salary"]),
+    ],
+)
+async def test_description_has_only_permitted_kinds(caller, is_enforced, methods):
+    async with shop(replace(POLICY, enforced=is_enforced)) as cluster:
+        response = await send(gateway(cluster, kinds=[Cart, Payroll], caller=caller), "GET", "/openapi.json")
+
+    assert response.status_code == (200 if methods else 403)
+    assert [name for name in ("total", "raise_salary") if name in response.text] == methods
+
+
+async def test_description_needs_no_running_cluster():
+    for cluster in (None, shop()):
+        assert "total" in (await send(gateway(cluster, kinds=[Cart]), "GET", "/openapi.json")).text
 
 
 async def test_denied_kind_lists_no_methods():

@@ -805,6 +805,26 @@ async def test_page_calls_method_and_is_self_contained():
         await expect(method).to_contain_text('"<b>7</b>/8"')
 
 
+@needs_chromium
+@pytest.mark.thorough
+@pytest.mark.timeout(120)
+async def test_page_lists_methods_after_login():
+    config = ClusterConfig(access=AccessPolicy(callers={"ada": ["shop"]}))
+    async with (
+        Cluster("shop", kinds=[Shop], config=config) as cluster,
+        a_server(gateway(cluster, kinds=[Shop], caller=lambda request: request.headers.get("authorization"))) as url,
+        browser_page(requests_may_fail=True) as page,
+    ):
+        await page.goto(f"{url}/")
+        await expect(page.get_by_text("may call no kind")).to_be_visible()
+
+        await page.get_by_text("Log in").click()
+        await page.get_by_label("Authorization").fill("ada")
+        await page.keyboard.press("Enter")
+
+        await expect(page.get_by_text("POST /shop/{identity}/name", exact=True)).to_be_visible()
+
+
 async def test_application_cluster_is_used():
     app = FastAPI(lifespan=cluster_lifespan(lambda: Cluster("shop", kinds=[Shop])))
     app.mount("/grains", gateway(kinds=[Shop]))
