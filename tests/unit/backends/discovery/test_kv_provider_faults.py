@@ -272,6 +272,30 @@ def process(server: MemoryRegistry, number: int, lease: LeaseConfig) -> tuple[Re
     return RegistryProvider(QuickRegistry(server, services.random)), services
 
 
+@pytest.mark.parametrize(("reply_s", "valid_fraction"), [(0.9, 1.0), (1.0, 0.85)])
+def test_slow_registry_keeps_members_without_prolonging_leases(monkeypatch, reply_s, valid_fraction):
+    monkeypatch.setattr(QuickRegistry, "_delay_s", lambda _: reply_s / 2)
+    lease = LeaseConfig()
+
+    async def scenario() -> None:
+        server = MemoryRegistry(Judge())
+        processes = [process(server, number, lease) for number in (1, 2, 3)]
+        await asyncio.gather(*(provider.start(services) for provider, services in processes))
+        await asyncio.sleep(4 * lease.ttl_s)
+        fence = processes[0][1].registration
+
+        remaining_s = [await asyncio.sleep(0.03, fence.valid_until - fence.boottime()) for _ in range(1000)]
+
+        assert sum(seconds > 0 for seconds in remaining_s) / len(remaining_s) >= valid_fraction
+        assert max(remaining_s) < lease.ttl_s - lease.margin_s - 2 * reply_s + 0.01  # one write and one read
+        for provider, services in processes:
+            assert (services.seen, services.losses) == (["m1", "m2", "m3"], [])
+            await provider.stop(graceful=False)
+
+    with capture_logs():
+        virtual_clock.run(scenario())
+
+
 def test_shorter_lease_removes_no_member():
     async def scenario() -> None:
         server = MemoryRegistry(Judge())
