@@ -32,6 +32,7 @@ from dbgrains.util.event_loop import loop_factory
 from dbgrains.util.failure_text import failure_fields, summary_of
 from dbgrains.util.signals import FirstHandler
 from dbgrains.util.tasks import new_task
+from dbgrains.util.transient import is_transient
 
 log = get_logger("dbgrains.member_process")  # applications configure loggers by name
 
@@ -114,7 +115,7 @@ def _report_failed_start(cluster: Cluster, error: Exception) -> int:
 
 def code_of_failed_start(error: Exception) -> int:
     """Return the exit code for a failed join, which indicates whether a restart can help."""
-    return EXIT_MISCONFIGURED if isinstance(error, _MISCONFIGURED) else EXIT_UNAVAILABLE
+    return EXIT_MISCONFIGURED if isinstance(error, _MISCONFIGURED) and not is_transient(error) else EXIT_UNAVAILABLE
 
 
 async def _cancel_remaining_tasks() -> list[str]:

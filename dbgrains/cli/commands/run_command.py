@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 import typer
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.api.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, run_member
+from dbgrains.api.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, EXIT_UNAVAILABLE, run_member
 from dbgrains.cli.observer import DEFAULT_REDIS_URL, REDIS_VARIABLE
 from dbgrains.cli.options import TransportName, use_transport
 from dbgrains.cli.program import load_cluster
@@ -41,6 +41,7 @@ from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.lookups.process_lock import PROCESSES_MAX
 from dbgrains.testing.redis_server import EmbeddedRedis, Options, RedisServerError
+from dbgrains.util.transient import is_transient
 
 WORKER_VARIABLE: Final = "DBGRAINS_WORKER"
 """Set to the worker count in the children of a supervising `dbgrains run`. They exit with their parent."""
@@ -98,7 +99,7 @@ def run(
             code = _run_worker(program, is_dev=dev) if WORKER_VARIABLE in os.environ else run_member(_load(program))
     except (DbgrainsError, RedisServerError) as error:
         print(f"dbgrains run {program}: {error}", file=sys.stderr)
-        code = EXIT_MISCONFIGURED
+        code = EXIT_UNAVAILABLE if is_transient(error) else EXIT_MISCONFIGURED
     sys.exit(code)
 
 

@@ -41,7 +41,7 @@ async def bind(host: str, port: int) -> list[socket.socket]:
     except OSError as error:
         for bound in sockets:
             bound.close()
-        raise cannot_bind(host, port, error) from None
+        raise cannot_bind(host, port, error) from error
     return sockets
 
 

@@ -71,5 +71,6 @@ DEPLOYMENTS = [
     "tests/integration/backends/redis/test_deployments.py::TestCluster::test_moved_slot_is_followed_as_possible_loss",
     "tests/integration/backends/redis/test_deployments.py::TestSentinel::test_one_sentinel_is_enough_to_start",
     "tests/integration/backends/redis/test_outages.py",
+    "tests/integration/backends/redis/client/test_credentials.py",
 ]
 """A few thorough tests, for clients and reconnects that the quick tests do not reach."""

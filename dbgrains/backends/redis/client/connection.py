@@ -16,6 +16,7 @@ from redis.asyncio import Redis
 from redis.asyncio.connection import Connection, SSLConnection
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
+from redis.credentials import CredentialProvider
 
 from dbgrains.backends.redis.client.packing import pack
 from dbgrains.backends.redis.client.url import RedisTarget
@@ -46,6 +47,7 @@ def connection_to(target: RedisTarget, timeout_s: float) -> Redis:
     client = Redis(
         **target.options(),
         **(_LENIENT if target.tls is not None else {}),
+        credential_provider=_CurrentCredentials(target),
         max_connections=1,
         protocol=2,  # no push messages, hence no maintenance notifications
         retry=Retry(NoBackoff(), 0),
@@ -68,6 +70,24 @@ def silence_s(client: Redis) -> float:
                 info = connection._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _LAST_DATA_AT + 4)
                 return float(struct.unpack_from("=I", info, _LAST_DATA_AT)[0] / 1000)
     return math.inf
+
+
+class _CurrentCredentials(CredentialProvider):
+    """Gets the password for each login. redis-py reconnects by itself, for example after the server's idle timeout."""
+
+    def __init__(self, target: RedisTarget) -> None:
+        self._target = target
+
+    def get_credentials(self) -> tuple[str, ...]:  # type: ignore[override]
+        """Return the arguments of AUTH. Without any, redis-py does not log in."""
+        username, password = self._target.username, self._target.secret()
+        if username:
+            return username, password or ""
+        return (password,) if password else ()
+
+    async def get_credentials_async(self) -> tuple[str, ...]:  # type: ignore[override]
+        """Newer versions of redis-py call this method, whose default logs a warning."""
+        return self.get_credentials()
 
 
 class _DialedConnection(Connection):

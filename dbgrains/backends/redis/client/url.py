@@ -44,6 +44,9 @@ _CLUSTER: Final = "+cluster"
 _SECRET_LENGTH_MIN: Final = 4
 """Shortest password that is redacted. A shorter one also matches ordinary text, and the gaps would reveal it."""
 
+_PROGRAMMING_ERRORS: Final = (AttributeError, ImportError, KeyError, NameError, TypeError)
+"""Any other error of a password function may be an outage: each client of a secrets service has its own classes."""
+
 Password: TypeAlias = str | Callable[[], str]
 """A password, or a function that is called for each new connection, which allows rotation."""
 
@@ -124,8 +127,8 @@ class RedisTarget:
             return self.scheme == "unix" or self.host == "localhost"
 
     def options(self) -> dict[str, Any]:
-        """Keyword arguments of `redis.asyncio.Redis` that lead to this target."""
-        where: dict[str, Any] = {"db": self.db, "username": self.username, "password": self.secret()}
+        """Keyword arguments of `redis.asyncio.Redis` that lead to this target, without the credentials."""
+        where: dict[str, Any] = {"db": self.db}
         if self.scheme == "unix":
             return where | {"unix_socket_path": self.path}
         where |= {"host": self.host, "port": self.port}
@@ -148,9 +151,9 @@ class RedisTarget:
         try:
             password = self.password()
         except Exception as error:
-            raise StorageAuthError(
-                f"redis: the function for the password of {self} failed: {summary_of(error)}"
-            ) from error
+            failure = StorageAuthError(f"redis: the function for the password of {self} failed: {summary_of(error)}")
+            failure._is_transient = not isinstance(error, _PROGRAMMING_ERRORS)
+            raise failure from error
         if password not in self._used:
             self._used.append(password)
         return password

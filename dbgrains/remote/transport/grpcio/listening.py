@@ -49,7 +49,7 @@ async def listen(
         with reserved(family, address, port) as shared:
             await renewed.listen(shared)
     except OSError as error:
-        raise cannot_bind(host, port, error) from None
+        raise cannot_bind(host, port, error) from error
     return renewed, shared
 
 

@@ -188,9 +188,9 @@ def test_password_can_be_callable():
     present = iter(["one-secret", "other-secret"])
     target = RedisTarget.parse("redis://h", password=lambda: next(present))
 
-    assert [target.options()["password"] for _ in range(2)] == ["one-secret", "other-secret"]
+    assert [target.secret() for _ in range(2)] == ["one-secret", "other-secret"]
     with pytest.raises(StorageAuthError, match=r"password of redis://:\*\*\*@h:6379/0 failed: StopIteration"):
-        target.options()
+        target.secret()
     assert target.without_secrets("AUTH one-secret, AUTH other-secret") == "AUTH ***, AUTH ***", "and asks for none"
 
 
