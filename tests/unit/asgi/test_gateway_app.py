@@ -816,7 +816,7 @@ async def test_page_lists_methods_after_login():
         browser_page(requests_may_fail=True) as page,
     ):
         await page.goto(f"{url}/")
-        await expect(page.get_by_text("may call no kind")).to_be_visible()
+        await expect(page.get_by_text("you do not have permission")).to_be_visible()
 
         await page.get_by_text("Log in").click()
         await page.get_by_label("Authorization").fill("ada")
