@@ -7,7 +7,8 @@ reference counting frees them. But the application's own reference cycles may ho
     throttle    postpones collections that find nothing, and times every collection; one per process
     callbacks   what the throttle installs in `gc.callbacks`
     freezer     excludes long-lived objects from collections, only in a process that `dbgrains.run` owns
-    manager     drives both for one member, and warns if a pause comes near its lease
+    sample      tells whether deactivated grains stay in memory, which is evidence of frozen garbage
+    manager     drives them for one member, and warns if a pause comes near its lease
 
 Start with `manager`. Clients and members in virtual time have none, and `ClusterConfig.manage_gc` turns it off.
 """

@@ -1,8 +1,8 @@
 """Freezer: keeps full garbage collections short in a process that `dbgrains.run` owns.
 
 The survivors of a slow collection are *frozen* (`gc.freeze`), so later collections skip them. Reference counting still
-frees a frozen object, unless it is part of a cycle. To free such cycles, everything is *thawed* and collected when the
-process has grown more than its activations explain. That is one long pause, because Python cannot thaw a part.
+frees a frozen object, unless it is part of a cycle. To free such cycles, everything is *thawed* and collected when
+`rules.should_thaw` says so. That is one long pause, because Python cannot thaw a part.
 
 For the same reason, nothing is frozen or thawed once the application has called `gc.freeze` itself.
 """
@@ -11,14 +11,15 @@ from __future__ import annotations
 
 import gc
 import sys
+import sysconfig
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from dbgrains.core.cluster.garbage_collection.rules import THAW_GROWTH, Baseline, Heap
+from dbgrains.core.cluster.garbage_collection.rules import Baseline, Findings, Heap, freed_fraction, is_memory_low
 from dbgrains.core.cluster.garbage_collection.throttle import throttle
-from dbgrains.util.process_memory import resident_bytes
+from dbgrains.util.process_memory import available_bytes, resident_bytes
 
 COLLECT_INTERVAL_S: Final = 2.5
 """The CPU time between full collections. It limits the number of new objects that one has to traverse."""
@@ -28,8 +29,6 @@ FREEZE_AFTER_S: Final = 0.03
 
 GARBAGE_COST: Final = 2.0
 """A collection that frees much garbage takes about this many times as long as one that only visits the objects."""
-
-_NO_GROWTH: Final = 1.0
 
 FROZEN_BY_PYTHON_MAX: Final = 1_000
 """CPython 3.12 starts with a few hundred frozen objects. An application's `gc.freeze` leaves several thousand."""
@@ -47,6 +46,7 @@ class Freezer:
         """None until activations are frozen."""
         self._seconds_per_block = 0.0
         """The collection time per allocated memory block, which predicts the pause of the next thaw."""
+        self._freed_fraction = 0.0
         self._marker = [object()]
         """Detects a `gc.freeze` by the application: it is recreated after each of ours, so ours never freeze it."""
         self._saw_application_freeze = False
@@ -60,14 +60,15 @@ class Freezer:
         """True if it is time for `collect`."""
         return time.process_time() - self._collected_at >= COLLECT_INTERVAL_S
 
-    def collect(self, activations: int) -> float:
+    def collect(self, activations: int) -> Findings | None:
         """Collect the objects that are not frozen, and freeze the survivors if that was slow.
 
-        Returns the ratio of the heap's size to its baseline. For example, 1.5 suggests that a third of it is garbage.
+        Returns None if there is nothing to thaw, or if the application's settings forbid it.
         """
         self._collected_at = time.process_time()
         if not self._may_act():
-            return _NO_GROWTH
+            return None
+        blocks = sys.getallocatedblocks()
         _, took_s = _timed_collection()
         heap = _measure_heap()
         if took_s >= FREEZE_AFTER_S:
@@ -75,27 +76,31 @@ class Freezer:
             if self._baseline is None:  # the first freeze: the heap has no frozen garbage yet
                 self._baseline = Baseline.of(self._heap_at_start, heap, activations)
                 # This collection has visited what was allocated since the start. Its speed predicts a thaw's pause.
-                self._seconds_per_block = GARBAGE_COST * took_s / max(1.0, heap.blocks - self._heap_at_start.blocks)
+                visited = max(blocks, heap.blocks) - self._heap_at_start.blocks
+                self._seconds_per_block = GARBAGE_COST * took_s / max(1.0, visited)
         if self._baseline is None:
-            return _NO_GROWTH
+            return None
         # If an activation now takes less memory than the baseline assumes, the baseline was too high, so lower it.
         self._baseline = self._baseline.tightened(heap, activations)
-        return self._baseline.growth(heap, activations)
-
-    def thaw_s(self, growth: float) -> float:
-        """Estimate the pause of the thaw that follows if the process keeps growing."""
-        return self._seconds_per_block * _measure_heap().blocks * max(1.0, THAW_GROWTH / growth)
+        return Findings(
+            growth=self._baseline.growth(heap, activations),
+            thaw_s=self._seconds_per_block * heap.blocks,
+            freed_fraction=self._freed_fraction,
+            is_memory_low=is_memory_low(heap.resident_bytes, available_bytes()),
+        )
 
     def try_thaw(self, activations: int) -> int | None:
         """Free the frozen garbage, and return the number of its objects. None if the application's settings forbid."""
         if not self._may_act():
             return None
+        before = _measure_heap()
         gc.unfreeze()
-        blocks = _measure_heap().blocks
         freed, took_s = _timed_collection()
-        self._seconds_per_block = took_s / max(1.0, blocks)
+        self._seconds_per_block = took_s / max(1.0, before.blocks)
         self._freeze()
-        self._baseline = Baseline.of(self._heap_at_start, _measure_heap(), activations)
+        after = _measure_heap()
+        self._freed_fraction = freed_fraction(before, after)
+        self._baseline = Baseline.of(self._heap_at_start, after, activations)
         return freed
 
     def close(self) -> None:
@@ -131,8 +136,15 @@ def _measure_heap() -> Heap:
 
 @contextmanager
 def freezing() -> Iterator[Freezer | None]:
-    """A freezer for the duration of the block. None if the application has disabled the collector or frozen objects."""
-    if not gc.isenabled() or gc.get_freeze_count() > FROZEN_BY_PYTHON_MAX:
+    """A freezer for the duration of the block. None if the application has disabled the collector or frozen objects.
+
+    Also None on free-threaded Python, whose collections visit frozen objects too.
+    """
+    if (
+        sysconfig.get_config_var("Py_GIL_DISABLED")
+        or not gc.isenabled()
+        or gc.get_freeze_count() > FROZEN_BY_PYTHON_MAX
+    ):
         yield None
         return
     freezer = Freezer()

@@ -6,6 +6,7 @@ import time
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.cluster.garbage_collection import rules
+from dbgrains.core.cluster.garbage_collection.sample import GrainSample
 from dbgrains.core.cluster.garbage_collection.throttle import throttle
 from dbgrains.core.cluster.phase import Phase
 from dbgrains.interfaces.capabilities import gauge_of, renew_leases_of
@@ -27,7 +28,7 @@ log = get_logger("dbgrains.cluster.garbage_collection.manager")
 
 class GcManager:
     """Keeps garbage collection pauses from costing a member its lease. A `Freezer` excludes long-lived objects from
-    collections. If the heap grows suspiciously, it *thaws* them: it collects everything, in one long pause.
+    collections. If they seem to include garbage, it *thaws* them: it collects everything, in one long pause.
 
     The manager has no timer of its own: the member's `Heartbeat` calls `tick` ten times a second.
     """
@@ -36,6 +37,7 @@ class GcManager:
         """`freezer` is None unless the member owns its process."""
         self._node = node
         self._freezer = freezer
+        self._sample = GrainSample()
         self._collecting_s = throttle.collecting_s()
         """The total duration of collections at the last tick."""
         self._warnings = LogThrottle(1, WARNING_INTERVAL_S)
@@ -66,10 +68,15 @@ class GcManager:
             self._collect(freezer)
 
     def _collect(self, freezer: Freezer) -> None:
-        growth = freezer.collect(self._node.activator.count)
-        if growth >= rules.WARN_GROWTH:
-            self._check_pause(freezer.thaw_s(growth), is_estimate=True)
-        if growth >= rules.THAW_GROWTH:
+        activations = self._node.activator.count
+        if (found := freezer.collect(activations)) is None:
+            return
+        leaked_fraction = self._sample.leaked_count() / max(1, activations)
+        self._sample.refresh(self._node.activator.kinds.values())
+        should_thaw = rules.should_thaw(found, leaked_fraction, self._node.config.lease)
+        if should_thaw or found.growth >= rules.GROWTH_FOR_TOLERATED_THAW:  # low memory would force a postponed thaw
+            self._check_pause(found.thaw_s, is_estimate=True)
+        if should_thaw:
             self._thaw_due_at = self._node.clock.boottime()
             renew_leases_of(self._node.cluster.lookup)
 
@@ -80,6 +87,8 @@ class GcManager:
             pause_s = round(time.monotonic() - started_at, 2)
             fields = self._node.log_fields
             log.info("frozen objects collected", **fields, pause_s=pause_s, activations=activations, freed=freed)
+            self._sample.clear()
+            self._sample.refresh(self._node.activator.kinds.values())
 
     def _check_pause(self, pause_s: float, *, is_estimate: bool) -> None:
         node, lease = self._node, self._node.config.lease

@@ -25,11 +25,21 @@ YOUNG_SHARE: Final = 0.01
 
 POSTPONEMENT_MAX_S: Final = 0.5
 
-WARN_GROWTH: Final = 1.25
-"""At this `growth`, a member checks whether the coming thaw would threaten its lease."""
+LEAKED_FRACTION: Final = 0.25
+"""This many leaked grains per activation are evidence of garbage. Python's own full collections use the same ratio."""
 
-THAW_GROWTH: Final = 1.5
-"""At this `growth`, frozen objects are thawed and collected. That is the limit for frozen garbage."""
+FREED_FRACTION: Final = 0.1
+"""A thaw that frees this fraction of the heap is evidence that later growth is garbage too."""
+
+SHORT_THAW_S: Final = 0.25
+
+AVAILABLE_FRACTION: Final = 0.25
+"""Memory is low if the process cannot grow by this fraction."""
+
+GROWTH_WITH_LEAKED_GRAINS: Final = 1.25
+GROWTH_FOR_ANY_THAW: Final = 1.5
+GROWTH_FOR_SHORT_THAW: Final = 2.0
+GROWTH_FOR_TOLERATED_THAW: Final = 4.0
 
 WARN_FRACTION: Final = 1 / 3
 """Of the tolerated pause. The rest allows for growth until the next full collection, and for a busier machine."""
@@ -87,14 +97,53 @@ class Baseline:
     def growth(self, heap: Heap, activations: int) -> float:
         """The ratio of `heap` to its expected size, by the measure that has grown more.
 
-        Frozen garbage cannot be counted without a collection of the whole process, so growth that the number of
-        activations does not explain is taken for garbage. Resident memory is compared with the most activations so far,
-        because the process may keep the memory of deactivated grains.
+        The expected size is that for the most activations so far. The heap need not shrink with their number: the
+        remaining grains may be the large ones, and the process may keep freed memory.
         """
-        blocks = self.fixed.blocks + self.per_activation.blocks * max(1, activations)
         most = max(self.activations_max, activations)
+        blocks = self.fixed.blocks + self.per_activation.blocks * most
         resident_bytes = self.fixed.resident_bytes + self.per_activation.resident_bytes * most
         return max(heap.blocks / max(1.0, blocks), heap.resident_bytes / max(1.0, resident_bytes))
+
+
+@dataclass(frozen=True, slots=True)
+class Findings:
+    """What is known about the frozen objects after a collection of the others."""
+
+    growth: float
+    """See `Baseline.growth`."""
+    thaw_s: float
+    """The estimated CPU time of a thaw."""
+    freed_fraction: float = 0.0
+    """The fraction of the heap that the last thaw freed."""
+    is_memory_low: bool = False
+
+
+def should_thaw(found: Findings, leaked_fraction: float, lease: LeaseConfig) -> bool:
+    """True if a thaw is worth its pause. `leaked_fraction` is the number of leaked grains per activation.
+
+    Growth alone is no evidence of garbage, because state grows too. But only a thaw finds cycles that include no grain.
+    So the longer the pause, the more growth it needs, and without evidence only low memory may cost the lease.
+    """
+    is_short = found.thaw_s <= SHORT_THAW_S
+    if leaked_fraction >= LEAKED_FRACTION:
+        return is_short or found.growth >= GROWTH_WITH_LEAKED_GRAINS
+    if found.freed_fraction >= FREED_FRACTION or found.is_memory_low:
+        return found.growth >= GROWTH_FOR_ANY_THAW
+    if is_short:
+        return found.growth >= GROWTH_FOR_SHORT_THAW
+    return found.growth >= GROWTH_FOR_TOLERATED_THAW and found.thaw_s < tolerated_pause_s(lease)
+
+
+def is_memory_low(resident_bytes: float, available_bytes: int | None) -> bool:
+    """Unknown memory counts as low, or nothing would limit the garbage."""
+    return available_bytes is None or available_bytes < AVAILABLE_FRACTION * resident_bytes
+
+
+def freed_fraction(before: Heap, after: Heap) -> float:
+    """The fraction of the heap that was freed, by the measure that has fallen more."""
+    blocks, resident_bytes = before.blocks - after.blocks, before.resident_bytes - after.resident_bytes
+    return max(blocks / max(1.0, before.blocks), resident_bytes / max(1.0, before.resident_bytes))
 
 
 def is_renewed_within(elapsed_s: float, lease_left_s: float | None, lease: LeaseConfig) -> bool:

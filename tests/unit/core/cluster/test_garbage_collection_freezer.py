@@ -17,6 +17,7 @@ from dbgrains.core.cluster.garbage_collection.throttle import throttle
 
 logging.basicConfig(level=logging.INFO, stream=sys.stdout)
 freezer.COLLECT_INTERVAL_S = freezer.FREEZE_AFTER_S = 0.0  # collect and freeze at every tick
+freezer.available_bytes = lambda: 2**40
 alive = weakref.WeakSet()
 
 class Vehicle(Grain):
@@ -88,6 +89,7 @@ def test_frozen_cycles_are_thawed_after_a_warning_and_a_renewal():
         from dbgrains.testing.cluster_fixture import MemorySite
 
         rules.WARN_FRACTION = 0.0
+        rules.SHORT_THAW_S = 60.0
         manager.WARNING_INTERVAL_S = 0.000_001  # every pause gets a warning, which must not suppress the estimate
         lease = LeaseConfig(ttl_s=600, renew_interval_s=100, gap_s=101, margin_s=101, quarantine_s=600)
         site = MemorySite()
@@ -106,7 +108,7 @@ def test_frozen_cycles_are_thawed_after_a_warning_and_a_renewal():
             await until_frozen()
             record_expiry()
             gc.unfreeze = lambda: (record_expiry(), unfreeze())
-            assert await churn(cluster, has_cycle=True) <= 550
+            assert await churn(cluster, has_cycle=True) <= 200
             gc.unfreeze = unfreeze
 
         run(cluster, until=main)
@@ -115,11 +117,14 @@ def test_frozen_cycles_are_thawed_after_a_warning_and_a_renewal():
     """)
 
     assert output.index("expected_pause_s") < output.index("frozen objects collected")
-    assert max(freed_by_thaws(output)) >= 100
+    assert max(freed_by_thaws(output)) >= 50
 
 
-def test_thaw_for_grains_that_have_grown_reports_that_it_freed_little():
+def test_growing_grains_cause_a_long_thaw_only_when_memory_is_low():
     output = output_of("""
+        rules.SHORT_THAW_S = 0.0
+        rules.tolerated_pause_s = lambda lease: 0.0
+
         async def main(cluster):
             await asyncio.gather(*(cluster.grain(Vehicle, str(number)).move(False) for number in range(500)))
             await until_frozen()
@@ -127,11 +132,32 @@ def test_thaw_for_grains_that_have_grown_reports_that_it_freed_little():
                 vehicle.route += [str(number) for number in range(1_500)]
             print("grown")
             await wait_for_ticks(3)
+            print("memory is low")
+            freezer.available_bytes = lambda: 0
+            await wait_for_ticks(3)
 
         run(Cluster("fleet", kinds=[Vehicle]), until=main)
     """)
 
-    assert freed_by_thaws(output.partition("grown")[2])[0] < 500  # less than one object per grain
+    before, _, after = output.partition("grown")[2].partition("memory is low")
+    assert (len(freed_by_thaws(before)), len(freed_by_thaws(after))) == (0, 1)
+
+
+def test_deactivated_grains_that_the_application_keeps_cause_one_thaw():
+    output = output_of("""
+        rules.SHORT_THAW_S = 60.0
+
+        async def main(cluster):
+            await cluster.grain(Vehicle, "1").move(False)
+            kept = list(alive)
+            await until_frozen()
+            await cluster.grain(Vehicle, "1").park()
+            await wait_for_ticks(8)
+
+        run(Cluster("fleet", kinds=[Vehicle]), until=main)
+    """)
+
+    assert len(freed_by_thaws(output)) == 1
 
 
 @pytest.mark.parametrize(

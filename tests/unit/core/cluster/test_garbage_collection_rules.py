@@ -4,7 +4,7 @@ import pytest
 
 from dbgrains import LeaseConfig
 from dbgrains.core.cluster.garbage_collection import rules
-from dbgrains.core.cluster.garbage_collection.rules import RAISED_THRESHOLD, Baseline, Heap
+from dbgrains.core.cluster.garbage_collection.rules import RAISED_THRESHOLD, Baseline, Findings, Heap
 
 FIXED = Heap(blocks=400_000, resident_bytes=60e6)
 
@@ -37,12 +37,12 @@ def test_sustained_load_postpones_for_longer(durations_s, expected_s):
 
 
 @pytest.mark.parametrize(
-    ("history", "thaws"),
+    ("history", "has_grown"),
     [
         pytest.param([(heap_of(500_000), 500_000)], False, id="more grains"),
         pytest.param([(heap_of(500_000), 500_000), (heap_of(600_000), 500_000)], False, id="calls in flight"),
         pytest.param([(heap_of(500_000), 500_000), (heap_of(800_000), 500_000)], True, id="churn leaves cycles"),
-        pytest.param([(heap_of(500_000), 500_000), (heap_of(500_000), 100_000)], True, id="idle grains leave cycles"),
+        pytest.param([(heap_of(500_000), 500_000), (heap_of(500_000), 100_000)], False, id="the large grains remain"),
         pytest.param(
             [(heap_of(500_000), 500_000), (heap_of(1_000, bytes_each=750_000), 1_000)],
             False,
@@ -53,19 +53,44 @@ def test_sustained_load_postpones_for_longer(durations_s, expected_s):
         pytest.param([(heap_of(0), 0)], False, id="no grains"),
     ],
 )
-def test_thaw_follows_growth_that_activations_do_not_explain(history, thaws):
+def test_growth_is_what_activations_do_not_explain(history, has_grown):
     baseline = Baseline.of(FIXED, heap_of(20_000), 20_000)
 
     for heap, activations in history:
         baseline = baseline.tightened(heap, activations)
 
-    assert (baseline.growth(*history[-1]) >= rules.THAW_GROWTH) == thaws
+    assert (baseline.growth(*history[-1]) >= 1.5) == has_grown
+
+
+@pytest.mark.parametrize(
+    ("found", "leaked_fraction", "thaws"),
+    [
+        (Findings(growth=1.0, thaw_s=0.1), 0.3, True),
+        (Findings(growth=1.1, thaw_s=5), 0.3, False),
+        (Findings(growth=1.3, thaw_s=5), 0.3, True),
+        (Findings(growth=1.9, thaw_s=0.1), 0.1, False),
+        (Findings(growth=2.0, thaw_s=0.1), 0, True),
+        (Findings(growth=3.9, thaw_s=1), 0, False),
+        (Findings(growth=4.0, thaw_s=1), 0, True),
+        (Findings(growth=50, thaw_s=5), 0, False),
+        (Findings(growth=1.5, thaw_s=5, freed_fraction=0.3), 0, True),
+        (Findings(growth=1.5, thaw_s=5, is_memory_low=True), 0, True),
+        (Findings(growth=1.1, thaw_s=5, is_memory_low=True), 0, False),
+    ],
+)
+def test_longer_thaw_needs_more_evidence(found, leaked_fraction, thaws):
+    assert rules.should_thaw(found, leaked_fraction, LeaseConfig()) == thaws
+
+
+@pytest.mark.parametrize(("available", "is_low"), [(300, False), (200, True), (None, True)])
+def test_memory_is_low_without_room_to_grow(available, is_low):
+    assert rules.is_memory_low(1_000, available) == is_low
 
 
 def test_baseline_from_a_burst_does_not_hide_later_garbage():
     baseline = Baseline.of(FIXED, heap_of(50_000), activations=10).tightened(heap_of(20_000), 20_000)
 
-    assert baseline.growth(heap_of(45_000), 20_000) >= rules.THAW_GROWTH
+    assert baseline.growth(heap_of(45_000), 20_000) >= 1.5
 
 
 def test_missing_measure_is_ignored():
