@@ -131,6 +131,13 @@ def _started(cluster: Cluster) -> Iterable[Sample]:
     return [({"kind": kind.name}, kind.started_count) for kind in _hosted(cluster)]
 
 
+def _saves_overdue(cluster: Cluster) -> Iterable[Sample]:
+    if (kind := next(iter(_hosted(cluster)), None)) is None:
+        return []
+    saves = kind.activator.write_behind
+    return [({}, 0.0 if saves is None else saves.overdue_s)]
+
+
 def _shed(cluster: Cluster) -> Iterable[Sample]:
     return [({"kind": kind.name}, kind.shed_count) for kind in _hosted(cluster)]
 
@@ -352,6 +359,14 @@ METRICS: Final = (
         "Active grains on this member",
         _activations,
         labels="kind",
+    ),
+    Metric(
+        "dbgrains_save_overdue_seconds",
+        Type.GAUGE,
+        "Time since the deadline of the oldest `save_later` that is not stored yet",
+        _saves_overdue,
+        unit="s",
+        alert="above 5 for a minute",
     ),
     Metric(
         "dbgrains_calls_shed",

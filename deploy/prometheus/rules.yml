@@ -119,6 +119,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.cluster }} keeps shedding calls: add members or database capacity"
+      - alert: DbgrainsSavesOverdue
+        expr: max by (cluster, namespace) (dbgrains_save_overdue_seconds) > 5
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "save_later is overdue in {{ $labels.cluster }}: check the database and CPU"
       - alert: DbgrainsBacklogOld
         expr: max by (cluster, namespace) (dbgrains_jobs_backlog_age_seconds) > 300
         for: 2m

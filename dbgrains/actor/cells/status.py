@@ -3,7 +3,7 @@
 The fields are independent of each other:
 
     handler       plain (0), ASYNC or MAY_WAIT: how turns are run. Set when the actor object is created
-    scheduling    idle (0), SCHEDULED or RUNNING, plus SYSTEM if system messages are queued
+    scheduling    idle (0), SCHEDULED, HELD or RUNNING, plus SYSTEM if system messages are queued
     lifecycle     a `Phase`, plus PARKED while the cell waits for its lease
     turn          the bits in OF_ONE_TURN, which are cleared when the turn ends
 
@@ -37,6 +37,8 @@ RUNNING: Final = 1 << 4
 """A turn is in progress, or a worker is between two turns of this cell."""
 SYSTEM: Final = 1 << 5
 """System messages are queued."""
+HELD: Final = 1 << 17
+"""The cell has left the ready queue without running its messages, for backpressure. A new message schedules it."""
 BUSY: Final = SCHEDULED | RUNNING
 """The cell will check its queues anyway, so it must not be scheduled again."""
 

@@ -479,7 +479,7 @@ class TurnCell(Cell):
         return MessageBatch(tuple(one._replace(sender=self._fenced_sender(one.sender)) for one in message.envelopes))
 
     def _may_shed(self, message: object) -> bool:
-        """True if `_try_shed` may reject `message`, so that its turn must not start inline."""
+        """True if `message` may be shed or held, so that its turn must not start inline."""
         return False
 
     def _may_start_or_park(self) -> bool:

@@ -25,6 +25,8 @@ class Load:
     """True if calls have recently missed their deadlines."""
     is_shedding: bool = False
     """True if requests must pass `Process._try_shed` before their turns."""
+    holds_calls: bool = False
+    """True if calls may have to wait for pending saves: see `activation/held_grains.py`."""
 
 
 @coroutine

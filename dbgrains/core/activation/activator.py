@@ -16,6 +16,7 @@ from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.actor.propagation import queued
 from dbgrains.core.activation.delivery import PROBE_HEADER, deliver, reject
+from dbgrains.core.activation.held_grains import HeldGrains
 from dbgrains.core.activation.hosted_kind import HostedKind
 from dbgrains.core.activation.lifecycle.activate import ActivationStarter, MigrationHooks
 from dbgrains.core.activation.lifecycle.collector import collect_idle
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ClusterConfig
     from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.protocols import ActivationClient, AroundJob, Outbound
+    from dbgrains.core.activation.protocols import ActivationClient, AroundJob, Outbound, PendingSaves
     from dbgrains.core.grains.kind import ClusterKind
     from dbgrains.interfaces.plugins import Activation, IdentityLookup
     from dbgrains.model.topology import Member
@@ -97,6 +98,7 @@ class Activator:
         self.config = config
         self.kinds: dict[str, HostedKind] = {kind.name: HostedKind(kind, self) for kind in kinds}
         self.shedder = LoadShedder(system, self.kinds.values())
+        self.held = HeldGrains(system)
         self.outbound = outbound
         self.chain_id = chain_id_of(system.id)
         self.next_call_number: Callable[[], int] = itertools.count(1).__next__
@@ -105,6 +107,8 @@ class Activator:
         """The number of activations, including those that are starting or stopping."""
 
         # The state of a member that leaves the cluster. See `close` and `lifecycle/drain.py`.
+        self.leaves_soon = False
+        """True from the request to stop. Pending saves then start regardless of their deadlines."""
         self.closed: str | None = None
         """The reason why this member activates no more grains; None while it does."""
         self._successor: Callable[[str, str], Member | None] | None = None
@@ -121,7 +125,7 @@ class Activator:
         # Optional hooks, which capabilities set later.
         self.around_job: AroundJob | None = None
         self.migration: MigrationHooks | None = None
-        self.write_behind: object = None
+        self.write_behind: PendingSaves | None = None
         """The member's `state.write_behind.WriteBehind`, once a grain has called `save_later`."""
 
         self.tasks = ActivationTasks(system.id)
@@ -397,6 +401,8 @@ class Activator:
         self.starting.cancel_claims()
         self.tasks.cancel()
         self._background.cancel()
+        if self.write_behind is not None:
+            await self.write_behind.close()
         await self.tasks.idle()
         await self._background.idle()
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict, defaultdict
 from dataclasses import dataclass
-from itertools import islice
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -71,6 +70,8 @@ class HostedKind:
         self.has_max_active = kind.max_active is not None
         self.active: dict[str, GrainCell] = OrderedDict() if self.has_max_active else {}
         """With `max_active`, least recently used first. Other kinds do not pay for that order."""
+        self.saving_for_eviction: set[GrainCell] = set()
+        """Active grains that are evicted once their pending saves are stored. They do not count toward `max_active`."""
         self.pending: dict[str, PendingActivation] = {}
         self.failures: dict[str, RecentFailure] = {}
         self.always_started_at: dict[str, float] = {}
@@ -153,11 +154,20 @@ class HostedKind:
     def eviction_candidate(self, newest: GrainCell) -> GrainCell | None:
         """One of the least recently used activations, preferably idle and without pending replies.
 
-        `newest` and always-running grains are never chosen.
+        `newest` and always-running grains are never chosen. Grains that are saving for their eviction move to the end
+        of the order, so that the next search need not pass them again.
         """
-        always = self.kind.always
-        others = (one for identity, one in self.active.items() if one is not newest and identity not in always)
-        oldest = islice(others, EVICTION_CANDIDATES)
+        oldest: list[GrainCell] = []
+        saving: list[str] = []
+        for identity, cell in self.active.items():
+            if cell in self.saving_for_eviction:
+                saving.append(identity)
+            elif cell is not newest and identity not in self.kind.always:
+                oldest.append(cell)
+                if len(oldest) == EVICTION_CANDIDATES:
+                    break
+        for identity in saving:
+            self.touch(identity)
         return min(oldest, key=lambda one: (one.has_pending_replies, not one.is_idle), default=None)
 
     # --- backoff --------------------------------------------------------------------------------------------

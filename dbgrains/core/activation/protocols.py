@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ClusterConfig
     from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.held_grains import HeldGrains
     from dbgrains.core.activation.lifecycle.lost_work import LostWork
     from dbgrains.core.activation.shedding import LoadShedder
     from dbgrains.core.activation.turns.turn import Turn
@@ -42,7 +43,9 @@ class ActivationHost(Protocol):
     around_job: AroundJob | None
     may_be_last: Callable[[str], bool]
     closed: str | None
-    write_behind: object
+    leaves_soon: bool
+    held: HeldGrains
+    write_behind: PendingSaves | None
 
     @property
     def starting(self) -> Starter: ...
@@ -58,6 +61,23 @@ class ActivationHost(Protocol):
     ) -> None: ...
 
 
+class PendingSaves(Protocol):
+    """The changes for which this member's grains have called `save_later`."""
+
+    @property
+    def overdue_s(self) -> float:
+        """The time since the earliest deadline that is still unmet, or 0."""
+
+    def save_soon(self, cell: GrainCell) -> None:
+        """Save a grain ahead of its deadline."""
+
+    async def start_all(self, until: float) -> None:
+        """Start all saves, as fast as the database accepts them. Returns early in an outage, or at `until`."""
+
+    async def close(self) -> None:
+        """Cancel the remaining writes."""
+
+
 class Starter(Protocol):
     def cell_started(self, cell: GrainCell) -> None: ...
     def cell_failed(self, cell: GrainCell, reason: BaseException) -> None: ...
@@ -67,6 +87,7 @@ class Starter(Protocol):
 class Stopper(Protocol):
     lost_work: LostWork
 
+    def deactivate_for_capacity(self, cell: GrainCell) -> None: ...
     def is_dropped(self, cell: GrainCell) -> bool: ...
     def keeps_draining(self, cell: GrainCell) -> bool: ...
     def try_queue_last_tick(self, cell: GrainCell) -> bool: ...

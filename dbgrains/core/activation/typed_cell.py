@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.actor.cells.status import APPLIED, APPLIED_IN_METHOD, ENDED, MAY_WAIT, RUNNING, STOPPED
+from dbgrains.actor.cells.status import APPLIED, APPLIED_IN_METHOD, ENDED, HELD, MAY_WAIT, RUNNING, STOPPED
 from dbgrains.actor.mailbox import NO_HEADERS, Mailbox, Queued
 from dbgrains.actor.mailbox.backpressure import WaitEntry
 from dbgrains.actor.messages import Started, Stopped, Stopping
@@ -254,6 +254,8 @@ class TypedCell(GrainCell):
             if method.oneway and isinstance(sender, ReplyTo) and type(sender) is not OnewaySender:
                 self._post_oneway(message, sender, headers)  # wraps the sender in a OnewaySender, and comes back here
                 return
+            if self._system._load.holds_calls and self._try_shed_before_hold((message, sender, headers, deadline)):
+                return
             if method.mode is TurnMode.FREE:
                 # A `@reentrant` call may start during any other method.
                 is_busy_or_can_wait = self._status >= MAY_WAIT
@@ -295,10 +297,14 @@ class TypedCell(GrainCell):
         self.hosted.overtaking.sample(self)
 
     def _may_shed(self, message: object) -> bool:
-        return self._activator.shedder.covers(self.identity, message)
+        return self._activator.held.covers(self) or self._activator.shedder.covers(self.identity, message)
 
     def _try_shed(self, item: Queued, waited_s: float = 0.0) -> bool:
         return self._activator.shedder.try_shed(self.hosted, self.identity, item, waited_s=waited_s)
+
+    def _try_shed_before_hold(self, item: Queued) -> bool:
+        held = self._activator.held
+        return self._system._load.is_shedding and held.covers(self) and self._try_shed(item, held.gauge.wait_s)
 
     def _expired(self, message: object, sender: Sender) -> None:
         self._activator.shedder.missed(self.identity, message)
@@ -346,6 +352,8 @@ class TypedCell(GrainCell):
             self.system.loop.call_soon(self.system.workers.schedule, self)
             return None
 
+        if (self._system._load.holds_calls or self._status & HELD) and self._activator.held.try_hold(self):
+            return None
         waiting_turn = super().drain()
         turns = self._running_turns  # created on demand, perhaps by a turn that has just run
         if turns is not None:

@@ -221,9 +221,12 @@ class CoreCluster(MessagingClient, GrainCalls):
     def prepare_to_leave(self) -> None:
         """Make health checks report that this process is about to leave, so that load balancers stop sending it work.
 
-        Nothing else changes before `shutdown`: the process still hosts grains, and makes and serves calls.
+        From now on, `save_later` does not wait for its deadline. Until `shutdown`, the process still hosts grains, and
+        makes and serves calls.
         """
         self._lifecycle.prepare_to_leave()
+        if self._node is not None:
+            self._node.activator.leaves_soon = True
 
     async def _abandon(self) -> None:
         """Stop immediately, as if the process had crashed: nothing is announced, and the provider releases nothing.

@@ -107,6 +107,7 @@ class LeaveProcedure:
         node = self._node
         self._deadline = node.clock.now() + node.config.shutdown_timeout_s
         if self._is_graceful:
+            node.activator.leaves_soon = True
             self.push("announcement", self._announce)
         else:
             await drop(node.activator, node.activator.closed or "the member stops without leaving")

@@ -22,7 +22,7 @@ from dbgrains import (
     reentrant,
     transaction,
 )
-from dbgrains.state.write_behind import SAVING_MAX
+from dbgrains.state.save_slots import SLOTS_MIN
 from dbgrains.testing import Simulation, Stage
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import on_memory_database, start_members
@@ -200,10 +200,10 @@ def test_outage_limits_the_attempts():
     async def scenario(cluster, database):
         writes = Writes(database)
         writes.fail_at = "request"
-        for number in range(2 * SAVING_MAX):
+        for number in range(2 * SLOTS_MIN):
             await cluster.grain(Diary, str(number)).add("a", within=1)
         await asyncio.sleep(3.9)
-        assert 0 < writes.count <= 3 * SAVING_MAX
+        assert 0 < writes.count <= 3 * SLOTS_MIN
         writes.fail_at = None
 
     with capture_logs() as logs:

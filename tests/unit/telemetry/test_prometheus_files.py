@@ -83,6 +83,7 @@ def test_alerts_fire_as_intended(tmp_path: Path):
         ),
         series('dbgrains_jobs_backlog_age_seconds{cluster="shop", instance="a"}', "0+60x15"),
         series('dbgrains_jobs_backlog_age_seconds{cluster="shop", instance="b"}', "200x15"),
+        series('dbgrains_save_overdue_seconds{cluster="shop", instance="a"}', "1x4 30x5"),
         series('dbgrains_calls_shed_total{cluster="shop", instance="a", kind="cart"}', "0+60x15"),
         series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="waiting"}', "9x9"),
         series('dbgrains_workflow_runs{cluster="shop", workflow="order.fulfil", state="blocked"}', "0 0 2x7"),
@@ -113,6 +114,10 @@ def test_alerts_fire_as_intended(tmp_path: Path):
             12,
             "4 jobs of shop name a method that no member has: see dbgrains doctor",
             severity="warning",
+        ),
+        alert("DbgrainsSavesOverdue", 4),
+        alert(
+            "DbgrainsSavesOverdue", 7, "save_later is overdue in shop: check the database and CPU", severity="warning"
         ),
         alert("DbgrainsCallsShed", 4),
         alert(

@@ -354,10 +354,10 @@ class ActivationStarter:
         limit = hosted.kind.max_active
         for item in pending.take_unexpired(self.now()):
             deliver(item, cell)
-        while limit is not None and len(hosted.active) > limit:
+        while limit is not None and len(hosted.active) - len(hosted.saving_for_eviction) > limit:
             if (victim := hosted.eviction_candidate(cell)) is None:
                 break
-            self._activator.stopping.deactivate_for_capacity(victim)
+            self._activator.stopping.evict(victim)
 
     def cell_failed(self, cell: GrainCell, reason: BaseException) -> None:
         """Called by a cell that could not start, before it stops.

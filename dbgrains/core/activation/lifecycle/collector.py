@@ -34,7 +34,12 @@ async def collect_idle(activator: Activator, hosted: HostedKind, idle_timeout_s:
         # A grain's last use was read from a clock that lags by up to `interval_s`. Allow for that, or it stops early.
         used_before = coarse.refresh() - idle_timeout_s - interval_s
         async for cell in paced(list(hosted.active.values()), SCANS_PER_STEP):
-            is_idle = cell.idle_since < used_before and cell.is_idle and not cell.has_pending_replies
+            is_idle = cell.idle_since < used_before + interval_s and cell.is_idle and not cell.has_pending_replies
             # A grain without a valid lease stays, because it could not save in `on_stopping`.
-            if is_idle and cell.may_act and cell.identity not in hosted.kind.always:
+            if not is_idle or not cell.may_act or cell.identity in hosted.kind.always:
+                continue
+            if activator.write_behind is not None and cell._has_unsaved_state:
+                # Save one scan ahead of the stop. A stopping grain could serve no calls while it retried the write.
+                activator.write_behind.save_soon(cell)
+            elif cell.idle_since < used_before:
                 activator.passivate(cell)

@@ -128,6 +128,15 @@ class ActivationStopper:
                 pending.drain_until = min(pending.drain_until, drain_until)
         cell.stop_cell()  # the cell asks `keeps_draining` before it stops
 
+    def evict(self, cell: GrainCell) -> None:
+        """Evict a grain for `max_active`. It saves first: a stopping grain serves no calls while it retries."""
+        saves = self._activator.write_behind
+        if saves is not None and cell._has_unsaved_state:
+            cell.hosted.saving_for_eviction.add(cell)
+            saves.save_soon(cell)  # which then calls `deactivate_for_capacity`
+        else:
+            self.deactivate_for_capacity(cell)
+
     def deactivate_for_capacity(self, cell: GrainCell) -> None:
         """Deactivate a grain for `max_active`, after the calls in its mailbox. Later calls go to the next activation.
 
@@ -176,6 +185,7 @@ class ActivationStopper:
         hosted, identity = cell.hosted, cell.identity
         if hosted.active.get(identity) is cell:
             del hosted.active[identity]
+            hosted.saving_for_eviction.discard(cell)
             self.count += 1
             hosted.pending[identity] = PendingActivation(hosted, identity, phase, cell)
         pending = hosted.pending_of(cell)

@@ -132,7 +132,9 @@ class _Drain:
     async def run(self) -> None:
         """Go through the stages. A grain is *stuck* if it has been starting or stopping for a whole stage."""
         activator, schedule = self._activator, self._schedule
-        # 1. Let grains finish the calls that they have accepted.
+        # 1. Save in bulk, after which most grains stop without a turn. Let grains finish their accepted calls.
+        if activator.write_behind is not None and activator.leaves_soon:
+            await activator.write_behind.start_all(schedule.replies_until)
         await self._stop_grains(schedule.replies_until)
 
         # 2. Cancel stuck methods, so that their grains still have time to save and to run `on_stopping`.

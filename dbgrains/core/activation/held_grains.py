@@ -1,0 +1,76 @@
+"""Backpressure for `save_later`: while a member's saves are behind, outside calls to their kinds wait for their turns.
+
+The calls stay in their mailboxes, so their order, limits and timeouts are the usual ones. Only the grain is *held*: it
+leaves the ready queue without a turn. Any new message schedules it again, and it then runs if that message may not
+wait. So no nested call or hook waits behind a held call. `state/write_behind` decides when to hold and to release.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.actor.cells.status import BLOCKED, BUSY, ENDED, HELD, SCHEDULED, SYSTEM
+from dbgrains.actor.process import is_abandoned
+from dbgrains.core.activation.shedding import QueueGauge, is_sheddable
+from dbgrains.core.grains.method import CallMessage
+
+if TYPE_CHECKING:
+    from dbgrains.actor.system import ActorSystem
+    from dbgrains.core.activation.activation import GrainCell
+
+CALLS_MAX: Final = 32
+"""A grain with more queued calls runs them, because together they cause only one save."""
+
+
+class HeldGrains:
+    def __init__(self, system: ActorSystem) -> None:
+        self._load = system._load
+        self._now = system.now
+        self._is_holding = False
+        self._cells: OrderedDict[GrainCell, None] = OrderedDict()
+        self._released_count = 0
+        self.gauge = QueueGauge(lambda: (len(self._cells), self._released_count))
+
+    def covers(self, cell: GrainCell) -> bool:
+        return self._is_holding and bool(cell.hosted.states_saved_later)
+
+    def set_holding(self, is_holding: bool) -> None:
+        """Call this periodically, because it also measures how long grains wait."""
+        self.gauge.sample(self._now())
+        if is_holding != self._is_holding:
+            self._is_holding = self._load.holds_calls = is_holding
+            self.release(len(self._cells))
+
+    def try_hold(self, cell: GrainCell) -> bool:
+        """Called when a worker takes `cell` from the ready queue. True means that it must not run."""
+        was_released = cell._status & HELD and cell not in self._cells
+        if was_released or not self.covers(cell) or not _has_only_outside_calls(cell):
+            cell._status &= ~HELD
+            self._cells.pop(cell, None)
+            return False
+        cell._status = cell._status & ~SCHEDULED | HELD
+        self._cells[cell] = None
+        return True
+
+    def release(self, count: int) -> None:
+        """Let the first `count` grains run. Those whose callers have all timed out do not count."""
+        while self._cells and count > 0:
+            cell, _ = self._cells.popitem(last=False)
+            if any(not is_abandoned(sender, deadline, self._now()) for _, sender, _, deadline in cell.box or ()):
+                count -= 1
+                self._released_count += 1
+            if not cell._status & (BUSY | ENDED):
+                cell._schedule()
+
+
+def _has_only_outside_calls(cell: GrainCell) -> bool:
+    if cell._status & (SYSTEM | BLOCKED) or cell.hosted.active.get(cell.identity) is not cell:
+        return False
+    has_callbacks = cell._rare is not None and cell._rare.urgent
+    if has_callbacks or cell.has_interleaved_methods or not cell.box or len(cell.box) > CALLS_MAX or cell.is_full:
+        return False
+    return all(
+        isinstance(call, CallMessage) and is_sheddable(call.method, sender, headers)
+        for call, sender, headers, _ in cell.box
+    )
