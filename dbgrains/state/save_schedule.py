@@ -16,8 +16,8 @@ T = TypeVar("T")
 TICK_S: Final = 0.1
 """The resolution of the schedule. Saves of the same tick start together, so that the store can batch them."""
 
-ASSUMED_PER_S: Final = 4_000
-"""The rate of saves until it has been measured."""
+ASSUMED_PER_S: Final = 1_000
+"""The rate of saves until it has been measured. It is low, so that this happens before a large backlog is due."""
 
 SMOOTHING_S: Final = 1.0
 """The time constant of the rate's moving average."""

@@ -201,8 +201,8 @@ def test_outage_limits_the_attempts():
         writes = Writes(database)
         writes.fail_at = "request"
         for number in range(2 * SLOTS_MIN):
-            await cluster.grain(Diary, str(number)).add("a", within=1)
-        await asyncio.sleep(3.9)
+            await cluster.grain(Diary, str(number)).add("a", within=0)
+        await asyncio.sleep(2.9)
         assert 0 < writes.count <= 3 * SLOTS_MIN
         writes.fail_at = None
 

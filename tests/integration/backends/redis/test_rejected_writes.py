@@ -17,12 +17,13 @@ from dbgrains import (
     LeaseConfig,
     RedisIdentityStorage,
     RedisProvider,
+    State,
 )
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
 from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseCode, ReassertCode, SaveCode
-from dbgrains.testing.redis_server import Redis62, RedisServer
+from dbgrains.testing.redis_server import EmbeddedRedis, Redis62, RedisServer
 from tests.integration.support.redis_storage import storage_on
 from tests.support.claims import generation_of
 from tests.support.redis_servers import ALL_SERVERS
@@ -159,3 +160,29 @@ async def answers(basket: Basket) -> bool:
     except DbgrainsError:
         return False
     return True
+
+
+class Page(Grain):
+    views = State(int, default=0)
+
+    async def view(self) -> int:
+        self.views.value += 1
+        self.views.save_later(within=0)
+        return self.views.value
+
+    async def delete(self) -> None:
+        await self.forget()
+
+
+async def test_evicted_grain_with_a_pending_save_is_usable_while_redis_is_full():
+    async with (
+        EmbeddedRedis(skip_quarantine=True) as redis,
+        Cluster("site", kinds=[Page.kind(max_active=1)], redis=redis.url) as cluster,
+    ):
+        pages = [cluster.grain(Page, name) for name in "abc"]
+        await pages[0].view()
+        redis.command("CONFIG", "SET", "maxmemory", "1")
+        assert [await page.view() for page in pages] == [2, 1, 1]
+        await pages[1].delete()
+        assert [await page.view() for page in pages] == [3, 1, 2]
+        redis.command("CONFIG", "SET", "maxmemory", "0")
