@@ -174,7 +174,8 @@ async def serve(
     _check_arguments(cluster, until)
     asked = asyncio.Event()
     _decide_hard_fence(cluster)
-    signals = Signals(asked, 0.0 if until is None else cluster.config.shutdown_timeout_s, is_worker=is_worker)
+    application_s = 0.0 if until is None else cluster.config.shutdown_timeout_s
+    signals = Signals(asked, application_s, is_worker=is_worker, on_signal=cluster._start_pending_saves)
     with signals:
         signalled = new_task(asked.wait())
         if not await _join_unless_stopped(cluster, signalled):
@@ -258,7 +259,15 @@ class Signals:
 
     NUMBERS = (signal.SIGTERM, signal.SIGINT)
 
-    def __init__(self, asked: asyncio.Event, application_s: float = 0.0, *, is_worker: bool = False) -> None:
+    def __init__(
+        self,
+        asked: asyncio.Event,
+        application_s: float = 0.0,
+        *,
+        is_worker: bool = False,
+        on_signal: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_signal = on_signal
         self.has_received = False
         self._is_worker = is_worker
         self._asked = asked
@@ -285,6 +294,7 @@ class Signals:
         """Start the graceful shutdown, or let the application stop first. A signal during the shutdown exits."""
         name = signal.Signals(number).name
         self.has_received = True
+        self._on_signal()
         if self._asked.is_set():
             if self._is_worker:
                 return

@@ -225,6 +225,10 @@ class CoreCluster(MessagingClient, GrainCalls):
         makes and serves calls.
         """
         self._lifecycle.prepare_to_leave()
+        self._start_pending_saves()
+
+    def _start_pending_saves(self) -> None:
+        """Stop waiting for the deadlines of `save_later`: a supervisor may kill this process before it has left."""
         if self._node is not None:
             self._node.activator.leaves_soon = True
 
