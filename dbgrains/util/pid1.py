@@ -13,7 +13,7 @@ from typing import NoReturn
 
 
 def exit_on_sigterm() -> None:
-    """As PID 1, exit with 143 on SIGTERM, until another handler is installed. Call this from the main thread."""
+    """Make PID 1 exit with 143 on SIGTERM, until another handler is installed. Call this from the main thread."""
     if os.getpid() == 1 and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, default_action)
 
@@ -25,7 +25,7 @@ def default_action(number: int, _: FrameType | None) -> NoReturn:
 
 
 def exit_on_sigalrm() -> None:
-    """As PID 1, exit with 14 on SIGALRM. `signal.getsignal` still reports the default action.
+    """Make PID 1 exit with 14 on SIGALRM. `signal.getsignal` still reports the default action.
 
     A Python handler cannot run while C code hangs. So the handler is libc's `_exit`, which gets the signal's number as
     the exit code.
