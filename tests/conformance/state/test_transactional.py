@@ -132,7 +132,7 @@ class Ledger(Grain, transactional=True):
             raise GrainError("try again")
 
     async def entry(self, key: int) -> Entry:
-        return await self.entries.get(key, Entry(0))
+        return await self.entries.get(key) or Entry(0)
 
     async def view(self) -> Model:
         entries = {key: entry async for key, entry in self.entries.items()}

@@ -144,6 +144,7 @@ def requests(member: Cluster, client: Cluster, actor: PID) -> Iterator[Row]:
         ("request", (watcher.run_id, ticket)),
         *((method, (ticket,)) for method in ("adopt_numbers", "confirm", "release")),
         ("wake", ()),
+        ("oldest_holders", ()),
         ("audit", ("",)),
     ):
         yield Row("@place/dbgrains.limit/carrier", LimitGrain.contract().methods[method].call(arguments), MEMBERS)

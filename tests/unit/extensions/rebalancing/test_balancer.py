@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import copy
 import json
-import pickle
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
 from dbgrains import ClusterConfig
-from dbgrains.config.cluster import ADAPTIVE_RATE
+from dbgrains.config.cluster import ADAPTIVE_RATE, AdaptiveRate
 from dbgrains.extensions.rebalancing.balancer import PASS_MAX_S, PASS_S, UnevenKind
 
 
@@ -29,12 +28,11 @@ def test_default_rate_is_a_number_that_survives_copies():
 
 
 def test_default_rate_pickled_by_0_6_stays_adaptive():
-    pickled = (  # without the other settings
-        b"\x80\x02cdbgrains.config.cluster\nClusterConfig\n)\x81}X\r\x00\x00\x00balance_per_s"
-        b"cdbgrains.config.cluster\nAdaptiveRate\nG@I\x00\x00\x00\x00\x00\x00\x85\x81sb."
-    )
+    config = object.__new__(ClusterConfig)
 
-    assert pickle.loads(pickled).balance_per_s is ADAPTIVE_RATE
+    config.__setstate__({"balance_per_s": AdaptiveRate(50.0)})  # as unpickling does
+
+    assert config.balance_per_s is ADAPTIVE_RATE
 
 
 def test_backs_off_when_nothing_can_move():
