@@ -65,6 +65,9 @@ class SaveSchedule(Generic[T]):
             del self._due_in[tick], self._ticks[bisect_left(self._ticks, tick)]
         return tick * TICK_S
 
+    def deadline_of(self, grain: T) -> float:
+        return self._tick_of.get(grain, inf) * TICK_S
+
     @property
     def first_deadline(self) -> float:
         return self._ticks[0] * TICK_S if self._ticks else inf

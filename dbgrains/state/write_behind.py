@@ -113,11 +113,17 @@ class WriteBehind:
         oldest = min(self._schedule.first_deadline, min(self._unmet_deadlines.values(), default=inf))
         return max(self._now() - oldest, 0.0)
 
+    def has_saved_since(self, cell: GrainCell, asked_at: float) -> bool:
+        session = session_of(cell.actor.grain)
+        return session is None or self._unmet_deadlines.get(session, self._schedule.deadline_of(session)) > asked_at
+
     def save_soon(self, cell: GrainCell) -> None:
         session = session_of(cell.actor.grain)
-        if session is None or session in self._unmet_deadlines:
+        if session is None:
             return
-        if self._slots.free_count > 0 and cell in cell.hosted.saving_for_eviction:
+        if session in self._unmet_deadlines:
+            self._unmet_deadlines[session] = min(self._unmet_deadlines[session], self._now())
+        elif self._slots.free_count > 0 and cell in cell.hosted.saving_for_eviction:
             self._start(session)  # waiting for the next tick would take the kind far beyond `max_active`
         else:
             self.add(session, 0)
@@ -270,10 +276,10 @@ class WriteBehind:
 
 async def try_pending_saves(session: StateSession) -> Exception | None:
     """Save the grain's pending values in one write. If they are still pending, log the error and return it."""
-    if (changes := session.pending_changes()) is None:
+    if not session.has_pending_saves:
         return None
     try:
-        await session.save(changes)
+        await session.save_pending()
     except Exception as error:  # noqa: BLE001 - there is no caller to raise it to
         if session.has_pending_saves:  # otherwise a concurrent commit has stored them, or `forget` has discarded them
             context = session.context

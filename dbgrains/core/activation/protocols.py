@@ -71,6 +71,9 @@ class PendingSaves(Protocol):
     def save_soon(self, cell: GrainCell) -> None:
         """Save a grain ahead of its deadline."""
 
+    def has_saved_since(self, cell: GrainCell, asked_at: float) -> bool:
+        """True if the `save_soon` of that time has succeeded. Later changes may be pending."""
+
     async def start_all(self, until: float) -> None:
         """Start all saves, as fast as the database accepts them. Returns early in an outage, or at `until`."""
 

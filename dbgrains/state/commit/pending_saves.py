@@ -6,7 +6,7 @@ docs/design/transactions.md lists the races.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from typing import Any, Final
 
 from dbgrains.core.activation.turns.effects import record_effect
@@ -14,7 +14,7 @@ from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.errors import DbgrainsError, StateError, StorageUnavailableError
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.value_in_memory import Encoded, ValueInMemory
-from dbgrains.state.commit.value_save import SaveKind
+from dbgrains.state.commit.value_save import SaveKind, ValidForm
 
 CHECKED_BYTES_MAX: Final = 2_000
 """Up to this size, each `save_later` validates the value. A larger one is validated once per write, to save CPU."""
@@ -59,31 +59,43 @@ def _conflict_of(value: ValueInMemory[Any]) -> DbgrainsError | None:
     return None
 
 
-def pending_changes(values: Iterable[ValueInMemory[Any]], besides: Container[str] = ()) -> Changes | None:
-    """Encode the pending values, except those with the storage keys `besides`. None if there are none."""
+def pending_changes(values: Iterable[ValueInMemory[Any]], included_in: Changes | None = None) -> Changes | None:
+    """Encode the pending values that need a write, or return None. The caller holds the write lock.
+
+    Values that are `included_in` another write stay pending, because its method may not have finished changing them.
+    """
     merged: Changes | None = None
+    is_final = included_in is None
     for value in values:
-        if value.has_pending_save and value.storage_key not in besides:
-            encoded = _encode_pending(value)
-            save = value.new_save(value.current, SaveKind.MUTATION)
-            value.record_valid(save, encoded)
-            changes = value.changes(save, encoded)
-            if merged is None:
-                merged = changes
-            else:
-                merged.add(changes)
+        if not value.has_pending_save or (included_in is not None and value.storage_key in included_in.values):
+            continue
+        valid = _validate(value, is_final=is_final)
+        was_included = value.history.last_applied > value.history.last_requested
+        if was_included and value.is_stored(valid.payload) and value.session.in_doubt is None:
+            if is_final:
+                value.discard_pending_save()
+            continue
+        save = value.new_save(value.current, SaveKind.MUTATION)
+        save.stays_pending = not is_final
+        changes = value.changes(save, Encoded(valid.payload, valid.index_key, None))
+        if merged is None:
+            merged = changes
+        else:
+            merged.add(changes)
     return merged
 
 
-def _encode_pending(value: ValueInMemory[Any]) -> Encoded:
-    """An invalid value returns to its last valid form, because every retry would fail on it."""
+def _validate(value: ValueInMemory[Any], *, is_final: bool) -> ValidForm:
+    """Update and return the last valid form. If `is_final`, an invalid value returns to it, so retries can succeed."""
     valid = value.last_valid
     assert valid is not None
     # Usually nothing has changed since `save_later`, and a snapshot costs much less than another validation.
     if value.has_unchecked_changes or valid.payload is None or value.snapshot(value.current) != valid.payload:
         try:
-            return value.encode(value.current)
+            valid.payload, valid.index_key, _ = value.encode(value.current)
+            valid.number = value.history.last_started
         except Exception as error:  # noqa: BLE001 - the application's serializers may raise anything
-            value.report_invalid_changes(error)
-            value.restore_last_valid()
-    return Encoded(valid.payload, valid.index_key, None)
+            if is_final:
+                value.report_invalid_changes(error)
+                value.restore_last_valid()
+    return valid

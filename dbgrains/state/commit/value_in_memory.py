@@ -426,7 +426,7 @@ class ValueInMemory(Generic[T]):
         # A `save_later` that came after this save was meant for the object that has just been replaced.
         if history.last_requested > save.number and history.replacements != replacements_before:
             self.report_overwritten_changes()
-        if history.last_requested <= save.number:
+        if history.last_requested <= save.number and not save.stays_pending:
             self.last_valid = None
         if save.number >= history.last_failed:  # this save supersedes the failed one, so no rollback is needed
             history.last_failed = 0

@@ -70,6 +70,8 @@ class ValueSave(msgspec.Struct, Generic[T], eq=False):
     """True if a transaction or a `save_later` changed the value after it was read. Writing it would undo that."""
     is_rolled_back: bool = False
     """True if its transaction failed after the write was sent. The grain then sees the value from before it."""
+    stays_pending: bool = False
+    """True if another write only includes this value, whose `save_later` still covers later changes."""
 
     def is_included_in(self, number: int) -> bool:
         """True if the save with this number started later, and so includes this save's mutation."""

@@ -272,7 +272,7 @@ class StateWriter:
         for save in replacing:
             save.is_conflicting |= save.of.history.last_requested > save.number
         # These changes may depend on the pending values, so a crash must not keep them without those.
-        if (pending := pending_changes(self.values, besides=changes.values)) is not None:
+        if (pending := pending_changes(self.values, included_in=changes)) is not None:
             changes.include(pending)
         is_shared = any(save.of.storage_key in hosted.states_saved_later for save in replacing)
         return Replacement(self.context.running_turns) if is_shared else None

@@ -553,3 +553,63 @@ def test_random_concurrent_calls_lose_nothing(seed, number):
     assert len(found) == len(set(found))
     assert set(acknowledged) <= set(found)
     assert not [error for error in errors if "lost" in error]
+
+
+def test_due_save_does_not_undo_a_replacement_in_flight():
+    class Resetting(Diary):
+        @reentrant
+        async def reset(self) -> None:
+            await self.lines.save(["new"])
+
+    async def scenario(diary, writes):
+        await diary.add("old", 0.2)
+        writes.delay = 0.2
+        await diary.reset()
+        await asyncio.sleep(3)
+        assert await stored(diary) == ["new"]
+
+    assert with_diary(scenario, Resetting) == []
+
+
+@pytest.mark.parametrize("placeholder", ["draft", None])
+def test_method_can_finish_its_change_after_another_write(placeholder):
+    class Drafting(Diary):
+        async def draft(self) -> None:
+            lines = self.lines.value
+            self.lines.save_later(within=5)
+            lines.append(placeholder)
+            await self.count.save(1)
+            lines[-1] = "final"
+
+    async def scenario(diary, writes):
+        await diary.draft()
+        assert await stored(diary) == ["final"]
+
+    assert with_diary(scenario, Drafting) == []
+
+
+@pytest.mark.parametrize("within", [0, 60])
+def test_idle_timeout_stops_a_grain_that_keeps_changing_itself(within):
+    counts = []
+
+    class Ticking(Diary):
+        async def on_started(self) -> None:
+            self.task = asyncio.create_task(self._tick())
+
+        async def _tick(self):
+            while True:
+                await asyncio.sleep(0.02)
+                await self.add("tick", within)
+
+        async def on_stopping(self) -> None:
+            self.task.cancel()
+            counts.append(self.count.value)
+
+    async def scenario(cluster, database):
+        Writes(database).delay = 0.02
+        diary = cluster.grain(Ticking, "ada")
+        await diary.read()
+        await asyncio.sleep(6)
+        assert counts == [len(await diary.read())]
+
+    on_memory_database(scenario, Ticking.kind(idle_timeout_s=4))

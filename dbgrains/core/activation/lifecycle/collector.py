@@ -28,18 +28,25 @@ async def collect_idle(activator: Activator, hosted: HostedKind, idle_timeout_s:
     coarse = activator.system.coarse
     interval_s = min(SCAN_INTERVAL_MAX_S, max(SCAN_INTERVAL_MIN_S, idle_timeout_s / SCANS_PER_TIMEOUT))
     coarse.refresh()
+    asked_at: dict[str, float] = {}  # when each idle grain with pending saves was asked to save
     while True:
         # Without jitter, a grain with a periodic timer could be busy during every scan.
         await asyncio.sleep(interval_s * activator.system.random.uniform(0.5, 1.0))
         # A grain's last use was read from a clock that lags by up to `interval_s`. Allow for that, or it stops early.
         used_before = coarse.refresh() - idle_timeout_s - interval_s
+        asked_before, asked_at = asked_at, {}
         async for cell in paced(list(hosted.active.values()), SCANS_PER_STEP):
             is_idle = cell.idle_since < used_before + interval_s and cell.is_idle and not cell.has_pending_replies
             # A grain without a valid lease stays, because it could not save in `on_stopping`.
             if not is_idle or not cell.may_act or cell.identity in hosted.kind.always:
                 continue
-            if activator.write_behind is not None and cell._has_unsaved_state:
+            if (saves := activator.write_behind) is not None and cell._has_unsaved_state:
                 # Save one scan ahead of the stop. A stopping grain could serve no calls while it retried the write.
-                activator.write_behind.save_soon(cell)
-            elif cell.idle_since < used_before:
+                # One success is enough, because a grain with a timer may always have newer changes.
+                if cell.identity not in asked_before:
+                    saves.save_soon(cell)
+                asked_at[cell.identity] = asked_before.get(cell.identity, activator.system.clock.now())
+                if not saves.has_saved_since(cell, asked_at[cell.identity]):
+                    continue
+            if cell.idle_since < used_before:
                 activator.passivate(cell)
