@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.actor.cells.status import BLOCKED, BUSY, ENDED, HELD, SCHEDULED, SYSTEM
 from dbgrains.actor.process import is_abandoned
 from dbgrains.core.activation.shedding import QueueGauge, is_sheddable
+from dbgrains.core.activation.turns.call_chain import calls_in
 from dbgrains.core.grains.method import CallMessage
 
 if TYPE_CHECKING:
@@ -29,17 +30,24 @@ class HeldGrains:
         self._now = system.now
         self._is_holding = False
         self._cells: OrderedDict[GrainCell, None] = OrderedDict()
+        self._calling_kinds: set[str] = set()
         self._released_count = 0
         self.gauge = QueueGauge(lambda: (len(self._cells), self._released_count))
 
     def covers(self, cell: GrainCell) -> bool:
-        return self._is_holding and bool(cell.hosted.states_saved_later)
+        return self._is_holding and (bool(cell.hosted.states_saved_later) or cell.hosted.name in self._calling_kinds)
+
+    def record_change(self, cell: GrainCell) -> None:
+        """Called for a `save_later` while calls are held. A nested call cannot wait, so hold the kind that began it."""
+        if calls := calls_in(cell.headers):
+            self._calling_kinds.add(calls[0].partition("/")[0])
 
     def set_holding(self, is_holding: bool) -> None:
         """Call this periodically, because it also measures how long grains wait."""
         self.gauge.sample(self._now())
         if is_holding != self._is_holding:
             self._is_holding = self._load.holds_calls = is_holding
+            self._calling_kinds.clear()
             self.release(len(self._cells))
 
     def try_hold(self, cell: GrainCell) -> bool:

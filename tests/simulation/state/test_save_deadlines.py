@@ -80,22 +80,25 @@ async def change(cluster, count, within, cls=Sensor):
 
 
 @pytest.mark.parametrize(("write_s", "is_behind"), [(0.002, False), (0.02, True)])
-def test_callers_are_slowed_down_only_to_keep_the_deadline(write_s, is_behind):
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_callers_are_slowed_down_only_to_keep_the_deadline(write_s, is_behind, is_nested):
     async def scenario(cluster, database):
         Disk(database, write_s)
         names, waits, lags, until = map(str, itertools.count()), [], [], now() + 8
 
         async def feed():
             while now() < until:
-                waits.append(await duration_of(cluster.grain(Sensor, next(names)).record()))
+                name = next(names)
+                call = cluster.grain(Hub, name).record(name) if is_nested else cluster.grain(Sensor, name).record()
+                waits.append(await duration_of(call))
                 lags.append(overdue_s(cluster))
                 await asyncio.sleep(0.1)
 
         await asyncio.gather(*(feed() for _ in range(10)))
-        assert max(lags) < 2
+        assert max(lags) < (2.2 if is_nested else 2)  # the member first has to see which kind makes the calls
         assert (max(waits) > 0.05) is is_behind
 
-    on_memory_database(scenario, Sensor)
+    on_memory_database(scenario, Sensor, Hub)
 
 
 def test_saves_start_early_if_they_would_be_late():
