@@ -26,6 +26,7 @@ from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Ticket
 
 if TYPE_CHECKING:
+    from dbgrains.model.topology import Topology
     from dbgrains.workflows.runs.run_grain import RunGrain
 
 GRANTS_MAX: Final = 100
@@ -69,6 +70,9 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
         self._unhosted_since_us = 0
         self._scan_from = ""
         """All tickets before this key are of those workflows, so that each release need not read them again."""
+        self._topology: Topology | None = None
+        self._unhosted_grants: set[str] = set()
+        """The keys of the unconfirmed tickets whose runs have no host in that topology."""
 
     @internal
     @transaction
@@ -107,6 +111,20 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
             await self.holders.remove(ticket.key)
             self.usage.value.release(ticket, self._now_us)
         await self._advance()
+
+    @internal
+    @idempotent
+    @transaction
+    async def may_enter(self, ticket: Ticket) -> bool:
+        """False if a late grant would exceed the rate. It is then sent again. Members of 0.6.0 lack this method."""
+        await self._follow_topology()
+        due_us = self.usage.value.earliest_entry_us(ticket, self._unhosted_grants)
+        now_us = self._now_us
+        if due_us <= now_us or (holder := await self.holders.get(ticket.key)) is None:
+            return True
+        delay_us = SECOND_US if due_us == NEVER_US else due_us - now_us
+        await self.outbox.call_later(delay_us / SECOND_US, self._run_of(holder).grant, ticket)
+        return False
 
     @internal
     @transaction
@@ -181,9 +199,7 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
 
         A run that no member hosts could neither use nor return a slot. It is passed over, and keeps its place.
         """
-        hosts_of = core_cluster(self.context.system).member_list.topology.hosting
-        if any(map(hosts_of, self._unhosted)):
-            self._unhosted, self._scan_from = set(), ""
+        hosts_of = (await self._follow_topology()).hosting
         usage, sent, skipped = self.usage.value, 0, 0
         async for key, request in self.waiting.items(self._scan_from):
             if not hosts_of(workflow := RunName.parse(request.run_id).kind):
@@ -195,7 +211,9 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
                 if (skipped := skipped + 1) == SKIPS_MAX:
                     return now_us
                 continue
-            due_us = max(usage.earliest_grant_us(request.ticket), now_us)
+            due_us = max(usage.earliest_grant_us(request.ticket, self._unhosted_grants), now_us)
+            if due_us == NEVER_US and usage.has_slot_for(request.ticket):
+                return now_us + RECHECK_MIN_US  # it waits for a confirmation, which a crashed service never sends
             if due_us > now_us or sent == GRANTS_MAX:
                 return min(due_us, self._recheck_us(now_us)) if self._unhosted else due_us
             usage.grant(request.ticket, now_us)
@@ -206,13 +224,33 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
         is_empty = not self._unhosted or await anext(self.waiting.items(), None) is None
         return None if is_empty else self._recheck_us(now_us)
 
+    async def _follow_topology(self) -> Topology:
+        """Update `_unhosted_grants`, and resend the grants if their host may be back: their jobs have backed off."""
+        topology = core_cluster(self.context.system).member_list.topology
+        if topology is not self._topology:
+            unconfirmed = self.usage.value.unconfirmed
+            before = unconfirmed if self._topology is None else self._unhosted_grants
+            holders = [await self.holders.get(key) for key in sorted(unconfirmed)]
+            self._unhosted_grants = {
+                one.ticket.key for one in holders if one and not topology.hosting(RunName.parse(one.run_id).kind)
+            }
+            self._topology = topology
+            has_new_host = any(map(topology.hosting, self._unhosted))
+            if has_new_host:
+                self._unhosted, self._scan_from = set(), ""
+            if (has_new_host and self.usage.value.has_holders) or before - self._unhosted_grants:
+                await self.outbox.call(self.audit)
+        return topology
+
     def _recheck_us(self, now_us: int) -> int:
         return now_us + min(max(RECHECK_MIN_US, (now_us - self._unhosted_since_us) // 10), RECHECK_MAX_US)
 
     async def _send_grant(self, request: Request) -> None:
+        await self.outbox.call(self._run_of(request).grant, request.ticket)
+
+    def _run_of(self, request: Request) -> RunGrain:
         name = RunName.parse(request.run_id)
-        run = self.context.cluster.grain(self._run_class(name.kind), name.identity)
-        await self.outbox.call(run.grant, request.ticket)
+        return self.context.cluster.grain(self._run_class(name.kind), name.identity)
 
     async def _schedule_audit(self) -> None:
         """Audits are rarer if there are many holders, or if they stay for long."""

@@ -3,10 +3,14 @@
 Spacing the grants does not suffice for a rate: those that an outage has delayed would all arrive together. So a rate of
 five also allows only five grants that are unconfirmed, or were confirmed in the last second. A run confirms after it
 has entered, so no second has more than five entries, however late the grants arrive.
+
+A grant to a run that no member hosts is not counted, or a crashed service would stop all others. So a run asks again
+before it uses a grant that may be older than its member; see `earliest_entry_us`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Set
 from math import ceil
 from typing import Final
 
@@ -51,17 +55,26 @@ class Usage(msgspec.Struct, omit_defaults=True):
     def has_slot_for(self, ticket: Ticket) -> bool:
         return not ticket.concurrency or self.slots_taken < self.concurrency
 
-    def earliest_grant_us(self, ticket: Ticket) -> int:
-        """`NEVER_US` if the ticket must wait for a release or a confirmation."""
+    def earliest_grant_us(self, ticket: Ticket, unhosted: Set[str] = frozenset()) -> int:
+        """`NEVER_US` if the ticket must wait for a release or a confirmation. `unhosted` has keys of tickets."""
         if not self.has_slot_for(ticket):
             return NEVER_US
         if not ticket.per_second:
             return 0
-        allowed = ceil(self.per_second) - len(self.unconfirmed)
+        in_flight = len(self.unconfirmed) - len(self.unconfirmed & unhosted)
+        return max(self._rate_allows_us(in_flight), self.paced_us + self._interval_us)
+
+    def earliest_entry_us(self, ticket: Ticket, unhosted: Set[str]) -> int:
+        """When a granted ticket fits the rate. Later tickets go first, because their runs may enter without asking."""
+        if (key := ticket.key) in unhosted:
+            return NEVER_US
+        return self._rate_allows_us(sum(other > key for other in self.unconfirmed - unhosted))
+
+    def _rate_allows_us(self, in_flight: int) -> int:
+        allowed = ceil(self.per_second) - in_flight
         if allowed <= 0:
             return NEVER_US
-        window_end_us = self.confirmed_us[-allowed] + self._window_us if len(self.confirmed_us) >= allowed else 0
-        return max(window_end_us, self.paced_us + self._interval_us)
+        return self.confirmed_us[-allowed] + self._window_us if len(self.confirmed_us) >= allowed else 0
 
     def grant(self, ticket: Ticket, now_us: int) -> None:
         self.granted_us = now_us

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, get_args
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import FencedError, IdentityRefusedError, Outcome
 from dbgrains.reminders.calls import names_of_parameters
+from dbgrains.reminders.schedule import NEVER_US
 from dbgrains.serialization.references import in_name_of
 from dbgrains.workflows.records import AttemptOutcome, EndState
 from dbgrains.workflows.replay.execution import Execution, require_execution
@@ -65,6 +66,8 @@ class WorkflowHost:
         self._keep, self._keep_failed = keep, keep_failed
         self.deployment = deployment
         """Identifies this start of the member. A run that is blocked under another ID may find fixed code here."""
+        self.started_us = NEVER_US
+        """The time of that start, on the database's clock."""
         # Counters for metrics. No attempt ends as "rerun": that outcome only replaces a stored one later.
         self.ended_runs: dict[EndState, int] = dict.fromkeys(get_args(EndState), 0)
         self.ended_attempts: dict[AttemptOutcome, int] = {one: 0 for one in get_args(AttemptOutcome) if one != "rerun"}

@@ -77,7 +77,9 @@ class Workflows:
             self._tasks.spawn(self._check_runs(CHECK_S), "dbgrains workflows")
             for name, host in self.hosts.items():
                 host.write_watch = _write_watch(cluster, name)
-                intake = REMINDERS.for_system(cluster.system).intake
+                reminders = REMINDERS.for_system(cluster.system)
+                host.started_us = reminders.store.now_us
+                intake = reminders.intake
                 intake.longest_waits[name] = host.limits.longest_wait_s
                 intake.runs_max[name] = host.limits.runs_max
                 self._tasks.spawn(_resume_runs(cluster, name), "dbgrains resumed runs")

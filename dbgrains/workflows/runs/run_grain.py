@@ -247,6 +247,8 @@ class RunGrain(StoredRun):
 
         The limit's grain sends this call as a job, which may arrive late or twice. So the run may have stopped waiting.
         """
+        if not await self._fits_rate(ticket):
+            return
         async with self._deduplicating():
             current = await self._driver.grant(ticket)
             record = self._store.record  # it still has its tickets if a member of 0.5.0 has ended the run
@@ -320,6 +322,15 @@ class RunGrain(StoredRun):
         return tuple(
             one.id if cluster.config.access is None or one.kind == self._cell.kind else one.kind for one in names
         )
+
+    async def _fits_rate(self, ticket: Ticket) -> bool:
+        """While no member hosted this run, the limit may have given its share of the rate to other runs."""
+        if not ticket.per_second or ticket.since_us > self._host.started_us or ticket not in self._store.record.tickets:
+            return True
+        if not all_run(core_cluster(self._cell.system).member_list.topology.members, (0, 7)):
+            return True
+        timeout_s = self._store.reminders.call_timeout_s
+        return await self._cell.cluster.grain(LimitGrain, ticket.limit, timeout=timeout_s).may_enter(ticket)
 
     async def _report_to_limit(self, ticket: Ticket, current: Ticket, *, is_in_block: bool) -> None:
         """Respond to the grant of `ticket`. `current` has the `concurrency` and `per_second` of today's code."""

@@ -159,3 +159,31 @@ async def test_access_policy_covers_runs(join, name, expected):
             allowed.remove(what)
 
     assert allowed == expected
+
+
+class Press(Grain, kind="order"):
+    @workflow
+    async def fulfil(self) -> None:
+        async with workflow.limit("press", concurrency=2):
+            await workflow.wait("printed")
+
+
+class Payslip(Press, kind="payslip"): ...
+
+
+async def test_access_policy_hides_limit_holders_of_other_workflows(join):
+    member = await join("member.shop", kinds=[Press, Payslip], config=ClusterConfig(access=POLICY))
+    client = await join("hook.shop", client=True)
+    holders = [await member.grain(cls, "ada").fulfil.start() for cls in (Payslip, Press)]
+
+    async def have_entered():
+        return all([(status := await run.status()).state == "waiting" and not status.problem for run in holders])
+
+    async def shown():
+        return (await waiter.status()).limit_holders
+
+    await until(have_entered)
+    waiter = await client.grain(Press, "bob").fulfil.start()
+    await until(shown)
+
+    assert set(await shown()) == {"payslip.fulfil", holders[1].id}

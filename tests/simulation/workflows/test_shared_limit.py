@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
+from dbgrains import Grain, Reminders, workflow
 from dbgrains.testing import virtual_clock
+from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.workflows.operations.history import read_history
 from tests.released.programs._mail import Newsletter, Order, mail_services, sent, start
 
@@ -50,3 +52,59 @@ def test_a_waiting_run_names_the_holders_and_other_numbers_are_logged(caplog):
             assert "limit='mail' change='concurrency from 2 to 10'" in caplog.text
 
     virtual_clock.run(scenario())
+
+
+entries = []
+
+
+async def enter(name: str) -> None:
+    entries.append((name, Receipt.SIM.now))
+
+
+class Receipt(Grain):
+    SIM: Simulation
+
+    @workflow
+    async def send(self, concurrency: int | None, per_second: float) -> None:
+        async with workflow.limit("mail", concurrency=concurrency, per_second=per_second):
+            await workflow.step("send", enter, self.context.identity)
+
+
+class Offer(Receipt): ...
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "count", "window_s"), [pytest.param(None, 1, 30, marks=pytest.mark.slow), (20, 2, 1)]
+)
+def test_grants_to_a_crashed_service_neither_stall_nor_exceed_a_rate(seed, concurrency, count, window_s):
+    offers, receipts = [f"offer {n}" for n in range(4 * count)], [f"receipt {n}" for n in range(3 * count)]
+    kinds = [Receipt]
+
+    async def scenario(sim):
+        async def send(cls, names):
+            for name in names:
+                await shop.process.run(shop.cluster.grain(cls, name).send.start(concurrency, count / window_s))
+
+        entries.clear()
+        Receipt.SIM = sim
+        await sim.open_database()
+        shop = await sim.add_member("shop")
+        kinds[:] = [Offer]
+        marketing = await sim.add_member("marketing")
+        await asyncio.sleep(5)
+        await send(Offer, offers)
+        await sim.until(lambda: entries)
+        await asyncio.sleep(window_s / count - 0.2)  # the next grant is sent before the crash is noticed
+        marketing.crash()
+        await asyncio.sleep(150)  # the jobs of the grants back off
+
+        await send(Receipt, receipts)
+        await sim.until(lambda: entries[-1][0] in receipts, timeout_s=15)
+        await sim.add_member("marketing")
+        await sim.until(lambda: len(entries) == len(offers + receipts), timeout_s=15 + 6 * window_s)
+
+    Simulation(Stage(kinds=lambda sim: list(kinds), extensions=lambda sim: [Reminders()]), seed=seed).run(scenario)
+
+    names, times = zip(*entries, strict=True)
+    assert sorted(names) == sorted(offers + receipts)
+    assert min(later - earlier for earlier, later in zip(times, times[count:], strict=False)) > 0.99 * window_s

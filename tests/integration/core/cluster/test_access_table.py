@@ -142,7 +142,7 @@ def requests(member: Cluster, client: Cluster, actor: PID) -> Iterator[Row]:
         yield Row(run, RUN[method].call(arguments), allowed)
     for method, arguments in (
         ("request", (watcher.run_id, ticket)),
-        *((method, (ticket,)) for method in ("adopt_numbers", "confirm", "release")),
+        *((method, (ticket,)) for method in ("adopt_numbers", "confirm", "release", "may_enter")),
         ("wake", ()),
         ("oldest_holders", ()),
         ("audit", ("",)),
