@@ -25,9 +25,10 @@ PYTHON_SENSITIVE = [
     "tests/unit/serialization/test_forward_references.py",
     "tests/unit/serialization/test_type_aliases.py",
     "tests/unit/state/test_declaration.py",
+    "tests/unit/state/test_transactional.py",
     "tests/unit/workflows",
 ]
-"""The tests of what changes between Python versions: annotations, bytecode and asyncio's internals."""
+"""The tests of what changes between Python versions: annotations, bytecode, reference counts and asyncio."""
 DEPENDENCY_SENSITIVE = [
     "tests/conformance/core/membership/test_registry_providers.py",
     "tests/conformance/state/test_store.py::TestStatesInValkey",
