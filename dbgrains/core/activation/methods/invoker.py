@@ -109,7 +109,7 @@ class GrainActor:
         except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
             return self._fail_call(context, method, error)
 
-    async def _invoke_checked(self, context: GrainCell, handler: MethodHandler, message: CallMessage) -> object:
+    async def _invoke_checked(self, context: GrainCell, handler: MethodHandler, message: CallMessage) -> Any:
         with context.hosted.checks.around(self._grain, handler.method.attribute):
             return await handler.invoke(self._grain, message)
 
