@@ -35,7 +35,7 @@ class AsGrain:
 async def swept(system: ActorSystem, pid: PID) -> AsyncIterator[list[object]]:
     """Yield the list of activations that are deactivated after 10 s of idleness."""
     gone: list[object] = []
-    activator: Any = SimpleNamespace(system=system, passivate=gone.append)
+    activator: Any = SimpleNamespace(system=system, write_behind=None, passivate=gone.append)
     hosted: Any = SimpleNamespace(active={"a": AsGrain(cell_of(system, pid))}, kind=SimpleNamespace(always=()))
     sweep = asyncio.create_task(collect_idle(activator, hosted, 10.0))
     yield gone
