@@ -20,7 +20,8 @@ from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotated import AnnotatedNode
 from dbgrains.serialization.changes import warn_once
 from dbgrains.serialization.nodes import Entries, Items, MismatchError, Node, Union, Wrapper
-from dbgrains.serialization.records import ABSENT, Record
+from dbgrains.serialization.records import Record
+from dbgrains.serialization.writer_source import ABSENT
 from dbgrains.util.failure_text import summary_of
 
 Step: TypeAlias = Callable[[Any], Any]

@@ -100,7 +100,7 @@ def _plain_time(value: Any) -> Any:
 def with_offset(value: Any) -> Any:
     """Write a datetime so that it keeps its offset. Other values are unchanged."""
     if isinstance(value, datetime.datetime):
-        offset = value.utcoffset()
+        offset = None if value.tzinfo is datetime.UTC else value.utcoffset()
         if offset and not offset % _MINUTE:  # RFC 3339 has only offsets of whole minutes
             return datetime.datetime.isoformat(value)
     elif isinstance(value, datetime.time) and value.tzinfo is not None and value.utcoffset() is None:

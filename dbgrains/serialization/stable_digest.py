@@ -13,13 +13,13 @@ from __future__ import annotations
 import dataclasses
 import datetime
 from collections import OrderedDict, deque
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from enum import Enum
-from functools import lru_cache
+from functools import lru_cache, partial
 from hashlib import blake2b
-from itertools import chain, repeat
+from itertools import chain, repeat, starmap
 from types import FunctionType
-from typing import Any, Final, NamedTuple, get_origin
+from typing import Any, Final, NamedTuple, TypeAlias, get_origin
 
 import msgspec
 from msgspec import NODEFAULT
@@ -27,7 +27,7 @@ from msgspec import NODEFAULT
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.message_copy import SCALAR_TYPES, is_row
 from dbgrains.serialization.plain import packed
-from dbgrains.serialization.pydantic_api import decorated, is_field_info, is_model, is_secret
+from dbgrains.serialization.pydantic_api import EXTRA, FIELDS_SET, decorated, is_field_info, is_model, is_secret
 from dbgrains.serialization.references import CheckedReference
 from dbgrains.serialization.tree import dump
 
@@ -38,13 +38,15 @@ _PRIMITIVES: Final = frozenset({type(None), bool, int, float, str, bytes})
 _SCALARS: Final = (*SCALAR_TYPES, Enum)
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, deque, OrderedDict, str, bytes, int, float, bool)
 
+_encode: Final = msgspec.msgpack.Encoder(enc_hook=dump).encode
+
 
 def stable_digest(
     arguments: Sequence[object],
     annotations: Sequence[object] = (),
     *,
     ignores_generated: bool = False,
-    opaque: Container[int] = (),
+    opaque: Collection[int] = (),
 ) -> bytes:
     """Return the digest. It is empty if the arguments are scalars, which need none, or have no canonical form.
 
@@ -53,9 +55,12 @@ def stable_digest(
     """
     if SCALAR_TYPES.issuperset(map(type, arguments)):
         return b""
-    form = _CanonicalForm(ignores_generated, opaque)
+    typed = list(zip(arguments, chain(annotations, repeat(None)), strict=False))
     try:
-        encoded = packed(list(map(form.of, arguments, chain(annotations, repeat(None)))), dump)
+        try:
+            encoded = _CanonicalForm(ignores_generated, opaque, _encode).of_arguments(typed)
+        except (OverflowError, UnicodeEncodeError):  # a large int or a lone surrogate
+            encoded = _CanonicalForm(ignores_generated, opaque, partial(packed, hook=dump)).of_arguments(typed)
     except Exception:  # noqa: BLE001  a cycle, or an object that only the application's serializer can read
         return b""
     return blake2b(encoded, digest_size=8).digest()
@@ -72,78 +77,107 @@ class _CanonicalForm:
     """Reduces a value to nested lists of class names and primitives, whose hash recognizes a repeated request."""
 
     ignores_generated: bool
-    opaque: Container[int]
+    opaque: Collection[int]
+    encode: Callable[[object], bytes]
+
+    def of_arguments(self, with_annotations: Sequence[tuple[object, object]]) -> bytes:
+        return self.encode(list(starmap(self.of, with_annotations)))
 
     def of(self, value: object, annotation: object = None) -> object:
-        cls = type(value)
+        cls: type = type(value)
         if cls in _PRIMITIVES:
             return value
-        if id(value) in self.opaque:
+        if self.opaque and id(value) in self.opaque:
             return []
+        name, content_of = _reducer_of(cls)
         # The name distinguishes the members of a union, whose tags are defaults and therefore omitted.
-        return ["" if cls is annotation else cls.__name__, self._content(value)]
+        return "" if cls is annotation else name, content_of(self, value)
 
-    def _encoded(self, value: object) -> bytes:
+    def encoded(self, value: object) -> bytes:
         """Bytes can always be sorted, and they distinguish 1 from True."""
-        return packed(self.of(value), dump)
+        return self.encode(self.of(value))
 
-    def _content(self, value: Any) -> object:
-        cls: Any = type(value)
-        if isinstance(value, datetime.datetime | datetime.time):
-            return value.isoformat()  # msgpack would drop the UTC offset
-        if isinstance(value, Enum):
-            return self.of(value.value)
-        if isinstance(value, CheckedReference):
-            return str(value.cluster_identity)
-        if is_secret(value):
-            return self.of(value.get_secret_value())
-        if (fields := _fields_of(cls)) is not None:
-            return self._record(value, fields)
-        if isinstance(value, dict):
-            items = [self._encoded(key) + self._encoded(item) for key, item in value.items()]
-            return items if isinstance(value, OrderedDict) else sorted(items)
-        if isinstance(value, set | frozenset):
-            return sorted(map(self._encoded, value))
-        if isinstance(value, list | tuple | deque):
-            return list(map(self.of, value))
-        return packed(value, dump)
+    def entries(self, value: dict[object, object]) -> list[bytes]:
+        items = [self.encoded(key) + self.encoded(item) for key, item in value.items()]
+        return items if isinstance(value, OrderedDict) else sorted(items)
 
-    def _record(self, record: Any, fields: Sequence[_Field]) -> list[tuple[str, bytes]]:
+    def items(self, value: Sequence[object]) -> list[object]:
+        if type(value) is list and _PRIMITIVES.issuperset(map(type, value)):
+            return value
+        return list(map(self.of, value))
+
+    def is_default(self, value: object, field: _Field) -> bool:
+        cls: type = type(value)
+        if cls is field.factory:  # a nested record, as in `default_factory=Options`
+            _, content_of = _reducer_of(cls)
+            return not content_of(self, value)
+        return cls is type(field.default) and self.encoded(value) == self.encoded(field.default)
+
+
+_ContentOf: TypeAlias = Callable[[_CanonicalForm, Any], object]
+
+
+@lru_cache(maxsize=4096)
+def _reducer_of(cls: type) -> tuple[str, _ContentOf]:
+    """The name of a class, and the function that returns the canonical content of its instances."""
+    return cls.__name__, _content_function(cls)
+
+
+def _content_function(cls: type) -> _ContentOf:
+    if issubclass(cls, datetime.datetime | datetime.time):
+        return lambda _, value: value.isoformat()  # msgpack would drop the UTC offset
+    if issubclass(cls, Enum):
+        return lambda form, value: form.of(value.value)
+    if issubclass(cls, CheckedReference):
+        return lambda _, value: str(value.cluster_identity)
+    if is_secret(cls):
+        return lambda form, value: form.of(value.get_secret_value())
+    if (names := field_names(cls)) is not None:
+        return _RecordClass(cls, names).content_of
+    if issubclass(cls, dict):
+        return _CanonicalForm.entries
+    if issubclass(cls, set | frozenset):
+        return lambda form, value: sorted(map(form.encoded, value))
+    if issubclass(cls, list | tuple | deque):
+        return _CanonicalForm.items
+    return lambda form, value: form.encode(value)
+
+
+class _RecordClass:
+    """A class with fields."""
+
+    def __init__(self, cls: Any, names: Sequence[str]) -> None:
+        self._is_model = is_model(cls)
+        if self._is_model and decorated(cls).serialized and cls.__private_attributes__:
+            raise TypeError("a serializer may send data that is in no field")
+        self._reports_generated = self._is_model and not is_row(cls)  # a loaded row's ID is unset too
+        declared = {field.name: _with_constant_default(field) for field in _declared_fields(cls)}
+        fields = (declared.get(name, _Field(name)) for name in sorted(names))
+        self._fields = [(field.name, type(field.default), field.factory, field) for field in fields]
+
+    def content_of(self, form: _CanonicalForm, record: object) -> list[tuple[str, bytes]]:
         """The sorted names and values of the fields that the caller has chosen.
 
         Fields at their default are omitted, so that a new field with a default leaves the digest unchanged. With
         `ignores_generated`, so are scalars from a `default_factory` such as `uuid4`, which differ in each retry.
         """
-        cls: Any = type(record)
-        given: dict[str, object] = {}
-        explicit: Container[str] = ()
-        omits_generated = False
-        if is_model(cls):
-            if decorated(cls).serialized and cls.__private_attributes__:
-                raise TypeError("a serializer may send data that is in no field")
-            given.update(record.model_extra or {})
-            explicit = record.model_fields_set  # in a partial update, an explicit None differs from an omitted field
-            omits_generated = self.ignores_generated and not is_row(cls)  # a loaded row's ID is unset too
-        for field in fields:
-            value = getattr(record, field.name)
-            is_generated = omits_generated and field.factory is not None and isinstance(value, _SCALARS)
-            if field.name in explicit or not (is_generated or self._is_default(value, field)):
-                given[field.name] = value
-        return sorted((name, self._encoded(value)) for name, value in given.items())
-
-    def _is_default(self, value: object, field: _Field) -> bool:
-        if type(value) is field.factory:  # a nested record, as in `default_factory=Options`
-            return not self._content(value)
-        return type(value) is type(field.default) and self._encoded(value) == self._encoded(field.default)
-
-
-@lru_cache(maxsize=4096)
-def _fields_of(cls: Any) -> tuple[_Field, ...] | None:
-    """The fields of a record class. None for any other class."""
-    if (names := field_names(cls)) is None:
-        return None
-    declared = {field.name: _with_constant_default(field) for field in _declared_fields(cls)}
-    return tuple(declared.get(name, _Field(name)) for name in names)
+        # In a partial update, an explicit None differs from an omitted field.
+        explicit: Container[str] = getattr(record, FIELDS_SET) if self._is_model else ()
+        omits_generated = form.ignores_generated and self._reports_generated
+        encode = form.encode
+        given = []
+        for name, default_class, factory, field in self._fields:
+            value = getattr(record, name)
+            cls = type(value)
+            may_be_default = cls is default_class or cls is factory
+            if may_be_default and name not in explicit and (value is None or form.is_default(value, field)):
+                continue
+            if omits_generated and factory is not None and name not in explicit and isinstance(value, _SCALARS):
+                continue
+            given.append((name, encode(value if cls in _PRIMITIVES else form.of(value))))
+        if self._is_model and (extra := getattr(record, EXTRA)):
+            return sorted(({name: form.encoded(value) for name, value in extra.items()} | dict(given)).items())
+        return given
 
 
 def _declared_fields(cls: Any) -> Iterator[_Field]:

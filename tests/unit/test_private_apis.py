@@ -77,6 +77,15 @@ def test_pydantic_marks_dataclasses():
     assert pydantic_api.config_of(Configured) == {"strict": True}
 
 
+def test_pydantic_keeps_set_and_extra_fields_in_attributes():
+    class Open(pydantic.BaseModel, extra="allow"): ...
+
+    model = Open(more=1)
+
+    assert getattr(model, pydantic_api.FIELDS_SET) is model.model_fields_set
+    assert getattr(model, pydantic_api.EXTRA) is model.model_extra
+
+
 def test_pydantic_marks_models():
     class Page(pydantic.BaseModel, Generic[T]):
         items: list[T]
