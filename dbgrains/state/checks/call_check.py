@@ -16,7 +16,7 @@ from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.reminders.calls import is_acknowledged, is_queue_call
 from dbgrains.state.checks import mistakes
 from dbgrains.state.checks.call_record import CALL_RECORD, CallRecord
-from dbgrains.state.commit.mutation_watch import Entry
+from dbgrains.state.checks.mutation_watch import Entry
 from dbgrains.state.commit.sharing import ids_within, shares_objects
 from dbgrains.state.commit.value_in_memory import NO_OBJECT, ValueInMemory, is_mutable
 from dbgrains.state.commit.writer import CLEAN

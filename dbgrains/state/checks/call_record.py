@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.state.commit.mutation_watch import MutationWatch
+from dbgrains.state.checks.mutation_watch import MutationWatch
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell

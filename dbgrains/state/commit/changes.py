@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -282,11 +282,12 @@ def is_retry_of(earlier: Write, later: Write) -> bool:
     return requested(earlier) == requested(later)
 
 
-def partially_overwrites(earlier: Write, later: Write) -> bool:
+def partially_overwrites(earlier: Write, later: Write, lists: Container[str] = ()) -> bool:
     """True if `later` replaces some of what `earlier` wrote, but not all.
 
     For example, `earlier` moves money from `checking` to `savings`, and `later` sets only `checking`. If `later` was
-    computed without seeing `earlier`, it would undo half of the transfer.
+    computed without seeing `earlier`, it would undo half of the transfer. `lists` are the lists that `later`
+    changes: dropping their oldest items replaces nothing.
     """
     if later.forgets:  # deleting the grain replaces everything
         return False
@@ -295,7 +296,8 @@ def partially_overwrites(earlier: Write, later: Write) -> bool:
     replaced += [name in later.reminders for name in earlier.reminders]
     for name, earlier_map in earlier.maps.items():
         later_map = later.maps.get(name) or MapWrite()
-        replaced += [later_map.clears or key in later_map.entries for key in earlier_map.entries]
+        overwritten = () if name in lists else later_map.entries
+        replaced += [later_map.clears or key in overwritten for key in earlier_map.entries]
         if earlier_map.clears:
             replaced.append(later_map.clears)
     return any(replaced) and not all(replaced)

@@ -42,7 +42,7 @@ class Draft(Generic[T]):
         self._memory = memory
         self.value = self._original = memory.current
         self._is_mutable = is_mutable(self.value)
-        self._snapshot = memory.snapshot(self.value) if self._is_mutable else None
+        self._snapshot = memory.snapshot_for_transaction() if self._is_mutable else None
         self._is_assigned = False
         """True after an assignment or a `save()`. The commit then stores the value even if it equals the default."""
         self._cleared: _Cleared | None = None
@@ -91,12 +91,14 @@ class Draft(Generic[T]):
     def prepare_commit(self) -> Changes | None:
         """Return the write that commits this value, or None if it needs none. Raises as `save()` does."""
         memory = self._memory
-        is_changed = self._differs(self.value)
+        # A snapshot is usually the same as the stored bytes. Then one encoding both reveals a change and stores it.
+        packed = memory.pack(self.value) if self._snapshot is not None and memory.is_stored(self._snapshot) else None
+        is_changed = self._differs(self.value) if packed is None else packed != self._snapshot
         if not (is_changed or self._is_assigned):
             return None
         if self._cleared is None:
             # The stored value may have fields that a newer version of the class wrote, which must survive.
-            encoded = memory.encode(self.value, keeps_unknown_fields=True)
+            encoded = memory.encode(self.value, keeps_unknown_fields=True, packed=packed)
         else:
             encoded = self._encode_after_clear(self._cleared)
         # Assigning an equal value still needs a write if that value is not stored yet, as with a default.
@@ -155,7 +157,8 @@ class Draft(Generic[T]):
         if is_unwritten and not memory.is_held_by_other_state(self.value):
             memory.current = self.value
         if memory.current is self.value:
-            memory.record_use(self.value)  # so that the method's next transaction notices further mutations
+            # The method's next transaction must notice further mutations.
+            memory.record_use(self.value, in_transaction=True)
 
     def _roll_back(self) -> None:
         """Undo the transaction's mutations of the live object. An object that it has assigned is simply dropped."""

@@ -22,6 +22,7 @@ A transaction settles before it starts. Plain saves have these limits:
 
 from __future__ import annotations
 
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -113,9 +114,9 @@ class LostReplyGuard:
 
     # --- partial overwrites -------------------------------------------------------------------------------
 
-    def check_no_partial_overwrite(self, applied: Write, following: Write | None) -> None:
+    def check_no_partial_overwrite(self, applied: Write, following: Write | None, lists: Container[str]) -> None:
         """Reject `following` if it replaces only a part of `applied`, or is not known yet."""
-        if following is None or partially_overwrites(applied, following):
+        if following is None or partially_overwrites(applied, following, lists):
             raise self._overwrite_error("Check whether the change is already applied, and otherwise retry it")
 
     def _overwrite_error(self, advice: str) -> StorageUnavailableError:

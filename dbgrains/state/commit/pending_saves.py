@@ -59,15 +59,14 @@ def _conflict_of(value: ValueInMemory[Any]) -> DbgrainsError | None:
     return None
 
 
-def pending_changes(values: Iterable[ValueInMemory[Any]], included_in: Changes | None = None) -> Changes | None:
+def pending_changes(values: Iterable[ValueInMemory[Any]], *, is_final: bool) -> Changes | None:
     """Encode the pending values that need a write, or return None. The caller holds the write lock.
 
-    Values that are `included_in` another write stay pending, because its method may not have finished changing them.
+    Unless `is_final`, they stay pending, because a running method may not have finished changing them.
     """
     merged: Changes | None = None
-    is_final = included_in is None
     for value in values:
-        if not value.has_pending_save or (included_in is not None and value.storage_key in included_in.values):
+        if not value.has_pending_save:
             continue
         valid = _validate(value, is_final=is_final)
         was_included = value.history.last_applied > value.history.last_requested

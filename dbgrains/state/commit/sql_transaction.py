@@ -73,13 +73,10 @@ class SqlTransaction:
     async def commit(self, changes: Changes) -> None:
         """Commit `changes` together with the application's statements, and apply them to memory."""
         with Operation(responsible_turns(self._writer.context)):
-            replacement = self._writer.begin_write(changes)
             try:
                 await self._write_and_commit(changes)
-                await self._writer.finish_write(changes, replacement)
+                await self._writer.finish_write(changes)
             finally:
-                if replacement is not None:
-                    replacement.end()
                 self._release_lock()
 
     async def _write_and_commit(self, changes: Changes) -> None:
@@ -87,6 +84,7 @@ class SqlTransaction:
         writer = self._writer
         # Until COMMIT is sent, a failure has a known outcome: nothing is applied.
         try:
+            writer.begin_write(changes)
             write = writer.build_write(changes)
             writer.check_can_write()
             writer.check_no_duplicate(changes)

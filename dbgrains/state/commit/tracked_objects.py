@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 
+from dbgrains.state.checks.mutation_watch import Entry
 from dbgrains.state.commit.changes import Changes
-from dbgrains.state.commit.mutation_watch import Entry
 from dbgrains.state.commit.sharing import is_frozen, is_referenced_elsewhere
 from dbgrains.state.commit.value_in_memory import is_mutable
 from dbgrains.state.encoding.versioned import VersionedCodec
@@ -49,12 +49,12 @@ class TrackedEntries(Generic[T]):
         self.mutated_count = 0
         """The number of mutated entries at the last eviction."""
 
-    def add(self, key: bytes, value: T, stored: bytes | None) -> None:
+    def add(self, key: bytes, value: T, stored: bytes | None, snapshot: bytes | None = None) -> None:
         if not _can_change(value):
             return
         if self._bytes_until_eviction <= 0:
             self._evict()
-        entry = self.by_key[key] = Tracked(value, self._codec.snapshot(value), stored)
+        entry = self.by_key[key] = Tracked(value, snapshot or self._codec.snapshot(value), stored)
         self._bytes_until_eviction -= entry.size
 
     def discard(self, keys: Iterable[bytes]) -> None:

@@ -20,7 +20,7 @@ from contextlib import suppress
 from copy import copy
 from datetime import date, time, timedelta
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, auto
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 from uuid import UUID
@@ -29,6 +29,7 @@ import msgspec
 
 from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, method_turn
+from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.value_save import SaveHistory, SaveKind, ValidForm
@@ -84,6 +85,14 @@ class ValueSpec(msgspec.Struct, frozen=True):
     """A size that is accepted even if it exceeds the codec's limit."""
 
 
+class _Baseline(Enum):
+    """What is known about the snapshot of a value between two transactions."""
+
+    UNKNOWN = auto()
+    STORED = auto()
+    """It equals the stored bytes."""
+
+
 class _Use(msgspec.Struct):
     """The object that a method got from a state value, and the counters of its `SaveHistory` at that time."""
 
@@ -101,8 +110,8 @@ class ValueInMemory(Generic[T]):
     """
 
     __slots__ = (
-        "_has_unknown_fields", "_known_object", "_metadata", "_spec", "_stored", "current", "draft", "history",
-        "last_valid", "session", "storage_key", "used_outside_methods",
+        "_baseline", "_has_unknown_fields", "_known_object", "_metadata", "_spec", "_stored", "current", "draft",
+        "history", "last_valid", "session", "storage_key", "used_outside_methods",
     )  # fmt: skip
 
     current: T
@@ -122,6 +131,8 @@ class ValueInMemory(Generic[T]):
         self._stored: bytes | None = None
         self._has_unknown_fields: bool | None = None
         """True if the stored bytes have fields that this version of the class lacks. None if not checked yet."""
+        self._baseline = _Baseline.UNKNOWN if session.is_transactional else None
+        """None for good once code outside a transaction may hold the object, and so mutate it at any time."""
 
         self.draft: Draft[T] | None = None
         """The uncommitted version of the open transaction, if that uses this value."""
@@ -147,6 +158,8 @@ class ValueInMemory(Generic[T]):
         """Set the value from its stored bytes."""
         self._replace(self._decoded(payload, checks_renames=True))
         self._stored = payload
+        if self._baseline is not None:
+            self._baseline = _Baseline.UNKNOWN
         self._has_unknown_fields = False if payload is None else None
         self.history.last_failed = 0
 
@@ -231,12 +244,15 @@ class ValueInMemory(Generic[T]):
             private.roll_back_to(self.snapshot(self.current))
         return private
 
-    def record_use(self, value: object) -> None:
+    def record_use(self, value: object, *, in_transaction: bool = False) -> None:
         """Remember which object the running code got from `.value`, because it may mutate that object later.
 
         A method's record is stored in its turn, and ends with it. Hooks, timers and background tasks share one record.
         """
         turn = CURRENT_TURN.get()
+        if self._baseline is not None and not in_transaction:
+            is_readonly = turn is not None and turn.mode is TurnMode.SHARED and not turn.is_over
+            self._baseline = _Baseline.UNKNOWN if is_readonly else None
         # This is `method_turn(context) is None`, inlined because every read of a value comes here.
         if turn is None or turn.mode is None or turn.is_over or turn.cell is not self.session.context:
             self.used_outside_methods = value
@@ -410,6 +426,8 @@ class ValueInMemory(Generic[T]):
         """
         history = self.history
         self._stored, history.last_applied = save.payload, save.number
+        if self._baseline is not None:
+            self._baseline = _Baseline.UNKNOWN
         replacements_before = history.replacements
         if save.is_rolled_back:
             # A commit got no reply and was rolled back in memory, but it was applied after all. Whatever the kind of
@@ -431,15 +449,15 @@ class ValueInMemory(Generic[T]):
         if save.number >= history.last_failed:  # this save supersedes the failed one, so no rollback is needed
             history.last_failed = 0
 
-    def encode(self, value: T, *, keeps_unknown_fields: bool = True) -> Encoded:
-        """Check and encode `value`. Raises as `save` does."""
+    def encode(self, value: T, *, keeps_unknown_fields: bool = True, packed: bytes | None = None) -> Encoded:
+        """Check and encode `value`. Raises as `save` does. `packed` is `pack(value)`, if the caller has it."""
         if value is None and self.make_default() is None:
             return Encoded(None, None, None)  # nothing needs to be stored, because a missing value loads as the default
         spec = self._spec
         index_key = None if spec.index is None else spec.index.codec.encode(value)
         # A stored value that already exceeds the size limit can still be saved, as long as it does not grow.
         bytes_max = max(spec.bytes_max, len(self._stored or b""))
-        payload, loaded = spec.codec.encode_and_copy(value, self.session.context, bytes_max=bytes_max)
+        payload, loaded = spec.codec.encode_and_copy(value, self.session.context, bytes_max=bytes_max, packed=packed)
         return Encoded(self._with_unknown_fields(payload) if keeps_unknown_fields else payload, index_key, loaded)
 
     def _with_unknown_fields(self, payload: bytes) -> bytes:
@@ -480,6 +498,21 @@ class ValueInMemory(Generic[T]):
     def snapshot(self, value: object) -> bytes | None:
         """Bytes that change when `value` is mutated. None if it is not serializable."""
         return self._spec.codec.snapshot(value)
+
+    def pack(self, value: T) -> bytes | None:
+        """The bytes to store, before they are checked. None if `value` is not serializable."""
+        return self._spec.codec.pack(value)
+
+    def snapshot_for_transaction(self) -> bytes | None:
+        """The snapshot of `current`. If only transactions can mutate it, one snapshot serves until the next write."""
+        if self._baseline is _Baseline.STORED:
+            return self._stored
+        snapshot = self.snapshot(self.current)
+        if snapshot is not None and snapshot == self._stored:
+            self._has_unknown_fields = False
+            if self._baseline is not None:
+                self._baseline = _Baseline.STORED
+        return snapshot
 
     @property
     def stored_size(self) -> int:

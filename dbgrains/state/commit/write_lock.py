@@ -25,6 +25,7 @@ from dbgrains.errors import StateError
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.state.commit.changes import Changes
+    from dbgrains.state.commit.held_calls import Replacement
     from dbgrains.state.commit.writer import StateWriter
 
 WAIT_S: Final = 30.0
@@ -41,8 +42,15 @@ class WriteLock(msgspec.Struct, eq=False):
     """The turn of the transaction that holds the lock."""
     sending: Changes | None = None
     """The holder's changes, while their write is in flight."""
+    replacement: Replacement | None = None
+    """Holds the grain's new calls during that write, if they could conflict with it."""
     waiters: deque[asyncio.Future[None]] | None = None
     """Oldest first. Each future completes when the lock has passed to its waiter."""
+
+    def end_replacement(self) -> None:
+        if self.replacement is not None:
+            self.replacement.end()
+            self.replacement = None
 
 
 async def acquire(writer: StateWriter, *, for_transaction: bool = False) -> None:
@@ -71,6 +79,8 @@ def release(writer: StateWriter) -> None:
     lock = writer.lock
     assert lock is not None
     lock.sending = None
+    if lock.replacement is not None:  # the write has failed
+        lock.end_replacement()
     if lock.is_in_transaction:
         lock.transactions -= 1  # `acquire` has counted this holder
         lock.is_in_transaction, lock.holder = False, None

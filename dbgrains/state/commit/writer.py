@@ -237,9 +237,8 @@ class StateWriter:
                 await write_lock.acquire(self)
             was_overlapping, load.writes_overlap = load.writes_overlap, load.store_pending > 0
             load.store_pending += 1  # load shedding watches the store's backlog
-            replacement = None
             try:
-                replacement = self.begin_write(changes)
+                self.begin_write(changes)
                 if was_overlapping:
                     await yield_to_other_writes()  # saves CPU time on a busy member
                 is_based_on_stale_read = corrections != self.corrections
@@ -248,7 +247,7 @@ class StateWriter:
                 with around_step(self.context, "save state"):  # a tracing span
                     await self._send(changes)
                 load.store_served += 1
-                await self.finish_write(changes, replacement)
+                await self.finish_write(changes)
             except StorageUnavailableError as error:
                 # Even if this attempt was not sent, an earlier one may have been applied, which the error must report.
                 if self._guard is not None:  # `guard` creates it on demand, so None means that no reply was ever lost
@@ -256,26 +255,25 @@ class StateWriter:
                 raise
             finally:
                 load.store_pending -= 1
-                if replacement is not None:
-                    replacement.end()
                 if not is_locked:
                     write_lock.release(self)
 
-    def begin_write(self, changes: Changes) -> Replacement | None:
-        """Reconcile a write with `save_later`. The caller holds `lock`, and must end the result if the write fails."""
+    def begin_write(self, changes: Changes) -> None:
+        """Reconcile a write with `save_later`. The caller holds `lock`."""
         assert self.lock is not None
         self.lock.sending = changes
         hosted = getattr(self.context, "hosted", None)  # an application's test may pass a fake context
         if hosted is None or not hosted.states_saved_later or changes.forgets:
-            return None
+            return
         replacing = [save for save in changes.saves if save.kind is SaveKind.REPLACEMENT]
         for save in replacing:
             save.is_conflicting |= save.of.history.last_requested > save.number
         # These changes may depend on the pending values, so a crash must not keep them without those.
-        if (pending := pending_changes(self.values, included_in=changes)) is not None:
+        others = [value for value in self.values if value.storage_key not in changes.values]
+        if (pending := pending_changes(others, is_final=False)) is not None:
             changes.include(pending)
-        is_shared = any(save.of.storage_key in hosted.states_saved_later for save in replacing)
-        return Replacement(self.context.running_turns) if is_shared else None
+        if any(save.of.storage_key in hosted.states_saved_later for save in replacing):
+            self.lock.replacement = self.lock.replacement or Replacement(self.context.running_turns)
 
     async def _send(self, changes: Changes) -> None:
         """Return once the store has applied `changes`, or raise. The caller holds `lock`."""
@@ -333,15 +331,15 @@ class StateWriter:
         if self.index is not None and self.index.values:
             self.index = no_index_changes(self.index.versions)
 
-    async def finish_write(self, changes: Changes, replacement: Replacement | None) -> None:
+    async def finish_write(self, changes: Changes) -> None:
         """Show `changes` to the grain, now that they are stored."""
         if self._guard is not None:
             self._guard.clear_doubt()
         changes.apply_to_memory()
         if self.on_first_save is not None:
             await self._report_first_save()
-        if replacement is not None:
-            replacement.end()
+        if self.lock is not None and self.lock.replacement is not None:
+            self.lock.end_replacement()
             await asyncio.sleep(0)  # the held calls go first, or a loop of commits would hold them forever
 
     async def _report_first_save(self) -> None:
@@ -626,7 +624,7 @@ class StateWriter:
             # The exception: a stopping grain gets no retry, so it may save values that the earlier write did not touch.
             self.guard.mark_stale_reads()  # so that its further saves are checked too
         following = None if changes is None else self.build_write(changes)
-        self.guard.check_no_partial_overwrite(earlier.own_write, following)
+        self.guard.check_no_partial_overwrite(earlier.own_write, following, () if changes is None else changes.lists)
         return Settlement.APPLIED
 
     async def settle_for_transaction(self, values: Iterable[object]) -> None:

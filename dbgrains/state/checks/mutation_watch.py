@@ -1,4 +1,4 @@
-"""Detects a map entry or list item that a checked call mutates but does not store, for `state/checks`.
+"""Detects a map entry or list item that a checked call mutates but does not store.
 
 An object is encoded when the call reads it, and again when the call ends. Only the first objects are watched, which
 limits the cost of a scan.
