@@ -1,6 +1,6 @@
 """The `dbgrains` command-line interface. Needs the `cli` extra.
 
-To add a command, write its function in a module of `commands/` and list it in `GROUPS` in `application`.
+To add a command, write its function in a module of `commands/` and list it in `GROUPS` in `catalog`.
 `demo_command` is a short example, and `cluster_commands` shows how to query a running cluster. Members handle such
 queries in `management/member/operator`.
 

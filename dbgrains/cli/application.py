@@ -1,8 +1,7 @@
-"""The Typer application. Each command is a function in a module of `commands/`, listed in `GROUPS`."""
+"""The Typer application. It imports `options` and `output` on demand, because `--help` needs neither."""
 
 from __future__ import annotations
 
-import importlib
 import inspect
 import os
 import re
@@ -13,50 +12,10 @@ from typing import Annotated, Any, Final, cast, get_args
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from dbgrains.cli.options import address_options, with_address_options
-from dbgrains.cli.output import could_not_run, escape_unencodable_output
+from dbgrains.cli.catalog import COMMANDS as COMMANDS
+from dbgrains.cli.catalog import GROUPS, import_command
+from dbgrains.cli.encoding import escape_unencodable_output
 from dbgrains.version import __version__
-
-GROUPS: Final = {
-    "Run and call": {
-        "run": "commands.run_command:run",
-        "call": "commands.call_command:call",
-        "demo": "commands.demo_command:demo",
-        "bench": "commands.bench_command:bench",
-    },
-    "Inspect": {
-        "members": "commands.cluster_commands:members",
-        "activations": "commands.cluster_commands:activations",
-        "where": "commands.cluster_commands:where",
-        "why": "commands.why_command:why",
-        "top": "commands.top_command:top",
-        "events": "commands.events_command:events",
-        "dashboard": "commands.dashboard_command:dashboard",
-        "doctor": "doctor.command:doctor",
-    },
-    "Background work": {
-        "jobs": "commands.reminder_commands:jobs",
-        "reminders": "commands.reminder_commands:reminders",
-        "workflows": "commands.workflows_command:workflows",
-        "topics": "commands.topics_command:topics",
-    },
-    "Stored data": {
-        "find": "commands.find_command:find",
-        "index": "commands.find_command:index",
-        "export": "commands.export_commands:export",
-        "import": "commands.export_commands:import_",
-        "forget": "commands.forget_command:forget",
-        "schema": "commands.schema_command:schema",
-    },
-    "Stop": {
-        "end": "commands.end_command:end",
-        "drain": "commands.drain_command:drain",
-    },
-}
-"""The sections of `--help` in order, with the module and function of each command."""
-
-COMMANDS: Final = {name: group for group, commands in GROUPS.items() for name in commands}
-"""The group of each command."""
 
 _USAGE_ERROR: Final[Any] = typer.BadParameter.__base__
 """Base class of usage errors. Depending on the Typer version, it comes from Click or is private."""
@@ -125,6 +84,8 @@ class _Commands(TyperGroup):
         try:
             sys.exit(super().main(args, *rest, **{**options, "standalone_mode": False}))
         except _USAGE_ERROR as error:
+            from dbgrains.cli.output import could_not_run
+
             could_not_run(error.format_message(), type(error).__name__, as_json=True)
 
 
@@ -134,13 +95,16 @@ def show_version(is_asked: bool) -> None:
         raise typer.Exit
 
 
-def before_each_command(
-    context: typer.Context,
-    version: Annotated[
-        bool, typer.Option("--version", callback=show_version, is_eager=True, help="Print the version and exit.")
-    ] = False,
-    **given: Any,
-) -> None:
+_Version = Annotated[
+    bool, typer.Option("--version", callback=show_version, is_eager=True, help="Print the version and exit.")
+]
+
+
+def _without_command(version: _Version = False) -> None:
+    """Stands in for every function under `--help` and `--version`, which run none of them."""
+
+
+def before_each_command(context: typer.Context, version: _Version = False, **given: Any) -> None:
     """Run, inspect and operate clusters of dbgrains, virtual actors for Python.
 
     Run `dbgrains COMMAND --help` for a command's options. Connection options, such as --cluster and --redis, can come
@@ -152,6 +116,8 @@ def before_each_command(
 
 def pass_on(context: typer.Context, name: str, given: Mapping[str, Any]) -> None:
     """Forward the options given before a command to that command, as its defaults."""
+    from dbgrains.cli.options import address_options
+
     command = cast(Any, context.command).commands[name]
     known = {one.name for one in command.params}
     defaults = {}
@@ -168,9 +134,6 @@ def pass_on(context: typer.Context, name: str, given: Mapping[str, Any]) -> None
     context.default_map = {name: defaults}
 
 
-with_address_options(before_each_command, hidden=True)
-
-
 def _help_of(command: object) -> str:
     """Unwrap a docstring's paragraphs. Typer would keep their line breaks, whatever the terminal's width."""
     return re.sub(r"(?<!\n)\n(?!\n)", " ", inspect.getdoc(command) or "")
@@ -179,11 +142,15 @@ def _help_of(command: object) -> str:
 def application_for(arguments: Sequence[str]) -> typer.Typer:
     """Build the CLI. If the arguments start with a command, import only that command, for a faster start."""
     application = typer.Typer(cls=_Commands, no_args_is_help=True, pretty_exceptions_enable=False)
-    application.callback(help=_help_of(before_each_command))(before_each_command)
-    names = [arguments[0]] if arguments and arguments[0] in COMMANDS else list(COMMANDS)
-    for name in names:
+    is_overview = list(arguments) in (["--help"], ["--version"])
+    if not is_overview:
+        from dbgrains.cli.options import with_address_options
+
+        with_address_options(before_each_command, hidden=True)
+    application.callback(help=_help_of(before_each_command))(_without_command if is_overview else before_each_command)
+    for name in [arguments[0]] if arguments and arguments[0] in COMMANDS else COMMANDS:
         group = COMMANDS[name]
-        file, _, function = GROUPS[group][name].partition(":")
-        command = getattr(importlib.import_module(f"dbgrains.cli.{file}"), function)
-        application.command(name, cls=_Command, help=_help_of(command), rich_help_panel=group)(command)
+        command = _without_command if is_overview else import_command(name)
+        text = GROUPS[group][name].summary if is_overview else _help_of(command)
+        application.command(name, cls=_Command, help=text, rich_help_panel=group)(command)
     return application

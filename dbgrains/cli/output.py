@@ -9,8 +9,6 @@ Print all data from a cluster with `say`, `table` or `show_json`, which prevent 
 from __future__ import annotations
 
 import asyncio
-import codecs
-import io
 import json
 import logging
 import sys
@@ -22,6 +20,7 @@ from rich.console import Console, ConsoleOptions
 from rich.table import Table
 from rich.text import Text
 
+from dbgrains.cli.encoding import is_utf8
 from dbgrains.errors import AccessDeniedError, DbgrainsError
 from dbgrains.testing.member_process import ProcessFailedError
 from dbgrains.testing.redis_server import RedisServerError
@@ -94,18 +93,8 @@ def show_json(value: object, *, indent: int | None = 2) -> None:
 
 def json_lines(value: object, *, indent: int | None = 2) -> list[str]:
     """Format a JSON value for stdout. Unless that is in UTF-8, other characters than ASCII become JSON escapes."""
-    text = json.dumps(value, indent=indent, ensure_ascii=not _is_utf8(sys.stdout))
+    text = json.dumps(value, indent=indent, ensure_ascii=not is_utf8(sys.stdout))
     return [one_line_of_json(line) for line in text.split("\n")]
-
-
-def escape_unencodable_output() -> None:
-    """Make stdout escape the characters that its encoding lacks, as stderr does, instead of raising an error."""
-    if isinstance(sys.stdout, io.TextIOWrapper) and not _is_utf8(sys.stdout):
-        sys.stdout.reconfigure(errors="backslashreplace")
-
-
-def _is_utf8(stream: object) -> bool:
-    return codecs.lookup(getattr(stream, "encoding", None) or "utf-8").name == "utf-8"
 
 
 def say(line: str, *, stderr: bool = False) -> None:

@@ -69,6 +69,7 @@ class Capabilities:
 
     # Lookups, providers and their registries
     allows_rebalancing = _value_of("_allows_rebalancing", default=False)
+    stores_no_records = _value_of("_stores_no_records", default=False)  # even if it has a `storage`
     has_registry = _has("registry")
     checks_permissions = _has("check_rights")
     renews_on_request = _has("_renew_now")

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
-from typing import Any, Final, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
 
 from dbgrains.config.durability import Durability
 from dbgrains.core.cluster.extensions import core_cluster
@@ -24,9 +24,10 @@ from dbgrains.interfaces.state_store import (
     StoredValues,
     Write,
 )
-from dbgrains.lookups.db.lookup import DbIdentityLookup
-from dbgrains.lookups.db.storage import IndexedStorage, PagedIndexStorage, ValueStorage
 from dbgrains.model.identity import key_form, shard_of
+
+if TYPE_CHECKING:
+    from dbgrains.lookups.db.storage import IndexedStorage, PagedIndexStorage, ValueStorage
 
 SHARD_PAGE: Final = 8
 """Extra entries that a search reads from each shard, so that it rarely needs a second round."""
@@ -184,6 +185,8 @@ def _shard_and_key(storage: Any, activation: FencedContext) -> tuple[int, str]:
 
 async def _is_confirmed(activation: FencedContext) -> bool:
     """True if the activation still owns its grain. After data loss, this restores its record in the database."""
+    from dbgrains.lookups.db.lookup import DbIdentityLookup  # a cluster on PostgreSQL never needs it
+
     lookup = core_cluster(activation.system).lookup
     return (
         isinstance(lookup, DbIdentityLookup)

@@ -1,1 +1,1 @@
-"""One module for each command, or for a few related ones. `cli/application` lists them."""
+"""One module for each command, or for a few related ones. `cli/catalog` lists them."""

@@ -23,6 +23,8 @@ NOT_STARTED: Final = "the identity lookup is not started; start the cluster it w
 class HandoverLookup:
     """Manages one `Handover` per member id, and reports to health checks whether grains can be activated."""
 
+    _stores_no_records = True
+
     strict_only = True
 
     def __init__(self, slots: int) -> None:

@@ -11,7 +11,6 @@ from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
 from dbgrains.remote.transport import Transport
 from dbgrains.remote.transport.health import Health
-from dbgrains.remote.transport.http2.transport import Http2Transport
 
 TRANSPORT_VARIABLE: Final = "DBGRAINS_TRANSPORT"
 """Environment variable that selects the transport if `RemoteConfig.transport` is None."""
@@ -29,7 +28,9 @@ def select_transport(name: str | None, source: str = "remote.transport") -> str:
 
 
 def create_transport(config: RemoteConfig, health: Health) -> Transport:
-    """Create the selected transport. grpcio is imported only if it is selected."""
+    """Create the selected transport. A cluster without connections imports none."""
+    from dbgrains.remote.transport.http2.transport import Http2Transport
+
     if select_transport(config.transport) == "native":
         return Http2Transport(config, health)
     if find_spec("grpc") is None:  # 0.2.0 accepts the setting without grpcio, and the transports are wire-compatible

@@ -6,6 +6,7 @@ import asyncio
 import atexit
 import json
 import socket
+import subprocess
 import sys
 from collections.abc import Iterator
 
@@ -260,3 +261,14 @@ def test_dev_port_needs_dev():
 
     assert result.exit_code == EXIT_COULD_NOT_RUN
     assert "add --dev" in result.stderr
+
+
+def test_help_describes_the_commands_without_importing_them():
+    listing = subprocess.run([sys.executable, "-v", "-m", "dbgrains", "--help"], capture_output=True, check=True)
+
+    assert b"import 'dbgrains.cli.catalog'" in listing.stderr
+    assert b"import 'dbgrains.core" not in listing.stderr
+    assert (
+        CliRunner().invoke(application_for(["--help"]), "--help").stdout
+        == CliRunner().invoke(application_for([]), "--help").stdout
+    )
