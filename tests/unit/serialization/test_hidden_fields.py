@@ -316,3 +316,22 @@ def test_list_message_is_plain_json_for_older_members():
     for cut in (1, 4):
         with pytest.raises((ValueError, SerializationError), match="trailer"):
             as_shown(decode, payload[:-cut])
+
+
+def test_computed_fields_do_not_enlarge_list_message():
+    class Line(BaseModel):
+        cents: int
+
+        @pydantic.computed_field
+        def euros(self) -> float:
+            return self.cents / 100
+
+    lines = pydantic.RootModel[list[Any]]
+    serializers = Serializers()
+    serializers.register(lines)
+
+    _, payload = serializers.encode(lines([Line(cents=50), {"more": [Line(cents=1)]}]))
+    with_secret = as_topic_message(lines([Line(cents=50), SecretStr(SECRET)]), "json")
+
+    assert payload == b'[{"cents":50},{"more":[{"cents":1}]}]'
+    assert set(with_secret) == {'[{"cents":50,"euros":0.5},"**********"]'}
