@@ -181,7 +181,7 @@ class BatchingProducer:
         only its own future. Every failed message is also logged.
         """
         self._check_can_accept()
-        produced = self._new_entry(message if message.__class__ in SCALAR_TYPES else self._publisher.taken(message))
+        produced = self._new_entry(message if message.__class__ in SCALAR_TYPES else self._snapshot(message))
         if not produced.done():
             self._put(produced)
         return produced
@@ -212,7 +212,7 @@ class BatchingProducer:
 
     def produce_wait(self, message: object) -> Coroutine[Any, Any, asyncio.Future[int]]:
         """Like `produce`, but wait while the queue is full. Callers are served in order."""
-        return self._produce_wait(self._publisher.taken(message))
+        return self._produce_wait(self._snapshot(message))
 
     async def _produce_wait(self, message: object) -> asyncio.Future[int]:
         """Queue a message, waiting for space if necessary. Returns the future of its publish.
@@ -235,6 +235,9 @@ class BatchingProducer:
         else:
             self._put(produced)
         return produced
+
+    def _snapshot(self, message: object) -> object:
+        return self._publisher._as_decoded(message) if self.config.on_error is None else self._publisher.taken(message)
 
     def _new_entry(self, message: object) -> Produced:
         """The queue entry of a message. It has already failed if the message is not serializable."""

@@ -44,7 +44,7 @@ from dbgrains.pubsub.messages import (
 )
 from dbgrains.pubsub.rules import longest_s
 from dbgrains.remote.serializer import UnreadableMessageError
-from dbgrains.serialization.message_copy import SCALAR_TYPES, copied, copied_and_shared
+from dbgrains.serialization.message_copy import SCALAR_TYPES, copied, copied_and_shared, is_immutable
 from dbgrains.util.failure_text import text_of
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ _unreadable: Final[WeakSet[type]] = WeakSet()
 
 
 class _Encoded(NamedTuple):
-    """A message that was encoded immediately, because `copied` shares objects of plain classes."""
+    """A snapshot of a message that was encoded immediately."""
 
     message: object
     payload: Payload | None
@@ -158,7 +158,7 @@ class Publisher:
         non-persistent topic remembers them only within one activation. A persistent topic stores them with the
         messages, so its retention must exceed `timeout`, and the members' clocks must agree.
         """
-        taken = self.taken(message)
+        taken = self._as_decoded(message) if idempotency_key is None else self.taken(message)
         digest = None if idempotency_key is None else self._early_digest([taken])
         return self._publish(topic, taken, wait_for, timeout, idempotency_key, digest)
 
@@ -206,7 +206,7 @@ class Publisher:
                 f"publish_batch to {topic!r:.80}: got a {type(messages).__name__}; expected a list of messages. "
                 "For one message use publish"
             )
-        taken = list(map(self.taken, messages))
+        taken = list(map(self._as_decoded if idempotency_key is None else self.taken, messages))
         digest = None if idempotency_key is None else self._early_digest(taken)
         return self._publish_batch(topic, taken, wait_for, timeout, idempotency_key, digest)
 
@@ -254,10 +254,27 @@ class Publisher:
         copy, is_shared = copied_and_shared(message)
         if self.serializers is None or not (is_shared or self.serializers.has_own_codec(message.__class__)):
             return copy
-        try:
+        try:  # now, because the copy shares objects that the publisher may mutate
             return _Encoded(copy, self.encoded(message), None)
         except MessageError as error:
             return _Encoded(message, None, error)
+
+    def _as_decoded(self, message: object) -> object:
+        """A faster `taken`, whose snapshot is the trial decoding that a publish needs anyway.
+
+        That suits subscribers, who decode the bytes too. A digest and `on_error` need an exact copy.
+        """
+        if (cls := message.__class__) in SCALAR_TYPES:
+            return message
+        if self.serializers is None or self.serializers.has_own_codec(cls) or issubclass(cls, CONTROL_MESSAGES):
+            return self.taken(message)
+        if is_immutable(message):
+            return message
+        if (round_trip := self.serializers._round_trip(message)) is not None:
+            payload, copy = round_trip
+            if len(payload[1]) + MESSAGE_OVERHEAD_BYTES <= self._bytes_max:
+                return _Encoded(copy, payload, None)
+        return self.taken(message)
 
     def copy_of(self, message: object, payload: Payload | None) -> object:
         """A copy of a snapshot. A message with a custom codec is decoded from its bytes."""

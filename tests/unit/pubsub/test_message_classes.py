@@ -76,3 +76,32 @@ async def test_unregistered_class_warns_once_in_memory(settings, count):
 
     assert result.accepted == 3
     assert sum("not registered" in line["event"] for line in logs) == count
+
+
+async def test_message_that_stops_validating_arrives_as_published():
+    received, sold_out = [], set()
+
+    @dataclass
+    class Offer:
+        skus: list[str]
+
+        def __post_init__(self):
+            if sold_out.intersection(self.skus):
+                raise ValueError("sold out")
+
+    class Buyer(Grain):
+        async def on_receive(self, offer: Offer) -> None:
+            received.append(offer.skus)
+
+    async with cluster_of(1, kinds=[Buyer], topics=True) as fixture:
+        (member,) = fixture.members
+        member.remote.serializers.register(Offer)
+        await member.subscribe("offers", member.grain(Buyer, "ada"))
+        offer = Offer(["tea"])
+
+        publishing = member.publisher().publish("offers", offer, wait_for="delivered")
+        sold_out.add("tea")
+        offer.skus.append("pot")
+        await publishing
+
+    assert received == [["tea"]]

@@ -72,6 +72,8 @@ class Publishing:
     def taken(self, message: object) -> object:
         return copied(message)
 
+    _as_decoded = taken
+
     def copy_of(self, message: object, payload: None) -> object:
         return copied(message)
 
