@@ -24,12 +24,8 @@ def start_request(method: GrainMethod, message: CallMessage) -> StartRequest:
     payload = method.payload_of(message)
     check_size(f"the arguments of {method.full_name}", payload)
     method.arguments.check(payload)
-    return StartRequest(
-        payload,
-        names_of_parameters(method),
-        digest_of(method.arguments.in_order(payload)),
-        stable_digest=method.arguments.stable_digest(payload, ignores_generated=True),
-    )
+    in_order, stable = method.arguments.normalized(payload, ignores_generated=True)
+    return StartRequest(payload, names_of_parameters(method), digest_of(in_order), stable_digest=stable)
 
 
 def checked_run_name(method: GrainMethod, identity: str, key: str) -> RunName:

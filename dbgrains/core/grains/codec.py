@@ -126,24 +126,23 @@ class TypedArguments:
         except InvalidValue as invalid:
             raise invalid.error from None
 
-    def in_order(self, payload: bytes) -> bytes:
-        if self.has_references or len(payload) > NORMALIZED_BYTES_MAX:
-            return payload
-        try:
-            args = in_name_of(NO_CALLER, self._unpack, payload)
-            return _ORDERED.encode([codec.comparable(arg) for codec, arg in zip(self._codecs, args, strict=False)])
-        except Exception:  # noqa: BLE001  unsortable values are compared as sent
-            return payload
-
-    def stable_digest(self, payload: bytes, *, ignores_generated: bool = False) -> bytes:
-        if self._are_scalars or len(payload) > NORMALIZED_BYTES_MAX:
-            return b""
+    def normalized(self, payload: bytes, *, ignores_generated: bool = False) -> tuple[bytes, bytes]:
+        if len(payload) > NORMALIZED_BYTES_MAX:
+            return payload, b""
         try:
             args = in_name_of(NO_CALLER, self._unpack, payload)
         except Exception:  # noqa: BLE001  the turn reports invalid arguments
-            return b""
-        annotations = [parameter.annotation for parameter in self.parameters]
-        return stable_digest(args, annotations, ignores_generated=ignores_generated)
+            return payload, b""
+        stable = b""
+        if not self._are_scalars:  # first, because writing runs the application's serializers
+            annotations = [parameter.annotation for parameter in self.parameters]
+            stable = stable_digest(args, annotations, ignores_generated=ignores_generated)
+        if self.has_references:
+            return payload, stable
+        try:
+            return _ORDERED.encode(list(map(AnnotationCodec.comparable, self._codecs, args))), stable
+        except Exception:  # noqa: BLE001  unsortable values are compared as sent
+            return payload, stable
 
     def by_position(self, function: Callable[..., Any]) -> Callable[..., Any]:
         """Adapt `function` to take all its arguments by position, because that is how a call sends them.

@@ -60,13 +60,12 @@ class CallMessage:
         The first is of the decoded values. The second is of the bytes as sent, because decoding may generate a new
         default, such as a random ID, each time. The third, if there is one, is the stable digest.
         """
-        arguments = self.method.arguments
         try:
             payload = self.method.payload_of(self)
-            digests = sha256(arguments.in_order(payload)).digest(), as_sent or sha256(payload).digest()
         except MessageError:
             return None  # the turn reports the error
-        stable = arguments.stable_digest(payload, ignores_generated=True)
+        in_order, stable = self.method.arguments.normalized(payload, ignores_generated=True)
+        digests = sha256(in_order).digest(), as_sent or sha256(payload).digest()
         return (*digests, stable) if stable else digests
 
 
@@ -154,12 +153,8 @@ class ArgumentCodec(Protocol):
         """Raise SerializationError if the payload is not valid arguments of the method."""
         ...
 
-    def in_order(self, payload: bytes) -> bytes:
-        """Normalize a payload, so that the order within sets and dicts does not matter."""
-        ...
-
-    def stable_digest(self, payload: bytes, *, ignores_generated: bool = False) -> bytes:
-        """A digest that survives new fields, or no bytes: see `serialization/stable_digest`."""
+    def normalized(self, payload: bytes, *, ignores_generated: bool = False) -> tuple[bytes, bytes]:
+        """The payload with its sets and dicts sorted, and its `serialization/stable_digest`, which may be empty."""
         ...
 
     def by_position(self, function: Callable[..., Any]) -> Callable[..., Any]:

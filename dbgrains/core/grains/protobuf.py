@@ -114,14 +114,14 @@ class _Request:
     def _not_read(self, error: Exception) -> SerializationError:
         return SerializationError(f"{self._method}: its request is not a valid {_name_of(self.cls)}: {error}")
 
-    def in_order(self, payload: bytes) -> bytes:
+    def normalized(self, payload: bytes, *, ignores_generated: bool = False) -> tuple[bytes, bytes]:
+        """There is no stable digest, because the encoding already omits fields that are not set."""
+        if self.cls is None:
+            return payload, b""
         try:
-            return payload if self.cls is None else self._unpack(payload).SerializePartialToString(deterministic=True)
+            return self._unpack(payload).SerializePartialToString(deterministic=True), b""
         except PARSE_ERRORS:
-            return payload
-
-    def stable_digest(self, payload: bytes, *, ignores_generated: bool = False) -> bytes:
-        return b""  # the encoding already omits fields that are not set
+            return payload, b""
 
     def by_position(self, function: Callable[..., Any]) -> Callable[..., Any]:
         return function

@@ -108,16 +108,12 @@ class WorkflowContext(GrainCalls):
                 return method.accepted
             return method.reply(in_name_of(self, method.result.unpack, ended.payload))
 
+        in_order, stable = method.arguments.normalized(payload)
         step = CallStep(
             cell=self._cell,
             # A replay finds the recorded step by this name and either hash of the arguments. The stable one still
             # matches after their class has gained a field with a default.
-            signature=Signature(
-                f"{kind}/{identity}.{method.name}",
-                "call",
-                digest_of(method.arguments.in_order(payload)),
-                method.arguments.stable_digest(payload),
-            ),
+            signature=Signature(f"{kind}/{identity}.{method.name}", "call", digest_of(in_order), stable),
             call_for=lambda _: Call(identity, message),
             policy=CALL_POLICY.get(),
             key=(headers or {}).get(IDEMPOTENCY_HEADER),

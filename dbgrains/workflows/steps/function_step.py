@@ -100,7 +100,7 @@ class FunctionStep:
         if _ATOMS.issuperset(map(type, (*self._call.args, *self._call.keywords.values()))):
             return
         cell, name = self._context._cell, self.signature.name
-        if _signature_of(name, self._call).digest != self.signature.digest:
+        if digest_of(_encoded(_arguments_of(self._call))[0]) != self.signature.digest:
             cell.system.summary.warning(
                 "arguments changed during a workflow step. A replay restores only its result: return the new value",
                 {"run": self._context._run.id, "step": name},
@@ -176,6 +176,21 @@ def _signature_of(name: str, call: partial[Any]) -> Signature:
     """
     function = call.func
     opaque = [id(function.__self__), id(function.__func__)] if isinstance(function, MethodType) else [id(function)]
+    arguments = _arguments_of(call)
+    payload, opaque_arguments = _encoded(arguments)
+    opaque += opaque_arguments
+    # A replay accepts either hash. The stable one still matches after a class has gained a field with a default.
+    stable = stable_digest(arguments, opaque=set(opaque)) if len(payload) <= NORMALIZED_BYTES_MAX else b""
+    return Signature(name, "function", digest_of(payload), stable, tuple(opaque), _closure_digest(function))
+
+
+def _arguments_of(call: partial[Any]) -> list[object]:
+    return [*call.args, *(call.keywords[key] for key in sorted(call.keywords))]
+
+
+def _encoded(arguments: list[object]) -> tuple[bytes, list[int]]:
+    """The bytes of the data in a step's arguments, and the `id` of each object that is not data."""
+    opaque: list[int] = []
 
     def as_data(value: Any) -> object:
         if isinstance(value, GrainReference):
@@ -194,11 +209,7 @@ def _signature_of(name: str, call: partial[Any]) -> Signature:
         opaque.append(id(value))
         return b""
 
-    arguments = [*call.args, *(call.keywords[key] for key in sorted(call.keywords))]
-    payload = b"".join(map(encode, arguments))
-    # A replay accepts either hash. The stable one still matches after a class has gained a field with a default.
-    stable = stable_digest(arguments, opaque=set(opaque)) if len(payload) <= NORMALIZED_BYTES_MAX else b""
-    return Signature(name, "function", digest_of(payload), stable, tuple(opaque), _closure_digest(function))
+    return b"".join(map(encode, arguments)), opaque
 
 
 def _closure_digest(function: object) -> bytes:

@@ -356,7 +356,7 @@ def test_unregistered_digest_depends_on_module():
 def test_digest_allows_missing_required_field():
     part = UninterpretedOption.NamePart(name_part="a").SerializePartialToString()
 
-    assert _Request("Shelf.Put", UninterpretedOption.NamePart).in_order(part) == part
+    assert _Request("Shelf.Put", UninterpretedOption.NamePart).normalized(part) == (part, b"")
 
 
 def test_digest_covers_plain_objects_despite_codec():
