@@ -134,7 +134,8 @@ def outcome(function, *arguments):
 
 def round_trip(encode, decode, value):
     payload = encode(value)
-    return payload, outcome(lambda: seen(decode(payload)))
+    again = encode(value)  # with what the first call has cached
+    return payload, again, outcome(lambda: seen(decode(payload)))
 
 
 def as_value(annotation, value, mode):
