@@ -36,4 +36,5 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     annotations, pydantic_api       helpers for `typing` and pydantic
     plain, references               scalars and msgpack extensions; grain references
     large_values, msgpack_parts     decode large values in chunks
+    exceptions/                     records and copies of exceptions
 """

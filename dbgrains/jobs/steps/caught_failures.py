@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from dbgrains.errors import NonRetryableError
-from dbgrains.jobs.failure_copy import has_recorded_class
+from dbgrains.serialization.exceptions.failure_copy import has_recorded_class
 from dbgrains.state.job_steps.records import StepKey
 
 

@@ -14,11 +14,11 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from dbgrains.core.activation.turns.job_attempt import IN_STEP
 from dbgrains.errors import GrainError, NonRetryableError
-from dbgrains.jobs.failure_copy import decode_failure
-from dbgrains.jobs.step_failure import encode_failure
 from dbgrains.jobs.step_function import RESULT_BYTES_MAX, SCALARS, StepFunction
 from dbgrains.jobs.steps.caught_failures import Failure
 from dbgrains.jobs.steps.replay import Replay
+from dbgrains.serialization.exceptions.failure_copy import decode_failure
+from dbgrains.serialization.exceptions.recorder import encode_failure
 from dbgrains.state.encoding.codec import StateCodec
 from dbgrains.state.job_steps.records import NO_RESULT, RESULT
 from dbgrains.util.tasks import new_task

@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.errors import GrainError
-from dbgrains.jobs.failure_record import subclasses_of
-from dbgrains.jobs.step_failure import encode_failure
 from dbgrains.reminders.rules import PAUSE_MAX_S, PAUSE_MIN_S
+from dbgrains.serialization.exceptions.failure_record import subclasses_of
+from dbgrains.serialization.exceptions.recorder import encode_failure
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.bugs import is_bug
 from dbgrains.util.failure_text import headline_of, traceback_of
@@ -101,5 +101,7 @@ def is_deliberate(error: BaseException) -> bool:
     """True for a GrainError that does not wrap another exception."""
     if not isinstance(error, GrainError) or error.retryable:
         return False
+    if error._class_record:  # this process lacks its class
+        return True
     # A wrapper has the default code, and the `type_name` of the exception that it wraps.
     return error.code != GrainError.code or any(cls.__name__ == error.type_name for cls in subclasses_of(GrainError))

@@ -22,9 +22,9 @@ from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.core.membership.releases import all_run
 from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, StateError, StorageUnavailableError
-from dbgrains.jobs.failure_record import without_printed
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.store import idle_us_of
+from dbgrains.serialization.exceptions.failure_record import without_printed
 from dbgrains.util.full_database import freeing_memory, is_database_full
 from dbgrains.workflows.records import (
     AnyInput,

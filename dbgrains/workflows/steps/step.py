@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from dbgrains.jobs.failure_copy import decode_failure
+from dbgrains.serialization.exceptions.failure_copy import decode_failure
 from dbgrains.util.failure_text import headline_of
 from dbgrains.workflows.records import AttemptEnded
 from dbgrains.workflows.replay.attempt import Action, keeps_failing

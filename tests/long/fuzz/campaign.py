@@ -17,7 +17,7 @@ PARSERS = (
     "dbgrains.extensions.json_api.method", "dbgrains.model.identity", "dbgrains.reminders.rules",
     "dbgrains.reminders.schedule",
     "dbgrains.reminders.store", "dbgrains.remote.frame", "dbgrains.remote.transport.http2.connection",
-    "dbgrains.serialization", "dbgrains.state.encoding", "dbgrains.jobs.step_failure", "dbgrains.jobs.failure_copy",
+    "dbgrains.serialization", "dbgrains.state.encoding",
 )  # fmt: skip
 """Prefixes of the modules whose coverage guides the fuzzer. Instrumenting all modules would slow every start."""
 

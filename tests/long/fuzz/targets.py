@@ -23,12 +23,12 @@ from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.cli.backup.file_format import End, check_export, read_export, read_topics
 from dbgrains.errors import ConfigError, GrainError, StorageConfigError, StorageCorruptError, StorageUnavailableError
 from dbgrains.extensions.json_api.method import ArgumentsError, json_method, to_json
-from dbgrains.jobs.failure_copy import decode_failure
-from dbgrains.jobs.step_failure import encode_failure
 from dbgrains.reminders import rules
 from dbgrains.reminders.store import StoredReminder
 from dbgrains.remote.frame import Delivery, FrameDecoder, FrameEncoder, MalformedFrameError
 from dbgrains.remote.transport.http2 import connection as h2
+from dbgrains.serialization.exceptions.failure_copy import decode_failure
+from dbgrains.serialization.exceptions.recorder import encode_failure
 from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
 from dbgrains.state.job_steps.records import OpenWait
 from dbgrains.state.job_steps.signal_inbox import Signal

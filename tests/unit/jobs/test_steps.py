@@ -21,9 +21,9 @@ from dbgrains import (
     atomic,
     transaction,
 )
-from dbgrains.jobs.step_failure import NESTED_MAX
 from dbgrains.jobs.steps import replay
 from dbgrains.reminders.messages import REMINDERS_ID, RetryReminder
+from dbgrains.serialization.exceptions.recorder import NESTED_MAX
 from dbgrains.state.job_steps import signal_inbox
 from tests.support.waiting import until
 from tests.unit.jobs.flow import DAY, HOUR, SECOND, SEEN, Driver, Flow, approval, fail_once, in_task_group, see

@@ -5,8 +5,8 @@ import grpc
 from dbgrains import StorageAuthError, StorageUnavailableError
 from dbgrains.asgi.grains import http_status
 from dbgrains.grpc_server.status import code_of
-from dbgrains.jobs import failure_copy, step_failure
 from dbgrains.remote.failure import decode_failure, encode_failure
+from dbgrains.serialization.exceptions import failure_copy, recorder
 from dbgrains.util.bugs import is_bug
 from dbgrains.util.refused_login import refused_login
 
@@ -19,7 +19,7 @@ def test_refused_login_counts_as_outage():
 
 
 def test_replayed_step_failure_is_both_errors():
-    replayed = failure_copy.decode_failure(step_failure.encode_failure(refused_login("wrong password")))
+    replayed = failure_copy.decode_failure(recorder.encode_failure(refused_login("wrong password")))
 
     assert isinstance(replayed, StorageAuthError)
     assert isinstance(replayed, StorageUnavailableError)

@@ -11,8 +11,8 @@ import pytest
 
 from dbgrains import GrainError, __version__, workflow
 from dbgrains.core.membership.releases import RELEASE_LABEL
-from dbgrains.jobs.failure_copy import decode_failure, has_recorded_class
-from dbgrains.jobs.step_failure import encode_failure
+from dbgrains.serialization.exceptions.failure_copy import decode_failure, has_recorded_class
+from dbgrains.serialization.exceptions.recorder import encode_failure
 from tests.unit.workflows.shop import Account, effects, evict, note, reaches, start
 
 

@@ -18,6 +18,7 @@ from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.core.grains.method import GrainMethod, InvalidValue
 from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, StorageUnavailableError
 from dbgrains.remote.failure import plain_error
+from dbgrains.serialization.exceptions.kept_class import class_record_of, hint_at_keep_class, with_kept_class
 from dbgrains.serialization.web import dump_shown
 from dbgrains.util.failure import is_exit_by_signal, is_failure
 from dbgrains.util.failure_text import group_details, text_of, traceback_of
@@ -86,6 +87,8 @@ def grain_error(
     reported = reported_error(error)  # a database driver's connection error is reported as a storage outage
     if isinstance(error, GrainError):
         wrapped = plain_error(error, traceback, dump_shown)
+        if has_caller:
+            hint_at_keep_class(error)
     else:
         type_name, text = type(reported).__name__, text_of(reported)
         if isinstance(error, asyncio.CancelledError) and not text:
@@ -107,7 +110,7 @@ def grain_error(
     wrapped.follow(reported)  # takes over whether the outcome is unknown, and whether and when to retry
     if wrapped.retryable and not is_repeatable and has_effects(CURRENT_TURN.get() or cell._mailbox_turn):
         wrapped.forbid_retry()
-    return wrapped
+    return with_kept_class(wrapped, class_record_of(error)) if isinstance(error, GrainError) else wrapped
 
 
 def _log_unless_expected(cell: TypedCell, what: str, error: BaseException, *, has_caller: bool) -> None:

@@ -22,11 +22,10 @@ from django.utils.functional import lazystr
 from sqlalchemy.exc import IntegrityError
 
 from dbgrains import GrainError
-from dbgrains.jobs.failure_copy import decode_failure
-from dbgrains.jobs.failure_record import subclasses_of, without_printed
-from dbgrains.jobs.step_failure import DEPTH_MAX, encode_failure
-from dbgrains.remote.failure import cut_text
-from dbgrains.util.failure_text import text_of
+from dbgrains.serialization.exceptions.failure_copy import decode_failure
+from dbgrains.serialization.exceptions.failure_record import subclasses_of, without_printed
+from dbgrains.serialization.exceptions.recorder import DEPTH_MAX, encode_failure
+from dbgrains.util.failure_text import cut_text, text_of
 
 STANDARD_MODULES = """builtins asyncio concurrent.futures configparser decimal email.errors http.client json pickle re
 shutil smtplib socket sqlite3 ssl subprocess tarfile tomllib urllib.error xml.etree.ElementTree xmlrpc.client zipfile"""

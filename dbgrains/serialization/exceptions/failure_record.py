@@ -1,8 +1,11 @@
-"""The format of an exception in a journal. `step_failure` writes it, and `failure_copy` reads it."""
+"""The format of an exception in a journal or a reply. `recorder` writes it, and `failure_copy` reads it."""
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import PurePath
 from types import MemberDescriptorType
 from typing import Any, Final, TypeVar
 
@@ -35,6 +38,20 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True):
     cause: Any = None
 
 
+class Attribute(msgspec.Struct, frozen=True, array_like=True):
+    type_name: str
+    """The name of a standard type. Empty if the error's class annotates the attribute."""
+    payload: bytes
+
+
+class Kept(msgspec.Struct, frozen=True):
+    """The further parts of a GrainError with `keep_class=True`."""
+
+    script: str
+    """The writer's `script_name`."""
+    attributes: dict[str, Attribute]
+
+
 class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     classes: list[str]
     """The class and its bases. A replay uses the first one that its process can instantiate."""
@@ -47,6 +64,8 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     """Values that override `details`, so that the class prints the recorded text. Since 0.7.0."""
     uses_printed: bool = False
     """In the outermost record: whether `printed` applies, there and in the records inside it."""
+    kept: Kept | None = None
+    """Since 0.7.0."""
 
 
 def without_printed(record: bytes) -> bytes:
@@ -62,6 +81,19 @@ def subclasses_of(cls: type[E]) -> Iterator[type[E]]:
 
 def name_of(cls: type) -> str:
     return f"{cls.__module__}.{cls.__qualname__}"
+
+
+def script_name() -> str:
+    """The name by which other processes import the file that is `__main__` here, without its package."""
+    return PurePath(getattr(sys.modules.get("__main__"), "__file__", None) or "").stem
+
+
+def slots_of(error: BaseException) -> dict[str, object]:
+    values = {}
+    for name, slot in slots_in(type(error)).items():
+        with suppress(AttributeError):  # it has no value
+            values[name] = slot.__get__(error)
+    return values
 
 
 def slots_in(cls: type) -> dict[str, MemberDescriptorType]:

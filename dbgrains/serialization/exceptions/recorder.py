@@ -2,7 +2,7 @@
 
 A record has class names, plain data, and the records of the exceptions that it refers to, such as its cause. Other
 attributes and the traceback are omitted. If the exception prints another object, as `KeyError(uuid)` does, the record
-also has that object's text.
+also has that object's text. Only a GrainError with `keep_class=True` also has typed attributes (`kept_attributes`).
 """
 
 from __future__ import annotations
@@ -16,13 +16,25 @@ import msgspec
 from msgspec.msgpack import Ext
 from msgspec.structs import replace
 
-from dbgrains.errors import DbgrainsError
-from dbgrains.jobs.failure_copy import text_of_copy
-from dbgrains.jobs.failure_record import ENUM, ITSELF, NESTED, PLACEHOLDER, TUPLE, Details, Failure, name_of, slots_in
-from dbgrains.jobs.validation_errors import is_pydantic_error, other_attributes
-from dbgrains.remote.failure import cut_text
+from dbgrains.errors import DbgrainsError, GrainError
 from dbgrains.renamed import moved_to_sibling
-from dbgrains.util.failure_text import text_of
+from dbgrains.serialization.exceptions.failure_copy import text_of_copy
+from dbgrains.serialization.exceptions.failure_record import (
+    ENUM,
+    ITSELF,
+    NESTED,
+    PLACEHOLDER,
+    TUPLE,
+    Details,
+    Failure,
+    Kept,
+    name_of,
+    script_name,
+    slots_of,
+)
+from dbgrains.serialization.exceptions.kept_attributes import encode_attributes
+from dbgrains.serialization.exceptions.validation_errors import is_pydantic_error, other_attributes
+from dbgrains.util.failure_text import cut_text, text_of
 from dbgrains.util.visible_text import escape_surrogates
 
 VALUE_BYTES_MAX: Final = 16_000
@@ -40,7 +52,8 @@ def encode_failure(error: Exception) -> bytes:
     return msgspec.msgpack.encode(replace(_Recorder().record(error), uses_printed=True))
 
 
-def _plain_record(error: BaseException) -> Failure:
+def flat_record(error: BaseException) -> Failure:
+    """The record of `error` without the exceptions that it refers to."""
     base = Exception if isinstance(error, Exception) else BaseException
     args = _args_of(error)
     return Failure(
@@ -49,7 +62,12 @@ def _plain_record(error: BaseException) -> Failure:
         args=args if _is_plain(args) else None,
         attributes={name: value for name, value in vars(error).items() if _is_plain(name) and _is_plain(value)},
         outcome=error.outcome if isinstance(error, DbgrainsError) else None,
+        kept=_kept_of(error) if isinstance(error, GrainError) else None,
     )
+
+
+def _kept_of(error: GrainError) -> Kept | None:
+    return Kept(script_name(), encode_attributes(error)) if error._keeps_class else None
 
 
 class _Recorder:
@@ -61,13 +79,13 @@ class _Recorder:
         self._nested_count = 0
 
     def record(self, error: BaseException) -> Failure:
-        failure = _plain_record(error)
+        failure = flat_record(error)
         self._path.append(error)
         # The cause comes first, so that it is within `NESTED_MAX`.
         cause = self._recordable({"cause": error.__cause__}).get("cause")
         args = self._recordable({"args": _args_of(error)}).get("args") if failure.args is None else None
         attributes = other_attributes(error, failure.attributes)
-        details = Details(args, self._recordable(attributes, error), self._recordable(_slots_of(error)), cause)
+        details = Details(args, self._recordable(attributes, error), self._recordable(_filled_slots(error)), cause)
         failure = replace(failure, details=details)
         printed = self._printed_values(error, failure)
         self._path.pop()
@@ -91,7 +109,7 @@ class _Recorder:
         printed = Details(
             self._recordable({"args": _args_of(error)}, text=failure.text).get("args"),
             self._recordable(attributes, error, text=failure.text),
-            self._recordable({} if text is None else _slots_of(error), text=failure.text),
+            self._recordable({} if text is None else _filled_slots(error), text=failure.text),
         )
         if not has_text(printed):
             return None
@@ -169,13 +187,8 @@ def _args_of(error: BaseException) -> list[Any]:
     return list(vars(BaseException)["args"].__get__(error))
 
 
-def _slots_of(error: BaseException) -> dict[str, object]:
-    values = {}
-    for name, slot in slots_in(type(error)).items():
-        with suppress(AttributeError):  # it has no value
-            if (value := slot.__get__(error)) is not None:
-                values[name] = value
-    return values
+def _filled_slots(error: BaseException) -> dict[str, object]:
+    return {name: value for name, value in slots_of(error).items() if value is not None}
 
 
 def _is_plain(value: object) -> bool:

@@ -1,6 +1,4 @@
-"""Rebuilds an exception from its journal record (`failure_record`).
-
-Unlike with pickle, that imports nothing and calls no constructor of the application.
+"""Rebuilds an exception from its record (`failure_record`).
 
 The record alone determines its copy, because a journal may have steps with the copy's text as an argument. So a record
 without `Details`, as 0.5.0 writes it, gives the same copy as in that release, even if its text is wrong. Likewise,
@@ -20,7 +18,8 @@ import msgspec
 from msgspec.msgpack import Ext
 from msgspec.structs import replace
 
-from dbgrains.jobs.failure_record import (
+from dbgrains.errors import GrainError
+from dbgrains.serialization.exceptions.failure_record import (
     ENUM,
     ITSELF,
     PLACEHOLDER,
@@ -28,17 +27,21 @@ from dbgrains.jobs.failure_record import (
     Details,
     Failure,
     name_of,
+    script_name,
     slots_in,
     subclasses_of,
 )
-from dbgrains.jobs.validation_errors import is_pydantic_error, new_pydantic_error
-from dbgrains.remote.failure import cut_text
+from dbgrains.serialization.exceptions.kept_attributes import restore_attributes
+from dbgrains.serialization.exceptions.validation_errors import is_pydantic_error, new_pydantic_error
 from dbgrains.serialization.stored import decode_stored
-from dbgrains.util.failure_text import Placeholder
+from dbgrains.util.failure_text import Placeholder, cut_text
 
 E = TypeVar("E", bound=BaseException)
 
 _FAILURE: Final = msgspec.msgpack.Decoder(Failure)
+
+_MAIN_MODULES: Final = ("__main__", "__mp_main__")
+"""The names of a script's module: in its own process, and in the children that `multiprocessing` spawns."""
 
 
 def decode_failure(record: bytes) -> Exception:
@@ -56,7 +59,42 @@ def text_of_copy(cls: type[BaseException], failure: Failure) -> str | None:
 
 def has_recorded_class(error: Exception, record: bytes) -> bool:
     """False if `decode_failure` had to use a base class for `error`."""
-    return name_of(type(error)) == _FAILURE.decode(record).classes[0]
+    failure = _FAILURE.decode(record)
+    return name_of(type(error)) == failure.classes[0] or _is_from_script(type(error), failure.classes[0], failure)
+
+
+def copy_with_text(cls: type[E], failure: Failure) -> E:
+    """A copy that prints exactly `failure.text`. If necessary, that text replaces its arguments or its `__str__`."""
+    copier = _Copier(uses_printed=False)
+    for args in (failure.args, [failure.text]):
+        error = copier.copy(cls, replace(failure, args=args))
+        if _is_printable(error, failure) and str(error) == failure.text:
+            return error
+    error = copier.copy(_subclass_with(_Verbatim, cast("type", cls)), failure)
+    vars(error)["_recorded_text"] = failure.text
+    return error
+
+
+def kept_class_named(name: str, failure: Failure) -> type[GrainError] | None:
+    """The loaded class with `keep_class=True` for one of `failure.classes`. Of several, the newest."""
+    if failure.kept is None:
+        return None
+    loaded = [cls for cls in subclasses_of(GrainError) if cls._keeps_class and _Printable not in cls.__mro__]
+    found = [cls for cls in loaded if name_of(cls) == name]
+    found = found or [cls for cls in loaded if _is_from_script(cls, name, failure)]
+    return found[-1] if found else None
+
+
+def _is_from_script(cls: type, name: str, failure: Failure) -> bool:
+    """True if `name` means `cls`, because one process runs as a script the file that the other has imported."""
+    modules = name.removesuffix(f".{cls.__qualname__}"), cls.__module__
+    if failure.kept is None or modules[0] == name or not any(module in _MAIN_MODULES for module in modules):
+        return False
+    return _file_name(modules[0], failure.kept.script) == _file_name(modules[1], script_name())
+
+
+def _file_name(module: str, script: str) -> str:
+    return script if module in _MAIN_MODULES else module.rpartition(".")[2]
 
 
 class _Printable:
@@ -95,7 +133,8 @@ class _Copier:
         self._uses_printed = uses_printed
 
     def rebuild(self, failure: Failure, base: type[E]) -> E:
-        for cls in map(self._class_named, failure.classes):
+        for name in failure.classes:
+            cls = kept_class_named(name, failure) or self._class_named(name)
             # A class in C may need other arguments, and a metaclass may reject the subclass.
             with suppress(TypeError if failure.details is None else Exception):
                 if cls is not None and issubclass(cls, base):
@@ -153,6 +192,8 @@ class _Copier:
             if name in details.slots:
                 with suppress(AttributeError):  # it is read-only
                     slot.__set__(error, self._restore(details.slots[name], error))
+        if failure.kept is not None:
+            restore_attributes(error, failure.kept.attributes)
         if details.cause is not None:  # `error.__cause__ = ...` would fail for a frozen dataclass
             vars(BaseException)["__cause__"].__set__(error, self._restore(details.cause, error))
         return error
