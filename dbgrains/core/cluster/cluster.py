@@ -26,6 +26,7 @@ from dbgrains.core.membership.block_list import ClusterBlockList
 from dbgrains.core.membership.gossip import Gossip
 from dbgrains.core.messaging.client import MessagingClient
 from dbgrains.core.messaging.grain_client import GrainRequests
+from dbgrains.core.messaging.message_check import MessageCheck
 from dbgrains.errors import AlreadyStartedError, ClusterNotRunningError, ConfigError, DbgrainsError
 from dbgrains.interfaces.capabilities import storage_of
 from dbgrains.interfaces.database_check import CheckedStore
@@ -116,6 +117,9 @@ class CoreCluster(MessagingClient, GrainCalls):
         self._remote = self._new_remote(remote, transport) if is_networked else None
         self._check_client()
         self._serializers = Serializers() if self._remote is None else self._remote.serializers
+        self._message_check = MessageCheck(self._serializers)
+        if self._remote is None and system is None:
+            self.system.copy_for_wire = self._message_check.checked_copy
         self.register_messages(*messages)
         for kind in self.kinds.values():
             self._serializers._register_on_demand(message_classes(kind))

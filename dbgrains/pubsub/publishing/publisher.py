@@ -293,8 +293,8 @@ class Publisher:
         if issubclass(type(message), CONTROL_MESSAGES):
             raise not_publishable(message)
         if self.serializers is None:
-            if message.__class__ not in self._runtime.checked_classes:
-                self._runtime.warn_if_unregistered(message.__class__)
+            if message.__class__ not in self._runtime.message_check.finished:
+                self._runtime.message_check.check(message)
             return None
         try:
             payload = self.serializers.encode(message)
