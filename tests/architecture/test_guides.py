@@ -8,7 +8,7 @@ import pytest
 from fastapi.testclient import TestClient
 
 from dbgrains import GrainError, Outcome
-from dbgrains.testing import Simulation, Stage
+from dbgrains.testing import Simulation, Stage, cluster_of
 from tests.architecture.pages import empty_module, examples
 from tests.architecture.source import ROOT
 
@@ -94,3 +94,32 @@ def test_payment_retried_after_a_stall(names, key, balance):
         return raised.value.outcome, await member.process.run(wallet.pay(30))
 
     assert Simulation(Stage(kinds=lambda sim: [kind])).run(pay_twice) == (Outcome.MAY_HAVE_RUN, balance)
+
+
+async def test_each_member_uses_its_own_worker(names):
+    exec(source_of("recipes.md", "class Tokenizer").partition("\nasync def")[0], names)
+    hosts = {}
+
+    async def on_started(self):
+        hosts[self.context.identity] = self.context.cluster.member_id
+
+    names["Tokenizer"].on_started = on_started
+    documents = names["Document"].kind(member_strategy=names["LocalAffinityStrategy"]())
+    async with cluster_of(3, kinds=[documents, names["tokenizers"]]) as cluster:
+        for number, member in enumerate(cluster.members):
+            await member.grain(names["Document"], str(number)).count_words("tea")
+
+        assert hosts == {member.member_id: member.member_id for member in cluster.members}
+
+
+async def test_client_calls_through_the_interface(names, monkeypatch):
+    monkeypatch.setitem(sys.modules, "bank_api", sys.modules["guide"])
+    exec(source_of("recipes.md", 'kind="account"').partition("\nasync def")[0], names)
+
+    async with cluster_of(1, kinds=[names["StoredAccount"]], client=True) as cluster:
+        account = cluster.client.grain(names["Account"], "ada")
+        await account.pay(70)
+
+        with pytest.raises(names["InsufficientFunds"]):
+            await account.pay(70)
+        assert await account.balance() == 30

@@ -224,6 +224,7 @@ class GrainMethod:
         self.name = name
         self.attribute = attribute
         self.full_name: Final = f"{kind}.{name}"
+        """The kind and the method, as in `cart.add`."""
         self.arguments = arguments
         self.result = result
         """None when the method returns nothing."""

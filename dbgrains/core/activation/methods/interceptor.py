@@ -44,13 +44,16 @@ class Interceptor(Protocol):
     """
 
     def around_request(self, request: Request) -> Request:
-        """Return a wrapper that calls `request`. Called once, when the cluster is constructed."""
+        """Return a wrapper that calls `request`. Called once, when the cluster is constructed.
+
+        Both take `(identity, kind, message, timeout=None, headers=None)`, and return an awaitable for the reply.
+        """
 
     def around_method(self, method: GrainMethod) -> Around:
-        """Return the `Around` for calls of `method` on this member. Called once per method of a grain class.
+        """Return a function `around(context, headers)` for the calls of `method`. Called once per method of a class.
 
-        The `Around` runs in the method's turn, with its context variables, and must not await. If it raises, the call
-        fails.
+        That function returns the context manager to run the method in, or None. It runs in the method's turn, with its
+        context variables, and must not await. If it raises, the call fails.
         """
 
 
