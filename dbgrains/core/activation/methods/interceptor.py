@@ -30,9 +30,11 @@ class Request(Protocol):
         """Return an awaitable for the reply."""
 
 
-Around: TypeAlias = Callable[["TypedCell", Headers], AbstractContextManager[object] | None]
+Around: TypeAlias = Callable[[Any, Headers], AbstractContextManager[object] | None]
 """`around(context, headers)` returns a context manager to run the method in, or None if it needs none. Filter the
 headers with `passed_on` before giving them to other calls, which would otherwise inherit the idempotency key.
+
+`context` is a `TypedCell`. Applications annotate it as `GrainContext`, which this layer cannot import.
 """
 
 
