@@ -164,7 +164,7 @@ class HostedKind:
                 saving.append(identity)
             elif cell is not newest and identity not in self.kind.always:
                 oldest.append(cell)
-                if len(oldest) == EVICTION_CANDIDATES:
+                if len(oldest) == EVICTION_CANDIDATES or (cell.is_idle and not cell.has_pending_replies):
                     break
         for identity in saving:
             self.touch(identity)
