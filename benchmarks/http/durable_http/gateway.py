@@ -14,6 +14,7 @@ import uvloop
 from fastapi import FastAPI
 
 from benchmarks.fixtures.counter import Chain, SavingCounter, add_one
+from benchmarks.fixtures.order import Cart
 from benchmarks.http.durable_http.service import (
     COUNTERS,
     EXPIRING,
@@ -64,7 +65,7 @@ class Approval(Grain):
 def new_cluster(url: str, *, expiring: bool = False) -> Cluster:
     counters = SavingCounter.kind(keep_keys=None if expiring else timedelta(days=1))
     config = ClusterConfig(idempotency_ttl_s=RETENTION_S) if expiring else ClusterConfig()
-    kinds = (counters, Chain, ExpiringChain, Approval)
+    kinds = (counters, Cart, Chain, ExpiringChain, Approval)
     if url.startswith("redis"):
         return Cluster("on-redis", kinds=kinds, redis=url, config=config)
     return Cluster("on-postgres", kinds=kinds, postgres=url, config=config)
@@ -86,11 +87,20 @@ async def _start(url: str, flags: list[str]) -> AsyncIterator[Service]:
             await process.terminate()  # so that a new member loads the counters from the database
             async with new_cluster(url) as cluster:
                 counters = [cluster.grain(SavingCounter, str(number), timeout=READY_S) for number in range(COUNTERS)]
-                return sum(await asyncio.gather(*(counter.get() for counter in counters)))
+                carts = [cluster.grain(Cart, str(number), timeout=READY_S) for number in range(COUNTERS)]
+                total = sum(await asyncio.gather(*(counter.get() for counter in counters)))
+                return total + sum(await asyncio.gather(*(cart.get() for cart in carts)))
 
         port = process.announcement["port"]
         has_retained = partial(asyncio.to_thread, post, port, "/retained")
-        yield Service(port, "/grains/saving/%d/increment", stored_total, has_retained, KEY_LIFETIME_S)
+        yield Service(
+            port,
+            "/grains/saving/%d/increment",
+            stored_total,
+            has_retained,
+            KEY_LIFETIME_S,
+            order_path="/grains/cart/%d/place",
+        )
 
 
 def _add_approvals(app: FastAPI, cluster: Cluster) -> None:
@@ -111,7 +121,7 @@ def main() -> None:
     expiring = EXPIRING in sys.argv
     cluster = new_cluster(sys.argv[1], expiring=expiring)
     app = FastAPI(lifespan=cluster_lifespan(cluster))
-    app.mount("/grains", gateway(kinds=[SavingCounter], timeout=EXPIRING_TIMEOUT_S if expiring else None))
+    app.mount("/grains", gateway(kinds=[SavingCounter, Cart], timeout=EXPIRING_TIMEOUT_S if expiring else None))
 
     @app.post(WORKFLOW_PATH)
     async def run() -> int:

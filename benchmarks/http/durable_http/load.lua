@@ -20,8 +20,10 @@ local sent, acknowledged = -1, 0 -- wrk calls request() once to validate it, and
 
 function init(args)
   local headers = { ['Content-Length'] = '0', ['Idempotency-Key'] = args[6] == 'True' and 'key-%d' or nil }
+  local body = args[9] ~= '' and args[9] or nil
+  headers['Content-Type'] = body and 'application/json'
   for number = 0, tonumber(args[2]) - 1 do
-    requests[number + 1] = wrk.format(args[8], args[1]:format(number), headers)
+    requests[number + 1] = wrk.format(args[8], args[1]:format(number), headers, body)
   end
   first, seconds, requests_max = tonumber(args[3]), tonumber(args[4]), tonumber(args[5])
   expected_body = args[7]

@@ -1,7 +1,5 @@
 """The counters and the workflow in Restate: its server in front of a Python service on granian."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os
@@ -20,8 +18,10 @@ import restate
 import uvloop
 from granian.constants import Interfaces
 from granian.server.embed.asyncio import Server
+from restate.serde import BytesSerde
 
 from benchmarks.fixtures.counter import add_one
+from benchmarks.fixtures.order import PlaceOrder
 from benchmarks.http.durable_http.service import (
     COUNTERS,
     READY_S,
@@ -70,6 +70,14 @@ async def increment(context: restate.ObjectContext) -> int:
     return value
 
 
+@counter.handler()
+async def place(context: restate.ObjectContext, body: PlaceOrder) -> int:
+    value: int = (await context.get("value") or 0) + 1
+    context.set("value", value)
+    context.set("order", body.order.model_dump_json().encode(), serde=BytesSerde())
+    return value
+
+
 @counter.handler(kind="shared")
 async def get(context: restate.ObjectSharedContext) -> int:
     value: int = await context.get("value") or 0
@@ -108,7 +116,14 @@ async def start(databases: Databases) -> AsyncIterator[Service]:
             await asyncio.to_thread(_post_when_ready, ingress, "/Counter/0/get")
             stored_total = partial(asyncio.to_thread, _stored_total, ingress)
             has_retained = partial(asyncio.to_thread, _has_retained, admin)
-            yield Service(ingress, "/Counter/%d/increment", stored_total, has_retained, approval=APPROVAL)
+            yield Service(
+                ingress,
+                "/Counter/%d/increment",
+                stored_total,
+                has_retained,
+                approval=APPROVAL,
+                order_path="/Counter/%d/place",
+            )
 
 
 @contextmanager

@@ -77,6 +77,9 @@ class Service:
 
     approval: ApprovalPaths = field(default_factory=ApprovalPaths)
 
+    order_path: str | None = None
+    """A POST of a `PlaceOrder` to this path stores the order, and increments a counter of `stored_total`."""
+
 
 Start: TypeAlias = Callable[[Databases], AbstractAsyncContextManager[Service]]
 

@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Final
 
 from benchmarks.harness.report import report_skipped
+from benchmarks.http.durable_http.relay import relay_to
 from benchmarks.http.durable_http.service import Databases, Service, Start
 from dbgrains.testing import postgres_server
 from dbgrains.testing.redis_server import EmbeddedRedis
@@ -44,11 +45,20 @@ def available(*, peers: bool) -> dict[str, Start]:
 
 
 @asynccontextmanager
-async def running(systems: Mapping[str, Start], *, expiring: bool = False) -> AsyncIterator[dict[str, Service]]:
+async def running(
+    systems: Mapping[str, Start], *, expiring: bool = False, delay_s: float = 0
+) -> AsyncIterator[dict[str, Service]]:
     """Run the systems on new databases. These are in the temporary directory, so TMPDIR must be on a real disk."""
     async with AsyncExitStack() as stack:
         redis = EmbeddedRedis(persistent=True, options={"appendfsync": "always"}, skip_quarantine=True)
         postgres = postgres_server.PostgresServer(settings=("fsync=on", "max_connections=200", "shared_buffers=128MB"))
         await stack.enter_async_context(redis)
         databases = Databases(redis.url, stack.enter_context(postgres).dsn, expiring)
+        if delay_s:
+            socket = f"{postgres.dsn.partition('host=')[2]}/.s.PGSQL.5432"
+            redis_port, postgres_port = [
+                await stack.enter_async_context(relay_to(one, delay_s)) for one in (redis.port, socket)
+            ]
+            postgres_url = f"postgresql://postgres@127.0.0.1:{postgres_port}/postgres?sslmode=disable"
+            databases = Databases(f"redis://127.0.0.1:{redis_port}", postgres_url, expiring)
         yield {name: await stack.enter_async_context(start(databases)) for name, start in systems.items()}

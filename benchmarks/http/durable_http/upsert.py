@@ -12,6 +12,7 @@ import asyncpg
 import uvloop
 from fastapi import FastAPI, Request
 
+from benchmarks.fixtures.order import PlaceOrder
 from benchmarks.http.durable_http.service import (
     EXPIRING,
     READY_S,
@@ -28,14 +29,18 @@ UPSERT: Final = "INSERT INTO counters VALUES ($1, 1) ON CONFLICT (id) DO UPDATE 
 KEYED_UPSERT: Final = f"WITH counter AS ({UPSERT}) INSERT INTO keys SELECT $2, n FROM counter RETURNING n"
 """A duplicate key fails the whole statement, which rolls back the increment."""
 
+ORDER_UPSERT: Final = (
+    "INSERT INTO counters VALUES ($1, 1, $2) ON CONFLICT (id) DO UPDATE SET n = counters.n + 1, body = $2 RETURNING n"
+)
+
 SWEEP: Final = f"DELETE FROM keys WHERE created < now() - interval '{RETENTION_S} s'"
 
 
 @asynccontextmanager
-async def start(pool: Literal["default", "tuned"], databases: Databases) -> AsyncIterator[Service]:
+async def start(pool: Literal["default", "tuned", "large"], databases: Databases) -> AsyncIterator[Service]:
     url = f"{databases.postgres}&search_path={pool}_pool"
     await query(url, f"CREATE SCHEMA {pool}_pool")
-    await query(url, "CREATE TABLE counters (id int PRIMARY KEY, n bigint NOT NULL)")
+    await query(url, "CREATE TABLE counters (id int PRIMARY KEY, n bigint NOT NULL, body text)")
     await query(url, "CREATE TABLE keys (key text PRIMARY KEY, n bigint NOT NULL)")
     if databases.expiring:
         await query(url, "ALTER TABLE keys ADD created timestamptz NOT NULL DEFAULT now()")
@@ -43,7 +48,8 @@ async def start(pool: Literal["default", "tuned"], databases: Databases) -> Asyn
     async with await MemberProcess.start(__name__, url, pool, *databases.flags, ready_timeout_s=READY_S) as process:
         stored_total = partial(query, url, "SELECT sum(n) FROM counters")
         has_retained = partial(query, url, "SELECT 1 FROM keys LIMIT 1")
-        yield Service(process.announcement["port"], "/counters/%d/increment", stored_total, has_retained)
+        port = process.announcement["port"]
+        yield Service(port, "/counters/%d/increment", stored_total, has_retained, order_path="/carts/%d/place")
 
 
 async def query(url: str, statement: str) -> int:
@@ -61,7 +67,8 @@ async def _skip_reset(_: object) -> None:
 
 async def main() -> None:
     app = FastAPI()
-    async with asyncpg.create_pool(sys.argv[1], reset=_skip_reset if sys.argv[2] == "tuned" else None) as pool:
+    reset = None if sys.argv[2] == "default" else _skip_reset
+    async with asyncpg.create_pool(sys.argv[1], reset=reset, max_size=64 if sys.argv[2] == "large" else 10) as pool:
 
         @app.post("/counters/{number}/increment")
         async def increment(number: int, request: Request) -> int:
@@ -71,6 +78,11 @@ async def main() -> None:
                 return int(await pool.fetchval(KEYED_UPSERT, number, key))
             except asyncpg.UniqueViolationError:
                 return int(await pool.fetchval("SELECT n FROM keys WHERE key = $1", key))
+
+        @app.post("/carts/{number}/place")
+        async def place(number: int, request: Request) -> int:
+            order = PlaceOrder.model_validate_json(await request.body()).order
+            return int(await pool.fetchval(ORDER_UPSERT, number, order.model_dump_json()))
 
         await (serve_and_sweep(app, partial(pool.execute, SWEEP)) if EXPIRING in sys.argv else serve(app))
 

@@ -29,11 +29,19 @@ class Load:
     """
 
     def __init__(
-        self, port: int, path: str, *, expected_body: str = "", method: str = "POST", counters: int = COUNTERS
+        self,
+        port: int,
+        path: str,
+        *,
+        expected_body: str = "",
+        method: str = "POST",
+        counters: int = COUNTERS,
+        body: str = "",
     ) -> None:
         self._port = port
         self._path = path
         self._method = method
+        self._body = body
         self._counters = counters
         self._expected_body = expected_body
         self.acknowledged = 0
@@ -44,7 +52,7 @@ class Load:
         url, timeout_s = f"http://127.0.0.1:{self._port}", int(seconds) + DRAIN_S
         options = ["-t1", f"-c{connections}", f"-d{timeout_s}s", f"-s{SCRIPT}"]
         arguments = [self._path, self._counters, self.acknowledged, seconds, requests_max, keyed, self._expected_body]
-        command = ["wrk", *options, url, "--", *map(str, arguments), self._method]
+        command = ["wrk", *options, url, "--", *map(str, arguments), self._method, self._body]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
         report = next((json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")), None)
         if report is None:
