@@ -90,7 +90,7 @@ class _Baseline(Enum):
 
     UNKNOWN = auto()
     STORED = auto()
-    """It equals the stored bytes."""
+    """The snapshot equals the stored bytes."""
 
 
 class _Use(msgspec.Struct):
