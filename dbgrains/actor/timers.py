@@ -135,11 +135,15 @@ class Timer:
         except MessageError as error:
             self._owner.system.dead_letters.add(self._target, self._message, None, self._headers, error)
         except FencedError:  # the owner may not send without a valid lease
-            if self._interval_s is None:  # a one-shot timer tries again, whereas a recurring one skips this tick
-                self._handle = self._owner.system.loop.call_later(FENCED_RETRY_S, self._fire)
-                self._active.add(self)
+            self._postpone()
         finally:
             self._owner.system.in_timer = False
+
+    def _postpone(self) -> None:
+        """A one-shot timer tries again, whereas a recurring one skips this tick."""
+        if self._interval_s is None:
+            self._handle = self._owner.system.loop.call_later(FENCED_RETRY_S, self._fire)
+            self._active.add(self)
 
     def _would_overflow(self) -> bool:
         """True if the message would enter the wait queue of its owner's full mailbox, where ticks must not pile up."""
@@ -275,7 +279,7 @@ class PacedTimer(Timer):
 class Timers:
     """The timers of one actor or root context."""
 
-    __slots__ = ("_active", "_cell", "_closed", "_owing", "_owner")
+    __slots__ = ("_active", "_by_name", "_cell", "_closed", "_owing", "_owner")
 
     def __init__(self, owner: TimerOwner, cell: ActorCell | None = None) -> None:
         """`cell` is the owner, if that is an actor."""
@@ -284,6 +288,8 @@ class Timers:
         self._owing: tuple[PacedTimer, ...] = ()
         """The timers that owe ticks, and the cancelled ones whose last tick is in the mailbox."""
         self._active: set[Timer] = set()
+        self._by_name: dict[str, Timer] = {}
+        """The active timers that a grain has set through `self.timers`."""
         self._closed = False
 
     def send_once(self, delay_s: float | timedelta, target: PID, message: object) -> Timer:
@@ -371,8 +377,7 @@ class Timers:
         delay_s = in_seconds(delay_s)
         if not delay_s >= 0:
             raise ConfigError(f"delay_s: got {delay_s!r}; expected a number >= 0")
-        if self._closed:
-            raise StoppedError("cannot start a timer: its actor has stopped or was restarted")
+        self._check_open()
         cell = self._cell
         receiver = cell if cell is not None and target == cell.self else None  # None for any target but the owner
         if receiver is not None:
@@ -387,10 +392,17 @@ class Timers:
             timer = PacedTimer(self, receiver, message, delay_s, interval_s, requests=requests, skips_late=skip_late)
         else:
             timer = Timer(self._active, self._owner, target, message, delay_s, interval_s, requests)
-        if cell is not None:
-            timer._is_from_start = cell._phase is Phase.STARTING
-            cell._timer_started()
+        self._record_start(timer)
         return timer
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise StoppedError("cannot start a timer: its actor has stopped or was restarted")
+
+    def _record_start(self, timer: Timer) -> None:
+        if self._cell is not None:
+            timer._is_from_start = self._cell._phase is Phase.STARTING
+            self._cell._timer_started()
 
     def __len__(self) -> int:
         return len(self._active)

@@ -24,6 +24,7 @@ from dbgrains.api.cluster_thread import ClusterThread, is_process_exiting
 from dbgrains.api.sync_outbox import SyncOutbox
 from dbgrains.config.checks import UrlObject
 from dbgrains.core.cluster.django_turns import headers_of_blocking_call
+from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.core.grains.reference import GrainReference, attribute_of, contract_of
 from dbgrains.core.grains.search import Page
@@ -98,7 +99,7 @@ class SyncCluster:
     def grain(
         self,
         cls: type[G],
-        identity: str,
+        identity: Identity,
         *,
         timeout: float | timedelta | None = None,
         idempotency_key: str | None = None,
@@ -125,7 +126,7 @@ class SyncCluster:
         return SyncRun(self, self._started().run_with(lambda cluster: cluster.workflow(run_id, result_type)))
 
     def runs(
-        self, workflow: Workflow[..., T], *, state: RunState | None = None, identity: str | None = None
+        self, workflow: Workflow[..., T], *, state: RunState | None = None, identity: Identity | None = None
     ) -> SyncSearch[SyncRun[T]]:
         """Find the stored runs of a workflow. See `Cluster.runs`."""
         thread = self._started()
@@ -283,12 +284,12 @@ class SyncGrain(GrainReference, Generic[G]):
 
     __slots__ = ("_class", "_cluster", "_contract", "_identity", "_options")
 
-    def __init__(self, cluster: SyncCluster, cls: type[G], identity: str, options: dict[str, Any]) -> None:
+    def __init__(self, cluster: SyncCluster, cls: type[G], identity: Identity, options: dict[str, Any]) -> None:
         self._cluster = cluster
         self._class: Any = cls
         self._contract = contract_of(cls)
         self._options = options
-        self._identity = ClusterIdentity(self._contract.kind, check_name("identity", identity))
+        self._identity = ClusterIdentity(self._contract.kind, check_name("identity", identity_text(identity)))
 
     @property
     def cluster_identity(self) -> ClusterIdentity:

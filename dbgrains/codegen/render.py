@@ -186,9 +186,12 @@ def _signature(function: str, parameters: list[str], returned: str) -> Iterator[
 
 
 def _getter(service: ProtoService) -> Iterator[str]:
-    options = "timeout: _grains.Timeout = None, idempotency_key: str | None = None"
     yield f"def {service.getter}("
-    yield f"    caller: _grains.Caller, identity: str, *, {options}"
+    yield "    caller: _grains.Caller,"
+    yield "    identity: _grains.Identity,"
+    yield "    *,"
+    yield "    timeout: _grains.Timeout = None,"
+    yield "    idempotency_key: str | None = None,"
     yield f") -> {service.name}Client:"
     yield from _docstring(f"The {service.name} grain `identity`, called through a cluster or a context.", 1)
     yield f"    return {service.name}Client(caller, identity, timeout=timeout, idempotency_key=idempotency_key)"

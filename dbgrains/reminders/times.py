@@ -14,7 +14,7 @@ from dbgrains.errors import ConfigError
 from dbgrains.reminders.schedule import LATEST, SECOND_US, first_instant, to_us, zone_of
 
 PERIOD_MIN: Final = timedelta(seconds=1)
-"""The shortest interval. For more frequent work, use `context.timers`, which needs no database."""
+"""The shortest interval. For more frequent work, use `self.timers`, which needs no database."""
 
 TIMESTAMP_MIN: Final = 1_000_000_000
 """The smallest number that counts as a Unix timestamp: the year 2001, or a delay of 31 years."""

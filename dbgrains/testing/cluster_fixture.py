@@ -26,6 +26,7 @@ from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.backends.memory.transport import MemoryNetwork
 from dbgrains.config import ActorSystemConfig, ClusterConfig, RemoteConfig, check_function
+from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.interfaces.plugins import ClusterProvider, IdentityLookup
@@ -177,12 +178,12 @@ class ClusterFixture:
             )
         )
 
-    def owners_of(self, identity: str, kind: str) -> list[Cluster]:
+    def owners_of(self, identity: Identity, kind: str) -> list[Cluster]:
         """Return the members on which a grain is active. More than one violates single activation."""
-        name = ClusterIdentity(kind, identity)
+        name = ClusterIdentity(kind, identity_text(identity))
         return [member for member in self.members if name in member.activations()]
 
-    def owner_of(self, identity: str, kind: str) -> Cluster:
+    def owner_of(self, identity: Identity, kind: str) -> Cluster:
         """Return the member on which a grain is active. Raises AssertionError unless there is exactly one."""
         owners = self.owners_of(identity, kind)
         if len(owners) != 1:

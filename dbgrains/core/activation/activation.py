@@ -35,6 +35,7 @@ from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER
 from dbgrains.core.activation.turns.running_turns import RunningTurns
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, responsible_turns
 from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.core.grains.identity import Identity
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.streams import StreamNext
 from dbgrains.errors import ActorFailedError, CallCycleError, QueueTimeoutError, RequestError
@@ -142,7 +143,7 @@ class GrainCell(ActorCell):
     def grain(
         self,
         cls: type[G],
-        identity: str,
+        identity: Identity,
         *,
         timeout: float | timedelta | None = None,
         idempotency_key: str | None = None,
@@ -291,7 +292,7 @@ class GrainCell(ActorCell):
 
     def cluster_request_reenter(
         self,
-        identity: str,
+        identity: Identity,
         kind: str,
         message: object,
         callback: Callable[[Awaitable[Any]], Any],

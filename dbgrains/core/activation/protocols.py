@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from dbgrains.core.activation.shedding import LoadShedder
     from dbgrains.core.activation.turns.turn import Turn
     from dbgrains.core.grains.context import GrainBase, TypedGrain
+    from dbgrains.core.grains.identity import Identity
 
 G = TypeVar("G", bound="TypedGrain")
 
@@ -111,14 +112,14 @@ class ActivationClient(Protocol):
     def grain(
         self,
         cls: type[G],
-        identity: str,
+        identity: Identity,
         *,
         timeout: float | timedelta | None = None,
         idempotency_key: str | None = None,
     ) -> G: ...
 
     def request(
-        self, identity: str, kind: str, message: object, timeout: float | timedelta | None = None
+        self, identity: Identity, kind: str, message: object, timeout: float | timedelta | None = None
     ) -> Coroutine[Any, Any, Any]: ...
 
     def _own_outbox(self) -> object: ...

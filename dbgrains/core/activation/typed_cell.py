@@ -29,6 +29,7 @@ from dbgrains.core.activation.methods.interleaving import (
 )
 from dbgrains.core.activation.methods.invoker import GrainActor
 from dbgrains.core.activation.methods.streams import stream_message
+from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
 from dbgrains.core.activation.one_way import OnewayLine, OnewaySender, is_accepted_oneway
 from dbgrains.core.activation.overtaking import STORED_CALL_HEADERS
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, method_turn
@@ -283,6 +284,13 @@ class TypedCell(GrainCell):
         if is_running_stored_call:
             self._overtake_soon(headers)
         super().post_user(message, sender, headers, deadline)
+
+    def _restart_turn_with_waiting_actor(self) -> None:
+        """Return the current call to the head of the mailbox, because its method could suspend in an inline turn."""
+        WaitingGrainActor.replace_inline_actor(self, self.actor)
+        sender = self._keep_sender()
+        self._sender = None  # so that this turn ends without a response
+        self._make_box().push_front((self._message, sender, self._headers, None))
 
     def _overtake_soon(self, headers: Headers | None) -> None:
         """Spare a caller that arrives during a job the wait for the next purge. A burst of callers shares one pass."""

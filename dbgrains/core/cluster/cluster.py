@@ -448,6 +448,7 @@ class ContractRegistry:
             self._methods.setdefault(method.full_name, method)
         first = self.by_kind.setdefault(contract.kind, contract)
         contract.warn_if_changed(first)
+        contract.warn_if_decorators_differ(first)
         self.aliases[contract] = aliases
         return aliases
 

@@ -18,6 +18,8 @@ from dbgrains.actor.context import Context
 from dbgrains.actor.messages import Lifecycle, Terminated
 from dbgrains.config import check_flag
 from dbgrains.core.grains.hooks import any_parameter_names, read_hooks
+from dbgrains.core.grains.identity import Identity
+from dbgrains.core.grains.ignored_decorators import check_class_body
 from dbgrains.core.grains.method import CallMessage, InvalidValue
 from dbgrains.core.grains.shared_attributes import warn_of_shared_attributes
 from dbgrains.errors import GrainError, UnknownMessageTypeError
@@ -186,6 +188,9 @@ class GrainBase:
     __dbgrains_is_forgotten__: bool = False
     """True after `forget`."""
 
+    __dbgrains_is_hashed_early__: bool = False
+    """True if the object was hashed before it had a context, as by a `WeakSet` in `__init__`."""
+
     __dbgrains_transactional__: ClassVar[bool] = False
 
     __dbgrains_listed__: ClassVar[bool] = False
@@ -200,6 +205,7 @@ class GrainBase:
         if listed is not None:
             check_flag(f"{cls.__qualname__}: listed", listed)
             cls.__dbgrains_listed__ = bool(listed)
+        check_class_body(cls)
         read_hooks(cls)
         warn_of_shared_attributes(cls)
         if cls.__dbgrains_states__ is not None:
@@ -207,6 +213,15 @@ class GrainBase:
 
     def __init__(self, context: ActivationContext) -> None:
         self.context = context
+
+    def __hash__(self) -> int:
+        """The hash of the grain's references, unless a mixin defines one, or the object already had another."""
+        if super(GrainBase, type(self)).__hash__ is object.__hash__ and not self.__dbgrains_is_hashed_early__:
+            try:
+                return hash(self.context.cluster_identity)
+            except AttributeError:
+                self.__dbgrains_is_hashed_early__ = True
+        return super().__hash__()
 
     async def __dbgrains_forget__(self) -> None:
         """Delete the grain's stored data and deactivate it. `forget` cannot be used: a class may redefine that name."""
@@ -309,7 +324,7 @@ class ActivationContext(Context, Protocol):
     def grain(
         self,
         cls: type[G],
-        identity: str,
+        identity: Identity,
         *,
         timeout: float | timedelta | None = None,
         idempotency_key: str | None = None,
@@ -318,7 +333,7 @@ class ActivationContext(Context, Protocol):
 
     def cluster_request_reenter(
         self,
-        identity: str,
+        identity: Identity,
         kind: str,
         message: object,
         callback: Callable[[Awaitable[Any]], Any],

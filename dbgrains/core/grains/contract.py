@@ -29,12 +29,13 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.core.grains.class_errors import reject, source_of, warn
 from dbgrains.core.grains.codec import Parameter, TypedArguments, TypedValue, bare_classes, may_be_shared, shape_of
 from dbgrains.core.grains.hooks import HOOKS
+from dbgrains.core.grains.ignored_decorators import is_abstract
 from dbgrains.core.grains.method import GrainMethod
 from dbgrains.core.grains.reentrancy import turn_mode
 from dbgrains.core.grains.streams import STREAM_MESSAGES
 from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
-from dbgrains.model.contract import ContractShape, MethodShape, ParameterShape, differences
+from dbgrains.model.contract import ContractShape, MethodShape, ParameterShape, decorator_differences, differences
 from dbgrains.model.identity import check_name
 from dbgrains.serialization import annotations as typed
 from dbgrains.util.failure_text import summary_of
@@ -45,7 +46,7 @@ if TYPE_CHECKING:
 
 _STREAMS: Final = (AsyncIterator, AsyncIterable, AsyncGenerator, abc.AsyncIterator)
 
-_MAY_BE_REPLACED: Final = ("forget", "outbox", "reminders")
+_MAY_BE_REPLACED: Final = ("forget", "outbox", "reminders", "timers")
 """Names of `Grain` that a subclass may redefine, because applications used them before dbgrains did."""
 
 FORWARDED: Final = "__dbgrains_forwarded__"
@@ -60,11 +61,19 @@ class GrainContract:
     """A kind and its methods. `shape` and `fingerprint` are for comparing it with the contract in another process."""
 
     def __init__(
-        self, kind: str, methods: Iterable[GrainMethod], *, owner: str, workflows: Iterable[GrainMethod] = ()
+        self,
+        kind: str,
+        methods: Iterable[GrainMethod],
+        *,
+        owner: str,
+        workflows: Iterable[GrainMethod] = (),
+        is_interface: bool = False,
     ) -> None:
         """`owner` names the class or service, for error messages."""
         self.kind = check_name("kind", kind)
         self.owner = owner
+        self.is_interface = is_interface
+        """True if its class has abstract methods, so that another class implements the kind."""
         self.methods: Mapping[str, GrainMethod] = {method.attribute: method for method in methods}
         self.workflows: Mapping[str, GrainMethod] = {method.attribute: method for method in workflows}
         """The signatures of the `@workflow` methods. No call of this kind can reach them."""
@@ -97,6 +106,18 @@ class GrainContract:
                 kind=self.kind,
                 help="fields that the earlier class lacks are dropped; create a new Cluster",
             )
+
+    def warn_if_decorators_differ(self, first: GrainContract) -> None:
+        """Compare an interface with another class of its kind in this process."""
+        has_interface = self.is_interface or first.is_interface
+        if has_interface and (found := decorator_differences(self.kind, self.decorators, first.decorators)):
+            log.warning("kinds differ", kind=self.kind, here=self.owner, there=first.owner, differences=list(found))
+
+    @property
+    def decorators(self) -> dict[str, str]:
+        """By method: the decorators that callers act on. The fingerprint omits them, as in earlier releases."""
+        retried = {one.name: "@readonly or @idempotent" if one.repeatable else "" for one in self.methods.values()}
+        return retried | dict.fromkeys(self.workflows, "@workflow")
 
     def register(self, serializers: Serializers, besides: Container[GrainMethod] = ()) -> None:
         """Register the messages of all methods except `besides`. Raises ConfigError if the kind is taken."""
@@ -173,7 +194,8 @@ class ContractReader:
         methods = [self._method(name, function) for name, function in self._functions.items()]
         workflows = [self._method(name, function) for name, function in self._workflows.items()]
         owner = f"{self._cls.__module__}.{self._cls.__qualname__}"
-        return GrainContract(self._kind, methods, owner=owner, workflows=workflows)
+        is_interface = any(is_abstract(getattr(self._cls, name)) for name in self._functions | self._workflows)
+        return GrainContract(self._kind, methods, owner=owner, workflows=workflows, is_interface=is_interface)
 
     def _method(self, name: str, function: Callable[..., Any]) -> GrainMethod:
         cls = self._cls
@@ -310,6 +332,8 @@ def _warn_if_override_is_hidden(cls: type, name: str, function: Callable[..., An
 
 class WorkflowDeclaration:
     """The base class of a `@workflow` method in its class. `dbgrains.workflows` implements it."""
+
+    __dbgrains__ = frozenset({"workflow"})
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function

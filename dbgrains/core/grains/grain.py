@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from dbgrains.core.grains.ignored_decorators import decorators_of, warn_of_ignored
 from dbgrains.renamed import moved_to_top_level
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -76,8 +77,9 @@ def internal(method: F) -> F:
 
 
 def _marked(method: F, mark: str) -> F:
-    marks: frozenset[str] = getattr(method, "__dbgrains__", frozenset())
-    method.__dbgrains__ = marks | {mark}  # type: ignore[attr-defined]
+    if isinstance(method, type):
+        warn_of_ignored(mark, method, "", "it has no effect on a class; decorate each method")
+    method.__dbgrains__ = decorators_of(method) | {mark}  # type: ignore[attr-defined]
     return method
 
 

@@ -33,6 +33,7 @@ from dbgrains.config import check_count, check_flag, check_list, check_part, des
 from dbgrains.config.durations import check_seconds, timedelta_or_none
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.factory import maker
+from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.method import TRANSACTION_TYPE
 from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
@@ -71,7 +72,7 @@ class ActivationOptions(TypedDict, total=False):
     mailbox_count_max: int | None
     guarantee: Guarantee
     stays: bool | None
-    always: Iterable[str]
+    always: Iterable[Identity]
 
 
 class GrainOptions(ActivationOptions, total=False):
@@ -137,7 +138,7 @@ class ClusterKind:
         mailbox_count_max: int | None = None,
         guarantee: Guarantee = "strict",
         stays: bool | None = None,
-        always: Iterable[str] = (),
+        always: Iterable[Identity] = (),
     ) -> None:
         self.name = check_name("kind", name)
         if not isinstance(props, Props):
@@ -161,7 +162,7 @@ class ClusterKind:
         """The callable methods; None for a kind that is a plain actor."""
         self.can_spawn = can_spawn
         self.local_affinity = local_affinity
-        identities = check_list(f"kind {name!r}: always", always, '"0", "1"')
+        identities = map(identity_text, check_list(f"kind {name!r}: always", always, '"0", "1"'))
         self.always = dict.fromkeys(check_name(f"kind {name!r}: always: an identity", one) for one in identities)
         """An ordered set."""
         strategy = member_strategy or (LeastActivationsStrategy() if self.always else RendezvousStrategy())
@@ -274,7 +275,7 @@ class GrainKind(ClusterKind):
         return (
             cls.__dbgrains_states__ is not None
             or cls.on_stopping is not GrainBase.on_stopping
-            or vars(grain).keys() <= {"context"}
+            or vars(grain).keys() <= {"context", "__dbgrains_is_hashed_early__"}
         )
 
     @property

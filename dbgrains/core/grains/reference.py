@@ -19,7 +19,9 @@ from dbgrains.actor.fence import with_header
 from dbgrains.config import check_count, check_flag
 from dbgrains.config.timeouts import check_timeout
 from dbgrains.core.grains.codec import TypedArguments, sharing_test
+from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, check_key, key_of_caller
+from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.search import Search
 from dbgrains.core.grains.streams import RequestSender, StreamChannel, StreamReader
 from dbgrains.errors import ConfigError
@@ -79,13 +81,13 @@ class GrainCalls:
     def grain(
         self,
         cls: type[G],
-        identity: str,
+        identity: Identity,
         *,
         timeout: float | timedelta | None = None,
         idempotency_key: str | None = None,
     ) -> G:
         """Return a reference to the grain of class `cls` with the ID `identity`. Nothing is activated until it is
-        called.
+        called. An int or a UUID names the same grain as its `str()`.
 
         `timeout` applies to each call, in seconds; None uses `ClusterConfig.request_timeout_s`.
 
@@ -103,6 +105,8 @@ class GrainCalls:
         known = self._use_contract(contract)
         if timeout is not None:
             timeout = check_timeout(timeout)
+        if type(identity) is not str:
+            identity = identity_text(identity)
         made = contract.client or _client_class(contract, cls)
         requests = CallsOfAnotherClass(self, known) if known else self
         grain: G = made(requests, check_name("identity", identity), timeout, idempotency_key)
@@ -182,7 +186,7 @@ class CallsOfAnotherClass:
         channel: StreamChannel = self._requests._stream_channel()
         return channel
 
-    def grain(self, cls: type[G], identity: str) -> G:
+    def grain(self, cls: type[G], identity: Identity) -> G:
         grain: G = self._requests.grain(cls, identity)
         return grain
 
@@ -199,7 +203,7 @@ class CallsOfAnotherClass:
 
 
 class GrainReference:
-    """A reference to one grain. References to the same grain are equal, and can be passed as arguments and results."""
+    """A reference to one grain. It equals the grain and its other references, and can be an argument or result."""
 
     __slots__ = ()
 
@@ -209,7 +213,12 @@ class GrainReference:
         raise NotImplementedError
 
     def __eq__(self, other: object) -> bool:
-        return self.cluster_identity == other.cluster_identity if isinstance(other, GrainReference) else NotImplemented
+        if isinstance(other, GrainReference):
+            return self.cluster_identity == other.cluster_identity
+        cls = type(other)
+        if cls.__eq__ is object.__eq__ and issubclass(cls, GrainBase):  # a class's own `__eq__` takes precedence
+            return self.cluster_identity == getattr(other, "cluster_identity", None)
+        return NotImplemented
 
     def __hash__(self) -> int:
         return hash(self.cluster_identity)

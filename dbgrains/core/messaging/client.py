@@ -24,6 +24,7 @@ from dbgrains.config.timeouts import check_timeout
 from dbgrains.core.activation.delivery import Activate
 from dbgrains.core.activation.idempotency.deduplication import DIGEST_HEADER
 from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, with_key
+from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.streams import StreamChannel
 from dbgrains.core.messaging.call import ClusterCall
@@ -58,7 +59,7 @@ class Requests:
 
     def request(
         self,
-        identity: str,
+        identity: Identity,
         kind: str,
         message: object,
         timeout: float | timedelta | None = None,
@@ -75,6 +76,8 @@ class Requests:
 
         Cancelling the caller cancels a running turn only if its method is `@cancellable`.
         """
+        if type(identity) is not str:
+            identity = identity_text(identity)
         sent = self.system.copy_for_wire(message)
         own = _headers_for(self.system, sent, headers, idempotency_key)
         timeout = None if timeout is None else in_seconds(timeout)
@@ -82,7 +85,7 @@ class Requests:
 
     def request_or_none(
         self,
-        identity: str,
+        identity: Identity,
         kind: str,
         message: object,
         timeout: float | timedelta | None = None,
@@ -93,6 +96,8 @@ class Requests:
         """Like `request`, but return None if the call times out or the handler does not respond. The call may have run,
         or may still run.
         """
+        if type(identity) is not str:
+            identity = identity_text(identity)
         sent = self.system.copy_for_wire(message)
         own = _headers_for(self.system, sent, headers, idempotency_key)
         timeout = None if timeout is None else in_seconds(timeout)
@@ -200,7 +205,7 @@ class MessagingClient(Requests):
         return self._dispatcher is not None and self._dispatcher.is_backing_off(kind, identity)
 
     async def get(
-        self, identity: str, kind: str, timeout: float | timedelta | None = None, *, headers: Headers | None = None
+        self, identity: Identity, kind: str, timeout: float | timedelta | None = None, *, headers: Headers | None = None
     ) -> PID:
         """Activate the grain if necessary, and return the PID of its activation. Rarely needed.
 
@@ -208,6 +213,7 @@ class MessagingClient(Requests):
         """
         if timeout is not None:
             timeout = check_timeout(timeout)
+        identity = identity_text(identity)
         pid: PID = await self._begin_request(identity, kind, Activate(), timeout, headers).response()
         return pid
 

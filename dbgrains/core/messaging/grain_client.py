@@ -19,6 +19,7 @@ from dbgrains.core.activation.turns.effects import Operation
 from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.method import CallMessage, GrainMethod
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.core.grains.reference import GrainCalls
@@ -160,9 +161,10 @@ class GrainRequests(Requests, GrainCalls):
         return FencedHeaders.of(cell, headers)
 
     async def get(
-        self, identity: str, kind: str, timeout: float | timedelta | None = None, *, headers: Headers | None = None
+        self, identity: Identity, kind: str, timeout: float | timedelta | None = None, *, headers: Headers | None = None
     ) -> PID:
         """Activate a grain and return its PID, as `Cluster.get` does."""
+        identity = identity_text(identity)
         self._cell.check_fence()
         turn = self._cell.current_turn()
         if turn is None:

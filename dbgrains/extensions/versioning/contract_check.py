@@ -25,7 +25,7 @@ from dbgrains.core.cluster.service import Service
 from dbgrains.core.membership.heartbeat import GossipKeys
 from dbgrains.errors import DbgrainsError, MessageError
 from dbgrains.logger import get_logger
-from dbgrains.model.contract import ContractShape, Fingerprints, differences
+from dbgrains.model.contract import ContractShape, Fingerprints, decorator_differences, differences
 from dbgrains.model.topology import by_age, is_older
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.failure_text import failure_fields
@@ -216,7 +216,10 @@ class ContractCheck:
         return next((contract for contract in self._contracts() if contract.kind == kind), None)
 
     def _mismatches(self) -> list[tuple[str, _Mismatch]]:
-        """(member ID, mismatch) for each fingerprint that differs from this process's."""
+        """(member ID, mismatch) for each fingerprint that differs from this process's.
+
+        An interface that this process calls is always listed, because fingerprints do not cover decorators.
+        """
         node = self._node
         mine = {contract.kind: contract for contract in self._contracts()}
         return [
@@ -224,7 +227,8 @@ class ContractCheck:
             for member in node.topology.members
             if member.id != node.member.id
             for kind, theirs in self._node.fingerprints_of(member.id).items()
-            if kind in mine and mine[kind].fingerprint != theirs
+            if kind in mine
+            and (mine[kind].fingerprint != theirs or (mine[kind].is_interface and kind not in node.kinds))
         ]
 
     async def _fetch_contracts(self) -> None:
@@ -263,10 +267,13 @@ class ContractCheck:
         if member is None or mine is None:
             return None
         try:
-            description = await node.ask(member, SERVICE, kind, TIMEOUT_S)
-            theirs = ContractShape.from_plain(json.loads(description))
+            description = json.loads(await node.ask(member, SERVICE, kind, TIMEOUT_S))
+            theirs = ContractShape.from_plain(description)
             missing = {method.name for method in mine.shape.methods} - {method.name for method in theirs.methods}
-            return _Comparison(differences(mine.shape, theirs), frozenset(missing))
+            found = differences(mine.shape, theirs)
+            if mine.is_interface:
+                found += decorator_differences(kind, mine.decorators, description.get("decorators", {}))
+            return _Comparison(found, frozenset(missing))
         except (DbgrainsError, ValueError, TypeError, KeyError) as error:
             log.info(
                 "contract not received", cluster=node.cluster_name, member=node.member.id, peer=member_id, kind=kind,
@@ -278,7 +285,7 @@ class ContractCheck:
         hosted = self._node.kinds.get(kind) if isinstance(kind, str) else None
         if hosted is None or hosted.contract is None:
             raise MessageError(f"member {self._node.member.id} hosts no kind {kind!r:.80} with a contract")
-        return json.dumps(hosted.contract.shape.plain())
+        return json.dumps(hosted.contract.shape.plain() | {"decorators": hosted.contract.decorators})
 
     def _report(self, found: KindsDiffer) -> None:
         log.warning(

@@ -18,6 +18,7 @@ from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.core.activation.activation import GrainCell
+from dbgrains.core.grains.identity import identity_text
 from dbgrains.errors import ConfigError, NoMemberForKindError
 from dbgrains.model.identity import ClusterIdentity, check_name, is_system_kind
 from dbgrains.pubsub.subscription import TopicSubscription
@@ -231,9 +232,7 @@ def subscriber_of(given: object, cluster: CoreCluster) -> PID | ClusterIdentity:
     """The subscriber that `given` names, with its member if that is known. ConfigError if it names none."""
     named = _named_by(given)
     if isinstance(named, ClusterIdentity):
-        check_name("kind", named.kind)
-        check_name("identity", named.identity)
-        return named
+        return ClusterIdentity(check_name("kind", named.kind), check_name("identity", identity_text(named.identity)))
     if named is None:
         raise ConfigError(
             f"subscriber: got {given!r:.80}; expected a coroutine function, a PID, a ClusterIdentity or a reference to "

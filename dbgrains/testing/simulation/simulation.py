@@ -31,6 +31,7 @@ from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.config import ActorSystemConfig, ClusterConfig, LeaseConfig, RemoteConfig, check_function
 from dbgrains.config.durations import in_seconds
 from dbgrains.core.cluster.lifecycle import ClusterState
+from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
@@ -187,9 +188,9 @@ class Simulation:
         """Return the live member on the named machine, or None."""
         return next((member for member in self.members if member.name == name), None)
 
-    def owner(self, identity: str, kind: str) -> SimulatedMember | None:
+    def owner(self, identity: Identity, kind: str) -> SimulatedMember | None:
         """Return the first live member on which the grain is active, or None."""
-        return next((member for member in self.members if identity in member.active(kind)), None)
+        return next((member for member in self.members if identity_text(identity) in member.active(kind)), None)
 
     # --- the database
 
@@ -276,7 +277,9 @@ class _Participant:
         """Start `work` as a task in this process."""
         return self.process.spawn(work)
 
-    async def request(self, identity: str, kind: str, message: object, timeout: float | timedelta | None = None) -> Any:
+    async def request(
+        self, identity: Identity, kind: str, message: object, timeout: float | timedelta | None = None
+    ) -> Any:
         """Run `Cluster.request` in this process. Any process may await the result."""
         return await self.process.run(self.cluster.request(identity, kind, message, timeout))
 
@@ -347,7 +350,7 @@ class SimulatedClient(_Participant):
 
     async def call(
         self,
-        identity: str,
+        identity: Identity,
         kind: str,
         message: object,
         timeout: float | timedelta | None = None,
@@ -355,6 +358,7 @@ class SimulatedClient(_Participant):
         operation: Any = None,
     ) -> Any:
         """Send a request and record it in the history. Checkers see `operation`, which defaults to `message`."""
+        identity = identity_text(identity)
         return await self.process.run(self._call(identity, kind, message, in_seconds(timeout), operation))
 
     async def _call(self, identity: str, kind: str, message: object, timeout: float | None, operation: Any) -> Any:

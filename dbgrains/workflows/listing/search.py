@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from dbgrains.config import described
 from dbgrains.core.grains.codec import TypedValue
+from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.reference import contract_of
 from dbgrains.core.grains.search import Search
 from dbgrains.errors import ConfigError
@@ -78,7 +79,7 @@ async def count_runs(cluster: CoreCluster, workflow: str, states: Iterable[Filte
 
 
 def runs_of(
-    cluster: CoreCluster, workflow: object, state: RunState | None, identity: str | None
+    cluster: CoreCluster, workflow: object, state: RunState | None, identity: Identity | None
 ) -> Search[WorkflowRun[Any]]:
     """See `Cluster.runs`."""
     if not isinstance(workflow, Workflow):
@@ -86,6 +87,7 @@ def runs_of(
     if state is not None and state not in STATES:
         raise ConfigError(f"runs: state is {state!r:.80}; expected one of {', '.join(STATES)}")
     method = contract_of(workflow._owner).workflows[workflow._name]
+    identity = None if identity is None else identity_text(identity)
     return find_runs(cluster, method.full_name, state=state, identity=identity, result=method.result)
 
 

@@ -490,7 +490,8 @@ class Driver:
     # --- the execution --------------------------------------------------------------------------------------
 
     def _open_execution(self, record: Record) -> Execution:
-        self._execution = self._host.new_execution(self._cell, record)
+        is_upgraded = all_run(core_cluster(self._cell.system).member_list.topology.members, (0, 7))
+        self._execution = self._host.new_execution(self._cell, record, is_upgraded=is_upgraded)
         OPEN_EXECUTIONS.add(self._cell.system.loop, self._execution)
         return self._execution
 

@@ -5,13 +5,16 @@ from __future__ import annotations
 import inspect
 from collections.abc import Mapping
 from contextvars import ContextVar
+from datetime import timedelta
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
+from dbgrains.core.grains.equality import equals_references
 from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
-from dbgrains.core.grains.reference import GrainCalls, GrainClient
+from dbgrains.core.grains.identity import Identity
+from dbgrains.core.grains.reference import G, GrainCalls, GrainClient, GrainReference
 from dbgrains.errors import ConfigError, MessageError
-from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.serialization.references import in_name_of
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.replay.attempt import NO_RETRIES
@@ -62,6 +65,20 @@ class WorkflowContext(GrainCalls):
         self.kind, self.identity = self._run.owner_kind, self._run.owner_identity
         self.cluster_identity = ClusterIdentity(self.kind, self.identity)
         self.system = cell.system
+        self._has_legacy_identities = False
+        """True in a run that 0.6.0 may execute. There, an identity must be a string, and `self` equals no reference."""
+
+    def grain(
+        self,
+        cls: type[G],
+        identity: Identity,
+        *,
+        timeout: float | timedelta | None = None,
+        idempotency_key: str | None = None,
+    ) -> G:
+        if self._has_legacy_identities and running_execution() is not None:
+            check_name("identity", identity)  # the journal may have the steps of this error's handler
+        return super().grain(cls, identity, timeout=timeout, idempotency_key=idempotency_key)
 
     @property
     def cluster(self) -> GrainCluster:
@@ -139,6 +156,14 @@ class WorkflowSelf:
 
     if not TYPE_CHECKING:
         __class__ = property(lambda self: self._dbgrains_class)  # for `super()` and `isinstance`
+
+    def __eq__(self, other: object) -> bool:
+        if self.context._has_legacy_identities or not equals_references(self._dbgrains_class):
+            return NotImplemented
+        return other == self._dbgrains_grain if isinstance(other, GrainReference) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self._dbgrains_grain)
 
     def __getattr__(self, name: str) -> Any:
         cls, reference = self._dbgrains_class, self._dbgrains_grain

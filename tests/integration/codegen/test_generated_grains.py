@@ -406,3 +406,19 @@ def test_overnested_one_way_request_is_rejected():
         SerializationError, match=r"garden.Plant: its request is not a valid google.protobuf.DescriptorProto"
     ):
         plant.call((tree,))
+
+
+async def test_a_generated_grain_has_timers_and_equals_its_client(protos: SimpleNamespace, grains: SimpleNamespace):
+    is_equal = asyncio.get_running_loop().create_future()
+
+    class Timed(grains.CounterGrain):
+        async def on_started(self) -> None:
+            self.timers.set("once", self.increment, after=0)
+
+        async def increment(self) -> None:
+            is_equal.set_result(self in {protos.counter.get_counter_grain(self.context, 7)})
+
+    async with Cluster("test", kinds=[Timed]) as cluster, asyncio.timeout(10):
+        await protos.counter.get_counter_grain(cluster, "7").get_current_value()
+
+        assert await is_equal

@@ -93,7 +93,11 @@ class CounterGrainClient(_grains.ServiceClient):
 
 
 def get_counter_grain(
-    caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None, idempotency_key: str | None = None
+    caller: _grains.Caller,
+    identity: _grains.Identity,
+    *,
+    timeout: _grains.Timeout = None,
+    idempotency_key: str | None = None,
 ) -> CounterGrainClient:
     """The CounterGrain grain `identity`, called through a cluster or a context."""
     return CounterGrainClient(caller, identity, timeout=timeout, idempotency_key=idempotency_key)

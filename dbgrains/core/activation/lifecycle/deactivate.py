@@ -24,6 +24,7 @@ from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.scheduler.budget import Slices
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.delivery import deliver, reject
+from dbgrains.core.activation.grain_timers import timer_of
 from dbgrains.core.activation.lifecycle.deferred_releases import DeferredReleases
 from dbgrains.core.activation.lifecycle.last_ticks import LastTicks
 from dbgrains.core.activation.lifecycle.lost_work import LostWork
@@ -369,7 +370,8 @@ class ActivationStopper:
         for message, sender, _, _ in items:
             if type(message) is PoisonPill:
                 cell.fail_pill_request(sender)
-        items = [item for item in items if type(item[0]) is not PoisonPill]
+        # A pill and a tick of `self.timers` are meant for this activation only.
+        items = [item for item in items if type(item[0]) is not PoisonPill and timer_of(item[2]) is None]
         pending = cell.hosted.pending_of(cell)
         if pending is None:  # the cell was released long ago
             for item in items:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, cast
 
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ReplyTo
+from dbgrains.core.activation.grain_timers import timer_of
 from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.activation.turns.job_attempt import current_attempt, is_suspension
 from dbgrains.core.activation.turns.outage import reported_error
@@ -62,7 +63,7 @@ def method_error(
         return error.error
     if method.oneway and (_is_cancelled_by_system(cell, error) or is_exit_by_signal(error)):
         warn_of_cancelled(cell, method)
-    has_caller = not (method.oneway or has_response)
+    has_caller = not (method.oneway or has_response) and timer_of(cell.headers) is None
     return grain_error(cell, method.name, error, has_caller=has_caller, is_repeatable=method.repeatable)
 
 

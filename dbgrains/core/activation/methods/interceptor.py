@@ -85,7 +85,13 @@ def begin_around(handler: MethodHandler, around: Around) -> None:
 
 def end_around(handler: MethodHandler, around: Around) -> None:
     handler.temporary = tuple(one for one in handler.temporary if one is not around)
-    handler.invoke = reduce(partial(_wrap, handler), handler.temporary, handler.own_invoke)
+    set_invoke(handler, handler.own_invoke)
+
+
+def set_invoke(handler: MethodHandler, invoke: Callable[[Any, Any], Any]) -> None:
+    """Replace the function that calls the method, and keep the temporary wrappers around it."""
+    handler.own_invoke = invoke
+    handler.invoke = reduce(partial(_wrap, handler), handler.temporary, invoke)
 
 
 def _wrapped(handler: MethodHandler, around: Around, *, is_for_all: bool) -> MethodHandler:

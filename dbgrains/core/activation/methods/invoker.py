@@ -186,6 +186,10 @@ class InlineGrainActor(GrainActor):
         handler = self._handlers.get(message.__class__)
         if handler is None:
             return self._receive_other(context, message)
+        if handler.look_up() is not handler.function:
+            handler.rebind()
+        if handler.waits:  # only a replaced method can
+            return context._restart_turn_with_waiting_actor()
         if handler.oneway:
             return await self._run_without_waiting(context, handler, message)
 

@@ -1,7 +1,12 @@
-"""Inspects the methods of a grain class once, so that a call only has to look up the handler for its message."""
+"""Inspects the methods of a grain class once, so that a call only has to look up the handler for its message.
+
+A test may replace a method at any time, as with `patch.object`. Only a metaclass could observe that, and it would
+conflict with those of applications. So each call first checks that the class still has the inspected function.
+"""
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -20,6 +25,13 @@ if TYPE_CHECKING:
 
 class MethodHandler:
     """Calls one method of one grain class. Everything that a call needs to know about the method is precomputed."""
+
+    function: object
+    """The method as it was inspected. `watch` sets this and the next two attributes."""
+    look_up: Callable[[], object]
+    """Returns the method that the class has now."""
+    rebind: Callable[[], None]
+    """Inspects the method again. Call it if `look_up` no longer returns `function`."""
 
     def __init__(
         self,
@@ -49,6 +61,13 @@ class MethodHandler:
         """The wrappers that are currently added to `invoke`, for example while an operator measures calls."""
         self.own_invoke = invoke
         """`invoke` without the temporary wrappers, so that they can be removed again."""
+
+    def watch(self, cls: type[GrainBase], rebind: Callable[[], None]) -> None:
+        """Record the function that `cls` has now."""
+        self.look_up = partial(getattr, cls, self.method.attribute, None)
+        if self.look_up() is not self.look_up():  # a descriptor, such as wrapt's, returns a new object each time
+            self.look_up = partial(inspect.getattr_static, cls, self.method.attribute, None)
+        self.function, self.rebind = self.look_up(), rebind
 
 
 def handlers_of(methods: Iterable[GrainMethod], cls: type[GrainBase]) -> Mapping[type, MethodHandler]:

@@ -7,21 +7,25 @@ around each grain. Several clusters may share a kind, so a cluster with intercep
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
+from functools import partial
 from typing import TYPE_CHECKING
 
 from dbgrains.actor.propagation import Propagation, Propagator
 from dbgrains.core.activation.idempotency.decorated_transaction import add_cached_replies
 from dbgrains.core.activation.methods.cancellation import add_cancellation
-from dbgrains.core.activation.methods.interceptor import Interceptor, intercepted
+from dbgrains.core.activation.methods.interceptor import Interceptor, intercepted, set_invoke
 from dbgrains.core.activation.methods.invoker import GrainActor, InlineGrainActor
 from dbgrains.core.activation.methods.method_handler import MethodHandler, handlers_of
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
 from dbgrains.core.grains.context import GrainBase
+from dbgrains.core.grains.equality import extend_dataclass_eq
 from dbgrains.core.grains.factory import MakeLater, ResourceStack
 from dbgrains.core.grains.hooks import HOOKS
+from dbgrains.core.grains.ignored_decorators import check_implementation
 from dbgrains.core.grains.kind import ClusterKind, GrainKind
+from dbgrains.core.grains.method import GrainMethod
 from dbgrains.util.can_wait import Handling, handling_of
 
 if TYPE_CHECKING:
@@ -86,7 +90,13 @@ class GrainProducer:
         found = self._handlers.get(cls)
         if found is None:
             assert self.kind.contract is not None
-            handlers = handlers_of(self.kind.contract.methods.values(), cls)
+            methods = self.kind.contract.methods.values()
+            handlers = self._build_handlers(cls, methods)
+            for handler in handlers.values():
+                handler.watch(cls, partial(self._rebind, cls, handler.method))
+            for method in methods:
+                check_implementation(cls, method)
+            extend_dataclass_eq(cls)
             waits = (
                 bool(cls.__dbgrains_participants__)  # loading suspends
                 or any(handler.waits for handler in handlers.values())
@@ -94,12 +104,25 @@ class GrainProducer:
                     handling_of(inspect.unwrap(getattr(cls, hook))) is not Handling.ASYNC_CANNOT_WAIT for hook in HOOKS
                 )
             )
-            add_cached_replies(handlers, cls)
-            add_cancellation(handlers, self.kind.turn_timeout_s)
-            found = self._handlers[cls] = intercepted(handlers, self._interceptors), waits
+            found = self._handlers[cls] = handlers, waits
             if cls not in self.kind.classes:
                 self.kind.classes.append(cls)
         return found
+
+    def _build_handlers(self, cls: type[GrainBase], methods: Iterable[GrainMethod]) -> Mapping[type, MethodHandler]:
+        handlers = handlers_of(methods, cls)
+        add_cached_replies(handlers, cls)
+        add_cancellation(handlers, self.kind.turn_timeout_s)
+        return intercepted(handlers, self._interceptors)
+
+    def _rebind(self, cls: type[GrainBase], method: GrainMethod) -> None:
+        """Update the handlers of a replaced method. They are mutated, because the active grains share them."""
+        handlers, _ = self._handlers[cls]
+        for call_class, new in self._build_handlers(cls, [method]).items():
+            handler = handlers[call_class]
+            handler.waits = new.waits
+            set_invoke(handler, new.invoke)
+            handler.watch(cls, handler.rebind)
 
     def handlers(self) -> list[MethodHandler]:
         """The handlers of all grain classes seen so far."""

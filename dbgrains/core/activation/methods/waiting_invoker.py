@@ -42,7 +42,7 @@ from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode
 from dbgrains.core.grains.streams import StreamCancel, StreamNext
-from dbgrains.errors import DbgrainsError, Outcome, RequestCancelledError
+from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError
 from dbgrains.util.awaitables import is_awaitable
 from dbgrains.util.can_wait import Handling, handling_of, may_wait
 
@@ -83,6 +83,8 @@ class WaitingGrainActor(GrainActor):
         handler = self._handlers.get(message.__class__)
         if handler is None:
             return self._receive_other(context, message)
+        if handler.look_up() is not handler.function:
+            handler.rebind()
         turns = context._running_turns
         # The call may have to wait for interleaved methods, or for an earlier write whose outcome is unknown.
         may_have_to_wait = turns is not None and (turns.interleaved or turns.pending_commit or turns.replacement)
@@ -128,9 +130,9 @@ class WaitingGrainActor(GrainActor):
             turns = context._running_turns
             if turns is not None and turns.pending_commit is not None:
                 await turns.pending_commit(turn.headers)  # first settle an earlier write whose outcome is unknown
-            if turns is not None and method.mode is not TurnMode.SHARED:
-                while (turns := context._running_turns) is not None and turns.replacement is not None:
-                    await turns.replacement.wait()
+                turns = context._running_turns
+            if turns is not None and turns.replacement is not None and method.mode is not TurnMode.SHARED:
+                await turns.wait_for_replacements()
             if handler.responds_later:
                 await self._start_deferred(context, handler, message, turn)
                 return None
@@ -340,6 +342,12 @@ class WaitingGrainActor(GrainActor):
         `turn` is already registered as running. Each path here ends it exactly once: now, or when the method returns.
         """
         handler = self._handlers[message.__class__]
+        if handler.look_up() is not handler.function:
+            try:
+                handler.rebind()
+            except (ConfigError, TypeError) as error:  # the replacement is not a method
+                turn.resume(method_error(context, handler.method, error), error=None)
+                return
         if handler.method.is_stream:
             reply = self._open_stream(context, handler, message, turn.headers, on_error=turn.respond)
             if reply is not None:
@@ -524,8 +532,8 @@ class WaitingGrainActor(GrainActor):
             # distinguishes them from the hook's own tasks, which inherit it.
             CURRENT_TURN.set(context._record_mailbox_turn())
         try:
-            while (turns := context._running_turns) is not None and turns.replacement is not None:
-                await turns.replacement.wait()
+            if (turns := context._running_turns) is not None and turns.replacement is not None:
+                await turns.wait_for_replacements()
             work = self._on_receive(context, message)  # calls the hook, with tracing and deduplication
             if message.__class__ not in context.hosted.checks.finished:
                 work = context.hosted.checks.run(self._grain, "on_receive", work, message.__class__)

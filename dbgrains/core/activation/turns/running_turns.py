@@ -74,6 +74,11 @@ class RunningTurns(msgspec.Struct, eq=False):
         if not concerns_queued_calls and self.one_way_line is None and context._running_turns is self:
             context._running_turns = None
 
+    async def wait_for_replacements(self) -> None:
+        """Wait until no `replacement` is set. The next one may be on a new object, if this one was dropped."""
+        while (turns := self.context._running_turns) is not None and turns.replacement is not None:
+            await turns.replacement.wait()
+
     @property
     def is_busy(self) -> bool:
         """True if anything is in progress outside the mailbox."""

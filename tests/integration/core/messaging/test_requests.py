@@ -193,7 +193,7 @@ async def test_invalid_timeout_is_rejected(caller, diary, timeout):
         ("slow", "é" * 600, InvalidIdentityError, "1200 bytes"),
         ("slow", "a\nb", InvalidIdentityError, "control character U\\+000A at character 1"),
         ("slow", "\ud800", InvalidIdentityError, "lone surrogate"),
-        ("slow", 5, TypeError, "identity must be str, got int"),
+        ("slow", 5.0, TypeError, "identity must be str, got float"),
         ("slow", None, TypeError, "identity must be str, got NoneType"),
         ("slow", ["1"], TypeError, "identity must be str, got list"),
         (b"slow", "1", TypeError, "kind must be str, got bytes"),

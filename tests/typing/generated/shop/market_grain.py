@@ -220,7 +220,11 @@ class StallClient(_grains.ServiceClient):
 
 
 def get_stall(
-    caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None, idempotency_key: str | None = None
+    caller: _grains.Caller,
+    identity: _grains.Identity,
+    *,
+    timeout: _grains.Timeout = None,
+    idempotency_key: str | None = None,
 ) -> StallClient:
     """The Stall grain `identity`, called through a cluster or a context."""
     return StallClient(caller, identity, timeout=timeout, idempotency_key=idempotency_key)
@@ -285,7 +289,11 @@ class HTTPGateClient(_grains.ServiceClient):
 
 
 def get_http_gate(
-    caller: _grains.Caller, identity: str, *, timeout: _grains.Timeout = None, idempotency_key: str | None = None
+    caller: _grains.Caller,
+    identity: _grains.Identity,
+    *,
+    timeout: _grains.Timeout = None,
+    idempotency_key: str | None = None,
 ) -> HTTPGateClient:
     """The HTTPGate grain `identity`, called through a cluster or a context."""
     return HTTPGateClient(caller, identity, timeout=timeout, idempotency_key=idempotency_key)

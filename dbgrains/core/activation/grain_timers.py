@@ -1,0 +1,128 @@
+"""`self.timers` in a grain: timers that call its methods.
+
+A tick is a call message without a sender, so it takes the path of any call, and the method's decorators apply. A header
+has the name of its timer, by which a queued or running tick is found.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from typing import TYPE_CHECKING, Final, cast
+
+from dbgrains.actor.fence import FencedHeaders
+from dbgrains.actor.timers import Timer
+from dbgrains.config import described_type
+from dbgrains.config.durations import check_seconds, in_seconds
+from dbgrains.core.activation.hosted_grain import contract_in
+from dbgrains.core.grains.reference import attribute_of
+from dbgrains.errors import ConfigError
+
+if TYPE_CHECKING:
+    from dbgrains.actor.process import Headers
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.grains.context import GrainBase
+    from dbgrains.core.grains.method import CallMessage
+
+_TIMER_HEADER: Final = "dbgrains-timer"
+
+
+class GrainTimers:
+    """The timers of one activation: `self.timers`. They are in memory, so a rollback does not undo their changes."""
+
+    __slots__ = ("_cell", "_grain")
+
+    def __init__(self, grain: GrainBase) -> None:
+        self._grain = grain
+        self._cell = cast("GrainCell", grain.context)
+
+    def set(
+        self,
+        name: str,
+        method: Callable[[], Awaitable[object]],
+        *,
+        after: float | timedelta | None = None,
+        every: float | timedelta | None = None,
+    ) -> None:
+        """Call a public method of this grain: once `after` a delay, or `every` interval until the grain is deactivated.
+
+        With both, `after` is the delay of the first tick. A timer with the same name is replaced.
+
+        The method's decorators apply, and its exceptions are logged. A recurring timer skips a tick while its last one
+        is queued or running. Raises ConfigError if the timer could never run.
+        """
+        timers = self._cell.timers
+        what = f"timer {name!r:.80} of {self._cell.cluster_identity}"
+        if not isinstance(name, str):
+            raise ConfigError(f"{what}: expected a name as the first argument")
+        call = self._call_of(method, what)
+        delay_s = interval_s = None if every is None else check_seconds(f"{what}: every", every)
+        if after is not None:
+            delay_s = 0.0 if in_seconds(after) == 0 else check_seconds(f"{what}: after", after)
+        if delay_s is None:
+            raise ConfigError(f"{what}: it would never be due; pass after=, every= or both")
+        timers._check_open()
+        self.cancel(name)
+        timers._record_start(_MethodTimer(self._cell, name, call, delay_s, interval_s))
+
+    def cancel(self, name: str) -> bool:
+        """Cancel a timer, and drop its queued tick. A running tick finishes. Returns False if no tick was to come."""
+        timer = self._cell.timers._by_name.get(name)
+        if timer is not None:
+            timer.cancel()
+        box = self._cell.box
+        dropped = [] if box is None else box.drop(lambda item: timer_of(item[2]) == name)
+        return timer is not None or bool(dropped)
+
+    def _call_of(self, method: object, what: str) -> CallMessage:
+        contract = contract_in(self._cell)
+        attribute = attribute_of(type(self._grain), method, contract)
+        found = contract.methods.get(attribute)
+        if found is None or getattr(self._grain, attribute) != method:
+            raise ConfigError(
+                f"{what}: got {described_type(method)}; expected a public method of this grain, such as `self.refresh` "
+                "without parentheses. @internal hides it from web clients"
+            )
+        if found.is_stream or found.arguments.required_count:
+            raise ConfigError(f"{what}: expected a method that needs no arguments and is no stream; got {attribute}")
+        return found.call(())
+
+
+def timer_of(headers: Headers | None) -> str | None:
+    """The name of the timer whose tick has these headers. None for any other message."""
+    return None if headers is None else headers.get(_TIMER_HEADER)
+
+
+class _MethodTimer(Timer):
+    __slots__ = ("_by_name", "_cell", "_name")
+
+    def __init__(self, cell: GrainCell, name: str, call: CallMessage, delay_s: float, interval_s: float | None) -> None:
+        super().__init__(cell.timers._active, cell, cell.self, call, delay_s, interval_s, requests=False)
+        self._cell, self._name, self._by_name = cell, name, cell.timers._by_name
+        self._headers = {**(self._headers or {}), _TIMER_HEADER: name}
+        self._by_name[name] = self
+
+    def cancel(self) -> None:
+        super().cancel()
+        if self._by_name.get(self._name) is self:
+            del self._by_name[self._name]
+
+    def _tick(self) -> None:
+        if not self._has_unfinished_tick():
+            self._send()
+
+    def _send(self) -> None:
+        """A tick must not reach the next activation, or the wait queue of a full mailbox, where `cancel` misses it."""
+        cell = self._cell
+        if cell._is_reachable and not (cell.is_full or cell._is_fenced()):
+            if not self.is_active:
+                self.cancel()  # frees the name of a one-shot timer
+            cell.post_user(self._message, None, FencedHeaders.of(cell, self._headers))  # `send` would strip the name
+        else:
+            self._postpone()
+
+    def _has_unfinished_tick(self) -> bool:
+        cell = self._cell
+        running = (turn.headers for turn in cell._method_turns())
+        queued = (headers for _, _, headers, _ in cell.box or ())
+        return self._name in map(timer_of, (cell._headers, *running, *queued))

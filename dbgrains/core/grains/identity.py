@@ -1,0 +1,14 @@
+"""The identities that applications pass. Inside dbgrains, an identity is always a string."""
+
+from __future__ import annotations
+
+from typing import TypeAlias, cast
+from uuid import UUID
+
+Identity: TypeAlias = str | int | UUID
+"""The ID of a grain. `7` and `"7"` name the same grain."""
+
+
+def identity_text(identity: Identity) -> str:
+    """Convert an int or a UUID to a string. Other values, such as a bool, are returned for `check_name` to reject."""
+    return str(identity) if type(identity) is int or isinstance(identity, UUID) else cast("str", identity)
