@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 class Command(NamedTuple):
     path: str
-    """Its module and function."""
+    """The module and the function."""
     summary: str
     """The first paragraph of its docstring. Importing all commands for `--help` would take a second."""
 
