@@ -8,7 +8,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Awaitable, Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import Final, TypeAlias
 
 from dbgrains.config import check_flag
@@ -16,7 +16,7 @@ from dbgrains.core.activation.turns.turn import method_turn
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.contract import FORWARDED, defining_class
-from dbgrains.core.grains.hooks import HOOKS
+from dbgrains.core.grains.hooks import HOOKS, awaitable
 from dbgrains.errors import ConfigError
 from dbgrains.reminders.calls import SKIPS_DUPLICATES
 from dbgrains.state.checks import mistakes
@@ -92,7 +92,12 @@ def _forwarding(cls: type[GrainBase], name: str, inherited: _Method) -> _Method:
     @wraps(inherited)
     def forward(self: GrainBase, /, *args: object, **kwargs: object) -> Awaitable[object]:
         owner = defining_class(type(self), name, after=cls)
-        method: _Method = vars(owner)[name].__get__(self)
+        defined: _Method = vars(owner)[name]
+        if defined is inherited:
+            return inherited(self, *args, **kwargs)
+        # Another base's override, or a test's fake. A mock does not bind itself, and need not be async.
+        bound = defined.__get__(self) if hasattr(defined, "__get__") else partial(defined, self)
+        method: _Method = bound if inspect.iscoroutinefunction(bound) else awaitable(bound)
         return method(*args, **kwargs)
 
     setattr(forward, PASSES_ARGUMENTS_ON, forward)

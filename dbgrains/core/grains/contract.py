@@ -67,6 +67,7 @@ class GrainContract:
         *,
         owner: str,
         workflows: Iterable[GrainMethod] = (),
+        declarations: Mapping[str, WorkflowDeclaration] | None = None,
         is_interface: bool = False,
     ) -> None:
         """`owner` names the class or service, for error messages."""
@@ -77,6 +78,8 @@ class GrainContract:
         self.methods: Mapping[str, GrainMethod] = {method.attribute: method for method in methods}
         self.workflows: Mapping[str, GrainMethod] = {method.attribute: method for method in workflows}
         """The signatures of the `@workflow` methods. No call of this kind can reach them."""
+        self.declarations = declarations or {}
+        """The workflows as their class defined them, even while a test has replaced one."""
         self.client: type | None = None
         """The class of references to these grains. `reference` creates it on first use."""
 
@@ -161,7 +164,8 @@ class ContractReader:
         self._variables = type_variables(cls)
         _check_shadows(cls, bases)
         self._functions = dict(_methods_of(cls, bases))
-        self._workflows = dict(_workflows_of(cls))
+        self._declarations = dict(_workflows_of(cls))
+        self._workflows = {name: declared._function for name, declared in self._declarations.items()}
         for name, function in (self._functions | self._workflows).items():
             _check_signature(cls, name, function)
         for name, function in self._functions.items():
@@ -195,7 +199,14 @@ class ContractReader:
         workflows = [self._method(name, function) for name, function in self._workflows.items()]
         owner = f"{self._cls.__module__}.{self._cls.__qualname__}"
         is_interface = any(is_abstract(getattr(self._cls, name)) for name in self._functions | self._workflows)
-        return GrainContract(self._kind, methods, owner=owner, workflows=workflows, is_interface=is_interface)
+        return GrainContract(
+            self._kind,
+            methods,
+            owner=owner,
+            workflows=workflows,
+            declarations=self._declarations,
+            is_interface=is_interface,
+        )
 
     def _method(self, name: str, function: Callable[..., Any]) -> GrainMethod:
         cls = self._cls
@@ -339,12 +350,12 @@ class WorkflowDeclaration:
         self._function = function
 
 
-def _workflows_of(cls: type) -> Iterator[tuple[str, Callable[..., Any]]]:
+def _workflows_of(cls: type) -> Iterator[tuple[str, WorkflowDeclaration]]:
     # Base classes come first, so that an override replaces the attribute that it overrides.
     attributes = {name: one for owner in reversed(cls.__mro__) for name, one in vars(owner).items()}
     for name, defined in attributes.items():
         if isinstance(defined, WorkflowDeclaration):
-            yield name, defined._function
+            yield name, defined
 
 
 class OpenTypeError(Exception):

@@ -340,7 +340,7 @@ def _client_class(contract: GrainContract, cls: type) -> type:
         function = names[attribute] = compiled_method(method)
         function.__qualname__ = f"{contract.owner.rpartition('.')[2]}.{attribute}"
         function.__module__ = contract.owner.rpartition(".")[0]
-    names |= {name: getattr(cls, name) for name in contract.workflows}
+    names |= contract.declarations
     # A `__getattr__` could give a better error, but would double the cost of every attribute access.
     contract.client = type(f"grain {contract.owner.rpartition('.')[2]}", (GrainClient,), names)
     return contract.client

@@ -7,8 +7,10 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, get_args
 
+from dbgrains.core.grains.contract import WorkflowDeclaration, defining_class
+from dbgrains.core.grains.hooks import awaitable
 from dbgrains.core.grains.method import InvalidValue
-from dbgrains.errors import FencedError, IdentityRefusedError, Outcome
+from dbgrains.errors import FencedError, GrainError, IdentityRefusedError, Outcome
 from dbgrains.reminders.calls import names_of_parameters
 from dbgrains.reminders.schedule import NEVER_US
 from dbgrains.serialization.references import in_name_of
@@ -61,8 +63,7 @@ class WorkflowHost:
         deployment: str,
     ) -> None:
         self.kind, self.function, self._method = kind, function, method
-        # A method has one invoker per form of call message. A run's arguments are stored, so they arrive as bytes.
-        self._invoke = dict(method.invokers(function))[method.bytes_call]
+        self._invoke = self._invoker_of(function)
         self._keep, self._keep_failed = keep, keep_failed
         self.deployment = deployment
         """Identifies this start of the member. A run that is blocked under another ID may find fixed code here."""
@@ -97,7 +98,7 @@ class WorkflowHost:
                 await execution.block_forever(
                     f"it was started with the parameters {record.parameters}. Restore their order"
                 )
-            result = await self._invoke(WorkflowSelf(context), method.bytes_call(arguments))
+            result = await self._current_invoker()(WorkflowSelf(context), method.bytes_call(arguments))
             if isinstance(result, Restart):  # `return workflow.restart(...)`: encode the new arguments
                 bound: BoundWorkflow[..., object] = getattr(context._own_reference(), method.attribute)
                 return bound._request(result.args, result.kwargs)
@@ -114,6 +115,22 @@ class WorkflowHost:
         replay.earlier_problem = record.problem
         replay.write_watch = self.write_watch
         return replay
+
+    def _invoker_of(self, function: Callable[..., object]) -> Callable[..., Awaitable[object]]:
+        """A method has one invoker per form of call message. A run's arguments are stored, so they arrive as bytes."""
+        return dict(self._method.invokers(function))[self._method.bytes_call]
+
+    def _current_invoker(self) -> Callable[..., Awaitable[object]]:
+        """The invoker of the function that the class has now, because a test may have replaced the workflow."""
+        name = self._method.attribute
+        defined = vars(defining_class(self.kind._base, name))[name]
+        # `isinstance` would also accept a mock with a spec.
+        function = defined._function if issubclass(type(defined), WorkflowDeclaration) else defined
+        if function is self.function:
+            return self._invoke
+        if not callable(function):  # a GrainError fails the run, whereas another error would leave the test waiting
+            raise GrainError(f"the replacement of {self._method.full_name} is not callable; patch it without autospec")
+        return self._invoker_of(awaitable(function))
 
     def expiry_us(self, state: EndState, ended_us: int) -> int | None:
         """The time at which an ended run is deleted. None if it stays."""

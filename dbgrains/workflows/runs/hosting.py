@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.core.grains.contract import WorkflowDeclaration
 from dbgrains.core.grains.kind import ClusterKind, GrainKind
 from dbgrains.errors import ActivationFailedError, DbgrainsError, GrainError
 from dbgrains.interfaces.capabilities import capabilities_of
@@ -129,7 +130,9 @@ def _hosts_in(cluster: CoreCluster, member: MemberLimits) -> Iterator[tuple[str,
     for kind in cluster.kinds.values():
         if isinstance(kind, GrainKind) and kind.contract is not None:
             for name, method in kind.contract.workflows.items():
-                declared = getattr(kind._base, name)
+                declared: Any = getattr(kind._base, name)
+                if not issubclass(type(declared), WorkflowDeclaration):  # a test's fake keeps the workflow's options
+                    declared = kind.contract.declarations[name]
                 host = WorkflowHost(
                     kind,
                     method,

@@ -73,6 +73,10 @@ message Cake {
 OVEN = "kitchen.v1.Oven"
 
 
+class BurntError(GrainError, TimeoutError, keep_class=True):
+    """Clients must see it as they see a plain GrainError."""
+
+
 @pytest.fixture(scope="module")
 def kitchen(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespace]:
     """The generated modules, and grains whose behavior is selected by the name of a cake."""
@@ -95,7 +99,7 @@ def kitchen(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespac
             self.baked += 1
             match cake.name:
                 case "burnt":
-                    raise GrainError("it is burnt", code="not_found", details={"minutes": 90, "who": "Ada"})
+                    raise BurntError("it is burnt", code="not_found", details={"minutes": 90, "who": "Ada"})
                 case "own code":
                     raise GrainError("ü" * 5_000, code="too_sweet", details={"sugar": "x" * 10_000})
                 case "broken":
@@ -128,7 +132,7 @@ def kitchen(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespac
                     self.log.append(f"slice {number}")
                     yield Cake(count=number, filling=cake.filling)
                 if cake.name == "burnt":
-                    raise GrainError("the rest is burnt", code="data_loss")
+                    raise BurntError("the rest is burnt", code="data_loss")
             finally:
                 self.log.append("closed")
 

@@ -10,7 +10,8 @@ import inspect
 from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
 from functools import partial
-from typing import TYPE_CHECKING
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.propagation import Propagation, Propagator
 from dbgrains.core.activation.idempotency.decorated_transaction import add_cached_replies
@@ -30,6 +31,8 @@ from dbgrains.util.can_wait import Handling, handling_of
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.typed_cell import TypedCell
+
+_hooks_of: Final = attrgetter(*HOOKS)
 
 
 def prepare_kind(kind: ClusterKind, interceptors: Sequence[Interceptor]) -> ClusterKind:
@@ -61,6 +64,7 @@ class GrainProducer:
         self.kind = kind
         self._interceptors = interceptors
         self._handlers: dict[type[GrainBase], tuple[Mapping[type, MethodHandler], bool]] = {}
+        self._inspected_hooks: dict[type[GrainBase], object] = {}
         for cls in kind.classes:
             self.handlers_for(cls)
 
@@ -69,6 +73,7 @@ class GrainProducer:
         if callable(made):
             return self._produce_later(made)
         handlers, waits = self._handlers.get(type(made)) or self.handlers_for(type(made))
+        waits = waits or _hooks_of(type(made)) != self._inspected_hooks[type(made)]  # a test's fake may suspend
         made.context = context
         for participant in made.__dbgrains_participants__:
             participant.created(made)
@@ -104,6 +109,7 @@ class GrainProducer:
                     handling_of(inspect.unwrap(getattr(cls, hook))) is not Handling.ASYNC_CANNOT_WAIT for hook in HOOKS
                 )
             )
+            self._inspected_hooks[cls] = _hooks_of(cls)
             found = self._handlers[cls] = handlers, waits
             if cls not in self.kind.classes:
                 self.kind.classes.append(cls)

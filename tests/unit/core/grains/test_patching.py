@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import ExitStack
 from unittest.mock import ANY, AsyncMock, Mock, patch
 
 import pytest
@@ -49,7 +50,8 @@ async def suspending(self, cents):
 
 @pytest.mark.parametrize("fake", [AsyncMock(return_value="fake"), Mock(return_value="fake"), suspending])
 @pytest.mark.parametrize(
-    ("patched", "called"), [(Payment, Payment), (Payment, Inheriting), (Inheriting, Inheriting), (Stored, Stored)]
+    ("patched", "called"),
+    [(Payment, Payment), (Payment, Inheriting), (Inheriting, Inheriting), (Stored, Stored), (Payment, Stored)],
 )
 async def test_a_patch_applies_until_it_is_undone(cluster, patched, called, fake):
     active = cluster.grain(called, "active")
@@ -119,6 +121,46 @@ async def test_the_turn_timeout_applies_to_a_fake(monkeypatch):
 
         with pytest.raises(RequestError, match="turn_timeout_s"):
             await cluster.grain(Payment, "ada").charge(1)
+
+
+@pytest.mark.parametrize("is_early", [False, True])
+@pytest.mark.parametrize(
+    "fake", [AsyncMock(return_value="fake"), Mock(return_value="fake"), suspending, workflow(suspending)]
+)
+async def test_a_patch_of_a_workflow_applies_until_it_is_undone(fake, is_early):
+    class Order(Grain):
+        @workflow
+        async def pay(self, cents: int) -> str:
+            return "real"
+
+    with ExitStack() as patches:
+        if is_early:
+            patches.enter_context(patch.object(Order, "pay", fake))
+        async with Cluster("test", kinds=[Order]) as cluster:
+            patches.enter_context(patch.object(Order, "pay", fake))
+            run = await cluster.grain(Order, 7).pay.start(1)
+            assert await run.result() == "fake"
+
+            patches.close()
+            assert await cluster.grain(Order, 7).pay(1) == "real"
+
+
+async def test_a_workflow_that_is_patched_with_autospec_fails_its_run():
+    class Order(Grain):
+        @workflow
+        async def ship(self) -> None: ...
+
+    with patch.object(Order, "ship", autospec=True):
+        async with Cluster("test", kinds=[Order]) as cluster:
+            with pytest.raises(RequestError, match="without autospec"):
+                await cluster.grain(Order, 7).ship()
+
+
+async def test_the_fake_of_a_hook_may_suspend(cluster, monkeypatch):
+    monkeypatch.setattr(Payment, "on_started", lambda self: suspending(self, 0))
+    monkeypatch.setattr(Payment, "on_receive", suspending)
+
+    assert await cluster.request("ada", "payment", "hello") == "fake"
 
 
 async def test_a_subclass_with_the_same_kind_replaces_a_workflow():
