@@ -23,12 +23,12 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.api.cluster_thread import ClusterThread, is_process_exiting
 from dbgrains.api.sync_outbox import SyncOutbox
 from dbgrains.config.checks import UrlObject
-from dbgrains.core.cluster.django_turns import headers_of_blocking_call
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.core.grains.reference import GrainReference, attribute_of, contract_of
 from dbgrains.core.grains.search import Page
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StreamLostError
+from dbgrains.extensions.django.hooks import headers_of_blocking_call
 from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.util.request_scope import is_in_request, lasting_context
 from dbgrains.workflows.method import Workflow

@@ -57,9 +57,6 @@ class CoreCluster(MessagingClient, GrainCalls):
     _grain_client: type[GrainRequests] = GrainRequests
     """The class of `context.cluster` in grains."""
 
-    _django_connections_max = 5
-    """How many turns may hold connections of Django's ORM. `query_threads` has the exceptions."""
-
     def __init__(
         self,
         name: str,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
 
@@ -77,6 +78,9 @@ class Hooks:
 
     pinned: list[Callable[[str], bool]] = field(default_factory=list)
     """Predicates on the local ID of an activation. True means that rebalancing must not move it."""
+
+    turn_context: Callable[[], Context] = copy_context
+    """Called by the task that starts the cluster, for the context variables that all turns inherit."""
 
     around_job: AroundJob | None = None
     """Read on each join."""

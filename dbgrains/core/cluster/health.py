@@ -270,7 +270,7 @@ class Watchdog:
 
 
 def _turn_of(frame: FrameType | None) -> tuple[str, str]:
-    """Avoids `isinstance`, which would evaluate a lazy proxy such as Django's `request.user` in this thread."""
+    """Avoids `isinstance`, which would evaluate a lazy proxy such as `request.user` in this thread."""
     while frame is not None:
         for value in list(frame.f_locals.values()):
             if issubclass(type(value), GrainCell) and hasattr(value, "identity"):  # not a cell that is being created

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.system import STOPPING
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
-from dbgrains.core.cluster import debuggers, django_turns
+from dbgrains.core.cluster import debuggers
 from dbgrains.core.cluster.extensions import ExtensionHost
 from dbgrains.errors import ClusterNotRunningError, DbgrainsError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
@@ -145,10 +145,7 @@ class Lifecycle:
     async def start(self) -> None:
         """Join and start the extensions. On failure, shut down and raise the error."""
         cluster = self._cluster
-        # Turns inherit the context variables that `begin_here` sees. Add the one that gives each turn its own thread
-        # for Django's queries, if the application uses Django.
-        context_of_turns = django_turns.turn_context(cluster.system, cluster._django_connections_max)
-        context_of_turns.run(cluster.system.begin_here)
+        cluster._hooks.turn_context().run(cluster.system.begin_here)
         self._enter(ClusterState.STARTING)
         self.starting = new_task(self._start(), name="dbgrains cluster start")
         try:

@@ -18,10 +18,10 @@ from uuid import UUID
 import msgspec
 from msgspec.structs import replace
 
-from dbgrains.core.cluster.django_turns import STEP_TASK
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.reference import GrainReference
 from dbgrains.errors import ConfigError, DbgrainsError
+from dbgrains.extensions.django.hooks import STEP_TASK
 from dbgrains.jobs.step_function import SCALARS, StepFunction
 from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_digest
 from dbgrains.state.encoding.codec import StateCodec

@@ -440,7 +440,7 @@ class WaitingGrainActor(GrainActor):
         if grain.__class__.on_started is GrainBase.on_started:
             await grain.on_started()
         else:
-            # Tasks that the hook starts inherit this variable, through which they share its Django connections.
+            # Tasks that the hook starts inherit this variable, through which they share its ORM connections.
             HOOK_TURN.set(context._record_mailbox_turn())
             with context.hosted.checks.around(grain, "on_started"):
                 await grain.on_started()

@@ -163,7 +163,7 @@ class Turn(msgspec.Struct, eq=False):
 CURRENT_TURN: ContextVar[Turn | None] = ContextVar("dbgrains_turn", default=None)
 
 HOOK_TURN: ContextVar[Turn | None] = ContextVar("dbgrains_hook_turn", default=None)
-"""The turn of a lifecycle hook, whose tasks share its Django connections. `CURRENT_TURN` would also make their calls
+"""The turn of a lifecycle hook, whose tasks share its ORM connections. `CURRENT_TURN` would also make their calls
 count as awaited by the hook."""
 
 

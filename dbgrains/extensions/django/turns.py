@@ -23,8 +23,9 @@ from dbgrains.actor.system import ActorSystem
 from dbgrains.core.activation.turns.call_chain import CALLS_MAX
 from dbgrains.core.activation.turns.job_attempt import REMINDER_HEADER
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, HOOK_TURN, Turn
-from dbgrains.core.cluster.django_connections import TurnConnections, is_configured
-from dbgrains.core.cluster.query_threads import BACKGROUND, QueryThreads, Session, session_of_this_thread
+from dbgrains.extensions.django.connections import TurnConnections
+from dbgrains.extensions.django.hooks import STEP_TASK, is_configured
+from dbgrains.extensions.django.query_threads import BACKGROUND, QueryThreads, Session, session_of_this_thread
 
 CHECK_S: Final = 0.05
 """How often the queue is checked while turns wait for a connection."""
@@ -33,12 +34,6 @@ WARN_AFTER_S: Final = 5.0
 
 _INHERITED: Final = ContextVar[Session | None]("dbgrains_query_session", default=None)
 """Passes a session on to new tasks in code without a `Turn`, such as a plain actor."""
-
-STEP_TASK: Final = ContextVar[weakref.ref[asyncio.Task[Any]] | None]("dbgrains_step_task", default=None)
-"""The task of an async step, which has no `Turn` either. The tasks that it starts share its session.
-
-The reference is weak, because it is in that task's own context: each step would leave a cycle for the collector.
-"""
 
 _Task: TypeAlias = asyncio.Task[Any]
 
