@@ -16,6 +16,16 @@ from typing import Any, Final
 PLAN_IS_CURRENT: Final = "(SELECT is_current FROM sizes)"
 """The condition on which every search and every change in the statement must depend."""
 
+AVOID_OTHER_INDEX: Final = {
+    "dbgrains_index_entries": "AND (entry, name) >= ('', '')",
+    "dbgrains_reminders": "AND (queue, version) > (-2147483648, 0)",
+}
+"""Conditions that are always true, and that the table's second index would have to check twice.
+
+If ANALYZE saw one row, the planner takes `cluster` to be unique, and rates that index the same as the primary key,
+although it would read the whole cluster. These break the tie.
+"""
+
 _SIZE_CLASSES: Final = [2**power for power in range(16, 41, 2)]
 """The bytes at which each class starts: 64 KiB, and then four times the previous."""
 
@@ -30,20 +40,30 @@ class PlanGuard:
 
     async def fetch_array(self, connection: Any, steps: str, query: str, arguments: Sequence[object]) -> Any:
         """Run `WITH steps query`, and return the values of its only column."""
-        sql, tables = _guarded(steps, query, len(arguments) + 1)
+        rows = await self._run(connection, steps, f"ARRAY({query}) FROM sizes", arguments)
+        return rows[0][1]
+
+    async def fetch(self, connection: Any, query: str, arguments: Sequence[object]) -> Sequence[Any]:
+        """Return the rows of `query`, or one row of NULLs if it has none."""
+        return await self._run(
+            connection, f"result AS ({query})", "result.* FROM sizes LEFT JOIN result ON true", arguments
+        )
+
+    async def _run(self, connection: Any, steps: str, output: str, arguments: Sequence[object]) -> Sequence[Any]:
+        sql, tables = _guarded(steps, output, len(arguments) + 1)
         while True:
             expected = [self._classes[table] for table in tables]
-            values, found = await connection.fetchrow(f"{sql} /* {self._generation} */", *arguments, expected)
-            if found == expected:
-                return values
+            rows: Sequence[Any] = await connection.fetch(f"{sql} /* {self._generation} */", *arguments, expected)
+            if (found := rows[0]["classes"]) == expected:
+                return rows
             self._classes.update(zip(tables, found, strict=True))
             self._generation += 1
 
 
 @cache
-def _guarded(steps: str, query: str, parameter: int) -> tuple[str, list[str]]:
+def _guarded(steps: str, output: str, parameter: int) -> tuple[str, list[str]]:
     """The statement, and the tables that it searches. `parameter` is the number of their expected size classes."""
     tables = sorted(set(re.findall(r"FROM (dbgrains_\w+)", steps)))
     classes = ", ".join(f"width_bucket(pg_relation_size('{table}'), ARRAY{_SIZE_CLASSES})" for table in tables)
     sizes = f"SELECT classes, classes = ${parameter} AS is_current FROM (SELECT ARRAY[{classes}] AS classes) AS found"
-    return f"WITH sizes AS MATERIALIZED ({sizes}), {steps} SELECT ARRAY({query}), classes FROM sizes", tables
+    return f"WITH sizes AS MATERIALIZED ({sizes}), {steps} SELECT classes, {output}", tables

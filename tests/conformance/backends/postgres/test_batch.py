@@ -1,24 +1,28 @@
-"""First saves, removals, deletions and opens in the batches of PostgreSQL: their races and their query plans."""
+"""Writes, opens, reads and jobs in the batches of PostgreSQL: their races and their query plans."""
 
 import asyncio
 import sys
 import uuid
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import asyncpg
 import pytest
 
-from dbgrains import PostgresStateStore, StorageUnavailableError
+from dbgrains import PostgresStateStore, StateError, StorageUnavailableError
 from dbgrains.backends.postgres.opening import BATCHED_BYTES_MAX
-from dbgrains.backends.postgres.reminders import queue_lock, queue_of
+from dbgrains.backends.postgres.queue_batch import BACKLOG_MIN
+from dbgrains.backends.postgres.queue_locks import NOW, queue_lock, queue_of
+from dbgrains.backends.postgres.read_batch import ROW_BYTES_MAX
 from dbgrains.backends.postgres.transaction import PostgresTransaction
 from dbgrains.backends.postgres.write_statement import FORGOTTEN_ENTRIES_MAX
 from dbgrains.core.cluster.timeline import pinned
 from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, SaveCode, StoredValues, Write
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.reminders.rules import Plan
+from dbgrains.reminders.rules import Plan, StoredCall
+from dbgrains.reminders.store import Place, ReminderChange
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.support.waiting import until
@@ -243,6 +247,149 @@ async def test_pre_failover_deletion_fails_alone(store, admin):
     assert await grains_by_table(admin) == [{"k/0"}] * 4
 
 
+CALL = Plan("ring", call=StoredCall("k/0", "ring", b"")).as_text()
+
+
+@pytest.fixture
+async def jobs(store):
+    jobs = store.reminder_store()
+    await jobs.start("shop")
+    return jobs
+
+
+def enqueue(jobs, number, name="job"):
+    return jobs.set(f"k/{number}", name, CALL, due_us=None, delay_us=0, keep=False)
+
+
+def acknowledge(store, job, version=0):
+    write = Write({"v": b"1"}, reminders={job.name: ReminderWrite(before=job.version)})
+    return store.write(grain(job.grain.removeprefix("k/")), version, write)
+
+
+def finish(jobs, job):
+    return jobs.change(queue_of(job.grain), [ReminderChange(job, None)])
+
+
+async def test_concurrent_jobs_share_connections(store, jobs, admin, monkeypatch):
+    checkouts, take = [], store.pool.take
+    monkeypatch.setattr(store.pool, "take", lambda: checkouts.append(1) or take())
+
+    stored = await asyncio.gather(*(enqueue(jobs, number) for number in range(64)))
+    pages = await asyncio.gather(*(jobs.due(queue, Place(), 100) for queue in range(jobs.queues)))
+    assert {job for page in pages for _, job in page.due} == set(stored)
+    assert await asyncio.gather(*(jobs.get(job.grain, job.name) for job in stored)) == stored
+    assert set(await codes(*(acknowledge(store, job) for job in stored[:32]))) == {OK}
+    ends = [[ReminderChange(job, None) for _, job in page.due] for page in pages]
+    await asyncio.gather(*(jobs.change(queue, changes) for queue, changes in enumerate(ends)))
+
+    assert await admin.fetchval("SELECT count(*) FROM dbgrains_reminders") == 0
+    assert len(checkouts) <= 6
+
+
+async def test_batched_pages_equal_separate_ones(jobs):
+    await asyncio.gather(*(enqueue(jobs, 0, str(name)) for name in range(BACKLOG_MIN + 1)))
+    first, *_ = await asyncio.gather(*(enqueue(jobs, 1, name) for name in "ABab"))
+    await jobs.add("k/1", "later", CALL, due_us=None, delay_us=10**9)
+    places = Place(), Place(first.due_us, ("k/1", "A"))
+    reads = [(queue_of(f"k/{number}"), place, count) for number in range(3) for place in places for count in (2, 99)]
+
+    for read, page in zip(reads, await asyncio.gather(*(jobs.due(*read) for read in reads)), strict=True):
+        assert page == replace(await jobs.due(*read), now_us=page.now_us)
+
+
+async def test_rival_batches_store_each_key_once(store, jobs):
+    rival = store.reminder_store()
+    await rival.start("shop")
+    adds = [(jobs, number) for number in [*range(20)] * 2] + [(rival, number) for number in reversed(range(20))]
+
+    stored = await asyncio.gather(
+        *(one.add(f"k/{number}", "key", CALL, due_us=due, delay_us=0) for due, (one, number) in enumerate(adds))
+    )
+
+    assert stored == [await jobs.get(f"k/{number}", "key") for _, number in adds]
+
+
+async def test_bad_job_fails_alone(jobs):
+    too_long = "".join(uuid.uuid4().hex for _ in range(300))
+
+    bad, good = await asyncio.gather(enqueue(jobs, too_long), enqueue(jobs, 1), return_exceptions=True)
+    _, invalid, found = await asyncio.gather(
+        *(jobs.get("k/1", name) for name in ("a", "\0", "job")), return_exceptions=True
+    )
+
+    assert (type(bad), type(invalid), found) == (StateError, StateError, good)
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize("change", ["DELETE FROM dbgrains_reminders", "UPDATE dbgrains_reminders SET version = 1"])
+async def test_acknowledgement_sees_change_after_its_snapshot(store, jobs, admin, pause, change, count):
+    stored = [await enqueue(jobs, number) for number in range(count)]
+    resume = await pause(codes(*(acknowledge(store, job) for job in stored)))
+    await admin.execute(f"{change} WHERE grain = 'k/0'")
+
+    assert await resume() == [SaveCode.OUTDATED, OK][:count]
+    assert (await store.look(grain(0))).values == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("action", ["enqueue", "read", "acknowledge", "finish"])
+async def test_locked_queue_delays_only_its_jobs(store, jobs, admin, action):
+    stored = [await enqueue(jobs, number) for number in range(2)]
+    request = {
+        "enqueue": lambda number: enqueue(jobs, number, "new"),
+        "read": lambda number: jobs.due(queue_of(f"k/{number}"), Place(), 9),
+        "acknowledge": lambda number: acknowledge(store, stored[number]),
+        "finish": lambda number: finish(jobs, stored[number]),
+    }[action]
+    async with admin.transaction():
+        await admin.execute("SELECT pg_advisory_xact_lock($1, $2)", *queue_lock("shop", queue_of("k/0")))
+        waiting, other = (asyncio.ensure_future(request(number)) for number in range(2))
+        await other
+        await until_blocked(admin)
+        assert await admin.execute("SELECT FROM dbgrains_reminders WHERE grain = 'k/0' FOR UPDATE NOWAIT") == "SELECT 1"
+        unlocked_us = await admin.fetchval(NOW)
+
+    result = await waiting
+    assert await jobs.count("k/0") == await jobs.count("k/1")
+    assert action != "enqueue" or result.due_us > unlocked_us
+
+
+async def test_late_statements_change_nothing(store, jobs, monkeypatch):
+    stored = await enqueue(jobs, 0)
+    monkeypatch.setattr(store.pool, "timeout_s", 0)
+    with monkeypatch.context() as patch:
+        patch.setattr(store.pool, "transaction", Mock(side_effect=TimeoutError))  # the caller has given up
+        for request in (enqueue(jobs, 0, "late"), finish(jobs, stored)):
+            with pytest.raises(TimeoutError):
+                await request
+    assert await jobs.of_grain("k/0") == [stored]
+
+    await finish(jobs, stored)  # a caller that still waits, as after a jump of the clock
+    assert [await enqueue(jobs, 0, "late")] == await jobs.of_grain("k/0")
+
+
+async def test_pre_failover_outcome_fails_alone(store, jobs, admin):
+    stored = [await enqueue(jobs, number) for number in range(2)]
+
+    async def outdated():
+        with pinned(store.pool.timeline.epoch - 1), pytest.raises(StorageUnavailableError, match="was replaced"):
+            await finish(jobs, stored[0])
+
+    await asyncio.gather(outdated(), finish(jobs, stored[1]))
+
+    assert (await grains_by_table(admin))[-1] == {"k/0"}
+
+
+async def test_map_reads_get_their_own_values(store):
+    values = [b"0", b"", bytes(ROW_BYTES_MAX + 1), None, b"4"]
+    for number, value in enumerate(values):
+        await store.write(grain(number), 0, Write(maps={"m": MapWrite({b"a": value}), "n": MapWrite({b"b": b"n"})}))
+
+    found = await asyncio.gather(*(store.read(grain(number), "m", [b"b", b"a"]) for number in range(5)))
+
+    assert found == [[None, value] for value in values]
+
+
 GROW = """
 CREATE TEMPORARY VIEW made AS SELECT 'shop'::text, 'a/' || n % {grains}, n::text FROM generate_series(1, 20000) AS n;
 INSERT INTO dbgrains_grains SELECT 'shop', 'a/' || n, 1, 1 FROM made;
@@ -263,7 +410,7 @@ WHERE schemaname = current_schema
 @pytest.mark.parametrize(
     ("before", "grains", "after"), [("", 20000, ""), ("ANALYZE", 20000, ""), ("", 20000, "ANALYZE"), ("", 1, "ANALYZE")]
 )
-async def test_batches_scan_no_table(store, admin, before, grains, after):
+async def test_batches_scan_no_table(store, jobs, admin, before, grains, after):
     if admin.get_server_version().major < 15:
         pytest.skip("flushing the statistics needs PostgreSQL 15")
 
@@ -276,6 +423,12 @@ async def test_batches_scan_no_table(store, admin, before, grains, after):
         for version, write in enumerate([PUT, REMOVE, PUT, FORGET]):
             await asyncio.gather(*(store.open(grain(number)) for number in numbers))
             assert set(await write_all(store, numbers, version, write)) == {OK}
+        job = await enqueue(jobs, f"job{numbers[0]}")
+        if not before:  # with the statistics of a single row, even a lone queue is read through the primary key
+            await asyncio.gather(*(jobs.due(queue, Place(), 9) for queue in (1, 2)))
+        await jobs._get_many(job.grain, ["job", "missing"])
+        await store.read(grain(0), "m", [b"a", b"b"])
+        assert await codes(acknowledge(store, job)) == [OK]
 
     store._opener._in_flight = 1  # so that no open runs alone, with a cached plan
     await write_all(store, "a", 0, PUT)
@@ -315,6 +468,18 @@ async def test_transaction_writes_once_after_table_growth(store, admin):
     assert await grains_by_table(admin) == [set()] * 4
 
 
+async def race_with_previous_release(program, admin, dsn, tmp_path):
+    async with admin.transaction():
+        await admin.execute("SELECT pg_advisory_xact_lock(1)")
+        members = [
+            await asyncio.create_subprocess_exec(sys.executable, "-c", program, dsn, env=environment)
+            for environment in (environment_of(unpack(PREVIOUS, tmp_path)), None, None)
+        ]
+        await until(lambda: admin.fetchval("SELECT count(*) = 3 FROM pg_locks WHERE NOT granted"), timeout=60)
+
+    assert [await member.wait() for member in members] == [0] * 3
+
+
 COUNTING_MEMBER = """
 import asyncio, sys, time
 from types import SimpleNamespace
@@ -347,14 +512,49 @@ asyncio.run(main())
 
 @pytest.mark.thorough
 async def test_previous_release_rivals_lose_no_update(store, admin, dsn, tmp_path):
-    async with admin.transaction():
-        await admin.execute("SELECT pg_advisory_xact_lock(1)")
-        members = [
-            await asyncio.create_subprocess_exec(sys.executable, "-c", COUNTING_MEMBER, dsn, env=environment)
-            for environment in (environment_of(unpack(PREVIOUS, tmp_path)), None, None)
-        ]
-        await until(lambda: admin.fetchval("SELECT count(*) = 3 FROM pg_locks WHERE NOT granted"), timeout=60)
+    await race_with_previous_release(COUNTING_MEMBER, admin, dsn, tmp_path)
 
-    assert [await member.wait() for member in members] == [0] * 3
     for table, column in [("values", "value"), ("entries", "key"), ("reminders", "name::bytea")]:
         assert await admin.fetchval(f"SELECT array_agg({column}) FROM dbgrains_{table}") == [b"60"] * 8
+
+
+JOB_MEMBER = """
+import asyncio, os, sys
+from types import SimpleNamespace
+from dbgrains import PostgresStateStore
+from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, Write
+from dbgrains.model.identity import ClusterIdentity
+from dbgrains.reminders.store import Place, ReminderChange
+
+async def work(store, jobs, queue):
+    for _, job in (await jobs.due(queue, Place(), 99)).due:
+        grain = SimpleNamespace(cluster_identity=ClusterIdentity(*job.grain.split("/")), token=1)
+        write = Write({}, {job.name: MapWrite({os.urandom(8): b""})}, {job.name: ReminderWrite(before=job.version)})
+        await store.write(grain, (await store.open(grain)).version, write)
+        await jobs.change(queue, [ReminderChange(job, job, 1)])
+
+async def main():
+    store = PostgresStateStore(sys.argv[1], timeout_s=20, connections=4)
+    store.serve("shop")
+    await (jobs := store.reminder_store()).start("shop")
+    async with store.pool.connection() as connection:
+        await connection.execute("SELECT pg_advisory_xact_lock_shared(1)")
+    for turn in range(5):
+        name = f"{os.getpid()}-{turn}"
+        await asyncio.gather(*(jobs.add(f"k/{number}", name, "", due_us=None, delay_us=0) for number in range(20)))
+        while queues := await jobs.used(range(16)):
+            await asyncio.gather(*(work(store, jobs, queue) for queue in queues))
+    await store.detach()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.thorough
+async def test_previous_release_rivals_apply_each_job_once(store, admin, dsn, tmp_path):
+    await race_with_previous_release(JOB_MEMBER, admin, dsn, tmp_path)
+
+    assert tuple(await admin.fetchrow("SELECT count(*), count(DISTINCT (grain, name)) FROM dbgrains_entries")) == (
+        300,
+        300,
+    )

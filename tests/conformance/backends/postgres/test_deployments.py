@@ -33,6 +33,7 @@ from dbgrains.backends.postgres import pool as postgres_pool
 from dbgrains.backends.postgres import reminders as postgres_reminders
 from dbgrains.interfaces.state_store import KeyRange, MapWrite, ReminderWrite, Write
 from dbgrains.model.identity import ClusterIdentity, shard_of
+from dbgrains.reminders.store import Place, ReminderChange
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.waiting import until
 from tests.conformance.backends.postgres.till import Till, cluster_on
@@ -108,6 +109,21 @@ async def test_defaults_work_behind_pgbouncer(database: Any, pgbouncer: str):
 
     assert sold == [8] * 20
     assert await database.fetchval("SELECT count(*) FROM outbox") == 20
+
+
+async def test_jobs_are_batched_behind_pgbouncer(database: Any, pgbouncer: str):
+    store = store_on(database.dsn + pgbouncer)
+    await (jobs := store.reminder_store()).start("shop")
+    try:
+        stored = await asyncio.gather(*(jobs.add(f"k/{n}", "job", "", due_us=None, delay_us=0) for n in range(40)))
+        assert await asyncio.gather(*(jobs.get(job.grain, job.name) for job in stored)) == stored
+        pages = await asyncio.gather(*(jobs.due(queue, Place(), 99) for queue in range(jobs.queues)))
+        ends = [[ReminderChange(job, None) for _, job in page.due] for page in pages]
+        await asyncio.gather(*(jobs.change(queue, changes) for queue, changes in enumerate(ends)))
+    finally:
+        await store.detach()
+
+    assert await database.fetchval("SELECT count(*) FROM dbgrains_reminders") == 0
 
 
 async def test_pgbouncer_works_without_redis(database: Any, pgbouncer: str):
