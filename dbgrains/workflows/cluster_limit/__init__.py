@@ -9,4 +9,5 @@ The limits of one member are in `runs/member_limits`.
    run's code, and the journal has only the wait and its signal.
 
 Jobs may be late or out of order, so the run's record decides: a grant for a ticket that it lacks is released.
+The grain commits the requests and releases that arrive together in one transaction: see `updates`.
 """

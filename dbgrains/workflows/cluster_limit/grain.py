@@ -5,15 +5,18 @@ Members of different releases call these methods, and stored jobs name them. Eac
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from dbgrains.api.grain import Grain
 from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.grains.grain import idempotent, internal, reentrant
 from dbgrains.model.identity import LIMIT_KIND, key_form
+from dbgrains.reminders.calls import running_job
+from dbgrains.reminders.job_entries import ended_jobs
 from dbgrains.reminders.schedule import NEVER_US, SECOND_US, from_us
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.commit.changes import Changes
@@ -21,11 +24,13 @@ from dbgrains.state.map import StateMap
 from dbgrains.state.session import session_of
 from dbgrains.state.transaction import transaction
 from dbgrains.state.value import State
+from dbgrains.workflows.cluster_limit.updates import Action, Update, UpdateQueue, repeatable_job
 from dbgrains.workflows.cluster_limit.usage import Usage
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Ticket
 
 if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
     from dbgrains.model.topology import Topology
     from dbgrains.workflows.runs.run_grain import RunGrain
 
@@ -65,6 +70,7 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
 
     def __init__(self, run_class: Callable[[str], type[RunGrain]]) -> None:
         self._run_class = run_class
+        self._updates = UpdateQueue()
         self._unhosted: set[str] = set()
         """The workflows whose tickets were passed over, because no member hosts them."""
         self._unhosted_since_us = 0
@@ -75,14 +81,11 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
         """The keys of the unconfirmed tickets whose runs have no host in that topology."""
 
     @internal
-    @transaction
+    @idempotent
+    @reentrant
+    @repeatable_job
     async def request(self, run_id: str, ticket: Ticket) -> None:
-        if await self.holders.get(ticket.key) is None:
-            self._adopt_numbers(ticket, run_id)
-            self._scan_from = min(self._scan_from, ticket.key)
-            await self.waiting.put(ticket.key, Request(run_id, ticket))
-            if self.usage.value.has_slot_for(ticket):  # otherwise a release will advance the queue
-                await self._advance()
+        await self._updates.commit(Update(Action.REQUEST, ticket, running_job(), run_id), self._apply)
 
     @internal
     @idempotent
@@ -94,23 +97,18 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
 
     @internal
     @idempotent
-    @transaction
+    @reentrant
     async def confirm(self, ticket: Ticket) -> None:
         """The ticket's run has entered its block."""
-        self.usage.value.confirm(ticket, self._now_us)
-        await self._advance()
+        await self._updates.commit(Update(Action.CONFIRM, ticket), self._apply)
 
     @internal
     @idempotent
-    @transaction
+    @reentrant
+    @repeatable_job
     async def release(self, ticket: Ticket) -> None:
         """Remove a ticket, whether it waits or was granted."""
-        if await self.holders.get(ticket.key) is None:
-            await self.waiting.remove(ticket.key)
-        else:
-            await self.holders.remove(ticket.key)
-            self.usage.value.release(ticket, self._now_us)
-        await self._advance()
+        await self._updates.commit(Update(Action.RELEASE, ticket, running_job()), self._apply)
 
     @internal
     @idempotent
@@ -163,6 +161,40 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
                 break
         return run_ids
 
+    async def _apply(self, updates: Sequence[Update]) -> None:
+        """Commit the updates in one transaction, together with the grants that they allow."""
+        async with transaction(self) as block:
+            # A job that is no longer stored is ignored: a failover may have undone the write of the run that sent it.
+            gone, holders, waiting = await asyncio.gather(
+                ended_jobs(REMINDERS.for_system(self.context.system).store, [one.job for one in updates if one.job]),
+                self.holders.get_many(one.ticket.key for one in updates if one.action is not Action.CONFIRM),
+                self.waiting.get_many(one.ticket.key for one in updates if one.action is Action.REQUEST),
+            )
+            usage, may_grant = self.usage.value, False
+            for update in updates:
+                if update.job in gone:
+                    continue
+                if update.job is not None:  # a duplicate's original may be on the primary only
+                    block._require_write()
+                ticket, key = update.ticket, update.ticket.key
+                match update.action:
+                    case Action.REQUEST:
+                        if key not in holders and key not in waiting:
+                            self._adopt_numbers(ticket, update.run_id)
+                            self._scan_from = min(self._scan_from, key)
+                            await self.waiting.put(key, Request(update.run_id, ticket))
+                    case Action.CONFIRM:
+                        usage.confirm(ticket, self._now_us)
+                    case Action.RELEASE if key in holders:
+                        del holders[key]
+                        await self.holders.remove(key)
+                        usage.release(ticket, self._now_us)
+                    case Action.RELEASE:
+                        await self.waiting.remove(key)
+                may_grant |= update.action is not Action.REQUEST or usage.has_slot_for(ticket)
+            if may_grant:  # otherwise a release will advance the queue
+                await self._advance()
+
     def _adopt_numbers(self, ticket: Ticket, run_id: str) -> None:
         """The latest numbers apply, because they may come from a deployment. But two workflows may also disagree."""
         if conflicts := self.usage.value.conflicts_with(ticket):
@@ -184,9 +216,11 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
         if due_us is None:  # the queue is empty
             # A holder's release calls this method. Without one, keep the state only while the rate depends on it.
             due_us = NEVER_US if usage.has_holders else usage.rate_expires_us
-            if due_us <= now_us:
+            # `forget` would drop the jobs of other running calls. If there are any, `wake` deletes the limit later.
+            if due_us <= now_us and len(cast("GrainCell", self.context)._method_turns()) == 1:
                 await self.forget()
                 return
+            due_us = max(due_us, now_us)
         if is_sooner := due_us < self.wake_us.value:  # an earlier reminder can stay, because it calls this method too
             self.wake_us.value = due_us
             await self.reminders.set("wake", self.wake, at=from_us(due_us))

@@ -3,13 +3,16 @@
 import asyncio
 import math
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
-from dbgrains import ConfigError, GrainError, workflow
+from dbgrains import ConfigError, GrainError, StorageUnavailableError, workflow
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.reminders.slot import REMINDERS
+from dbgrains.state.session import session_of
 from dbgrains.workflows.records import Ending
 from dbgrains.workflows.replay.claims import QUEUED_MAX
 from dbgrains.workflows.runs.store import Change
@@ -72,6 +75,89 @@ async def test_runs_enter_in_order(cluster):
         await has_entered(*range(min(number + 3, 5)))
 
     assert await is_forgotten(cluster)
+
+
+def pause_writes(cluster, monkeypatch):
+    """Hold the limit's writes until `resume` is set. Then each of `errors` fails one of them, before or after it."""
+    cell = cluster._hosted["dbgrains.limit"].active["carrier"]
+    store = session_of(grain_in(cell)).store
+    original = type(store).write
+    paused = SimpleNamespace(writes=[], errors=[], resume=asyncio.Event(), calls=cell._method_turns)
+
+    async def write(self, activation, version, write):
+        if activation is not cell:
+            return await original(self, activation, version, write)
+        paused.writes.append(write)
+        await paused.resume.wait()
+        error = paused.errors.pop(0) if paused.errors else None
+        reply = None if error == "before" else await original(self, activation, version, write)
+        if error:
+            raise StorageUnavailableError("no reply")
+        return reply
+
+    monkeypatch.setattr(type(store), "write", write)
+    # The first job of a queue would record its start, and so reach the limit's method only after the paused write.
+    monkeypatch.setattr("dbgrains.reminders.queue.is_tracked", lambda *_, **__: False)
+    return paused
+
+
+async def arrive(cluster, paused, number):
+    running = len(paused.calls())
+    await cluster.grain(Order, "17").script.options(key=str(number)).start()
+    await until(lambda: len(paused.calls()) > running and paused.writes)
+
+
+@pytest.mark.parametrize("error", [None, "before", "after"])
+async def test_waiting_calls_share_commit(cluster, monkeypatch, error):
+    deployed["concurrency"] = 4
+    await start_all(cluster, [0])
+    await has_entered(0)
+    paused = pause_writes(cluster, monkeypatch)
+    for number in range(1, 6):
+        await arrive(cluster, paused, number)
+    assert effects == [0]
+
+    paused.errors = [None, error]
+    paused.resume.set()
+    await cluster.reminders.pass_time(timedelta(seconds=30))
+
+    await until(lambda: len(effects) == 4)
+    limit = grain_in(cluster._hosted["dbgrains.limit"].active["carrier"])
+    assert (limit.usage.value.slots_taken, await limit.holders.count(), await limit.waiting.count()) == (4, 4, 2)
+    assert error or (len(paused.writes), sorted(effects)) == (2, [0, 1, 2, 3])
+
+
+async def test_release_overtakes_requests(cluster, monkeypatch):
+    monkeypatch.setattr("dbgrains.workflows.cluster_limit.updates.UPDATES_MAX", 2)
+    (holder,) = await start_all(cluster, [0])
+    await reaches(holder, "waiting")
+    paused = pause_writes(cluster, monkeypatch)
+    for number in range(1, 5):
+        await arrive(cluster, paused, number)
+    await holder.signal("leave")
+    await until(lambda: len(paused.calls()) == 5)
+
+    paused.resume.set()
+
+    await has_entered(0, 1)
+    assert "holders" in paused.writes[1].maps
+
+
+async def test_request_during_deletion_is_retried(cluster, monkeypatch):
+    (holder,) = await start_all(cluster, [0])
+    await reaches(holder, "waiting")
+    paused = pause_writes(cluster, monkeypatch)
+    await holder.signal("leave")
+    await until(lambda: paused.writes)
+    assert paused.writes[0].forgets
+    for number in (1, 2):
+        await arrive(cluster, paused, number)
+
+    with capture_logs() as logs:
+        paused.resume.set()
+        await until(lambda: len(effects) == 2)
+
+    assert [log for log in logs if log["log_level"] in ("warning", "error")] == []
 
 
 async def test_names_are_independent(cluster):
