@@ -44,9 +44,10 @@ SELECT number, next_us, {HAS_STANDBY} AS has_standby, due.* FROM unnest(
 """
 
 _IS_EXPECTED: Final = """
-(SELECT queues FROM clock) @> ARRAY[known.queue]
+(SELECT queues FROM clock) && ARRAY[known.queue, -1 - known.queue]
 AND cluster = $1 AND known.grain = made.grain AND known.name = made.name AND known.version = made.version
 """
+"""A queue's lock also covers its `staging_queue`."""
 
 _DELETE_ENDED: Final = f"""
 {_RESULT}, ended AS (

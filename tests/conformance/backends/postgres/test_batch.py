@@ -309,6 +309,14 @@ async def test_rival_batches_store_each_key_once(store, jobs):
     assert stored == [await jobs.get(f"k/{number}", "key") for _, number in adds]
 
 
+async def test_staged_job_can_be_removed(jobs, admin):
+    await admin.execute(jobs._staging_statement("k/0", CALL, "{}"))
+
+    await finish(jobs, *await jobs.of_grain("k/0"))
+
+    assert await jobs.count("k/0") == 0
+
+
 async def test_bad_job_fails_alone(jobs):
     too_long = "".join(uuid.uuid4().hex for _ in range(300))
 
