@@ -80,7 +80,7 @@ class OnNewStates(PostgresReminderStore):
         self._dsn = dsn
 
     async def start(self, cluster: str) -> None:
-        super().__init__(PostgresStateStore(self._dsn, connections=2))
+        self.states = PostgresStateStore(self._dsn, connections=2)
         self.states.attach(SimpleNamespace(name=cluster))  # type: ignore[arg-type]
         await super().start(cluster)
 
