@@ -93,7 +93,9 @@ class Draft(Generic[T]):
         memory = self._memory
         # A snapshot is usually the same as the stored bytes. Then one encoding both reveals a change and stores it.
         packed = memory.pack(self.value) if self._snapshot is not None and memory.is_stored(self._snapshot) else None
-        is_changed = self._differs(self.value) if packed is None else packed != self._snapshot
+        is_changed = packed != self._snapshot
+        if packed is None or (is_changed and not memory.history.last_applied):  # older code may have stored them
+            is_changed = self._differs(self.value)
         if not (is_changed or self._is_assigned):
             return None
         if self._cleared is None:

@@ -204,6 +204,8 @@ class ValueInMemory(Generic[T]):
         except Exception:  # noqa: BLE001 - a validator may raise anything
             value = self._decoded(self._stored)
         self.current = self._known_object = value  # not `_replace`: the copy has the mutations of waiting saves
+        if self._baseline is not None:  # the copy of a set may have another order
+            self._baseline = _Baseline.UNKNOWN
         self.invalidate_reads()
 
     def _replace(self, value: T) -> None:

@@ -2,6 +2,7 @@
 
 from contextlib import nullcontext, suppress
 
+import pydantic
 import pytest
 
 from dbgrains import Grain, GrainError, State, StateList, StorageUnavailableError, readonly, reentrant
@@ -92,3 +93,34 @@ async def test_a_full_list_can_drop_an_item_whose_reply_was_lost():
     lose_next_write(site, applied=True)
 
     assert await say(site, 2, [1, 2], [3]) == [2, 3]
+
+
+class PlainNote(pydantic.BaseModel):
+    text: str
+
+
+class SealedNote(PlainNote):
+    @pydantic.field_serializer("text")
+    def seal(self, text):
+        return f"sealed:{text}"
+
+    @pydantic.field_validator("text", mode="before")
+    @classmethod
+    def unseal(cls, text):
+        return text.removeprefix("sealed:")
+
+
+async def test_a_read_does_not_rewrite_a_value_for_a_new_serializer():
+    site = MemorySite()
+    for model in (PlainNote, SealedNote, PlainNote):
+
+        class Diary(Grain, transactional=True):
+            note = State(model)
+
+            async def read(self) -> str:
+                if self.note.value is None:
+                    self.note.value = PlainNote(text="hello")
+                return self.note.value.text
+
+        async with cluster_of(1, kinds=[Diary], site=site) as cluster:
+            assert await cluster.members[0].grain(Diary, "one").read() == "hello"
