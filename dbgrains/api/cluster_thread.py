@@ -26,7 +26,7 @@ from dbgrains.util.thread_call import ThreadCall
 
 T = TypeVar("T")
 
-log = get_logger("dbgrains.sync_cluster")  # applications configure loggers by name
+log = get_logger(__name__)
 
 
 class _AtExit:

@@ -57,7 +57,7 @@ _MOVE: Final = (
 )
 """The data may be in both databases, and an import skips the jobs of grains that already have state."""
 
-log = get_logger("dbgrains.database_guard")
+log = get_logger(__name__)
 
 
 class _Data(NamedTuple):

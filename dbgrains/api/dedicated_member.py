@@ -34,7 +34,7 @@ from dbgrains.util.signals import FirstHandler
 from dbgrains.util.tasks import new_task
 from dbgrains.util.transient import is_transient
 
-log = get_logger("dbgrains.member_process")  # applications configure loggers by name
+log = get_logger(__name__)
 
 _MISCONFIGURED = (ConfigError, HandshakeError)
 

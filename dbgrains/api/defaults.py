@@ -45,7 +45,7 @@ class _UsesRedis(Protocol):
 C = TypeVar("C", bound=CoreCluster)
 _RedisStore = TypeVar("_RedisStore", bound=_UsesRedis)
 
-log = get_logger("dbgrains.defaults")
+log = get_logger(__name__)
 
 
 def install_builtins(cluster: CoreCluster) -> None:

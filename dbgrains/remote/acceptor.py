@@ -22,7 +22,7 @@ HANDSHAKES_MAX: Final = 512
 
 _BACKLOG_POLL_S: Final = 0.005
 
-log = get_logger("dbgrains.remote.remote")  # applications configure loggers by name
+log = get_logger(__name__)
 
 
 class Acceptor:

@@ -50,7 +50,7 @@ BYTES_PER_STEP: Final = 256_000
 
 SLOT_POLL_S: Final = 0.005
 
-log = get_logger("dbgrains.state.write_behind")
+log = get_logger(__name__)
 
 
 class WriteBehind:

@@ -84,7 +84,7 @@ from dbgrains.util.can_wait import Handling
 from dbgrains.util.failure import is_exit_by_signal, is_failure
 from dbgrains.util.failure_text import repr_of
 
-_log = get_logger("dbgrains.actor.lifecycle")
+_log = get_logger(__name__)
 
 _STOP: Final = Stop()
 _PLAIN: Final = Handling.PLAIN

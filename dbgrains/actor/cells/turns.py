@@ -64,7 +64,7 @@ PURGE_INTERVAL_S: Final = 0.5
 PURGE_LENGTH_MAX: Final = 10_000
 """The longest mailbox to scan, which takes a few milliseconds. In a longer one, requests are dropped when popped."""
 
-_log = get_logger("dbgrains.actor.turns")
+_log = get_logger(__name__)
 
 _STOP: Final = Stop()
 

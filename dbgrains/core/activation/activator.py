@@ -53,7 +53,7 @@ is dropped after about 10 s.
 """
 
 
-log = get_logger("dbgrains.activation.hosted_kind")
+log = get_logger(__name__)
 
 
 class ActivationTasks(TaskSet):

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from dbgrains.remote.handshake import Hello
     from dbgrains.remote.inbound import Inbound
 
-log = get_logger("dbgrains.cluster.access")
+log = get_logger(__name__)
 
 
 class Access:

@@ -67,7 +67,7 @@ RUN_STARTS: Final = frozenset(("start", "start_and_wait"))
 
 DECISIONS_CACHED: Final = 256
 
-log = get_logger("dbgrains.cluster.client_guard")
+log = get_logger(__name__)
 
 
 class ClientGuard:

@@ -35,7 +35,7 @@ EXTENSION_SHARE: Final = 0.25
 
 T = TypeVar("T")
 
-log = get_logger("dbgrains.cluster.extensions")
+log = get_logger(__name__)
 
 
 def core_cluster(system: ActorSystem) -> CoreCluster:

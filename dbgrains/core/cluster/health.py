@@ -51,7 +51,7 @@ LEAD_S: Final = 0.5
 
 _NOW_S: Final = 0.001
 
-log = get_logger("dbgrains.cluster.health")
+log = get_logger(__name__)
 
 
 class Heartbeat:

@@ -53,7 +53,7 @@ AFTER_DRAIN_SHARE: Final = 0.05
 
 DRAIN_STEP: Final = "activations"
 
-log = get_logger("dbgrains.cluster.leave")
+log = get_logger(__name__)
 
 
 class _Step(NamedTuple):

@@ -37,7 +37,7 @@ REJOIN_PAUSE_MAX_S: Final = 30.0
 ATTEMPT_PAUSE_MAX_S: Final = 5.0
 """Maximum backoff between failed join attempts, unless earlier evictions have made it longer."""
 
-log = get_logger("dbgrains.cluster.lifecycle")
+log = get_logger(__name__)
 
 
 class ClusterState(Enum):

@@ -65,7 +65,7 @@ if TYPE_CHECKING:
 
 P = TypeVar("P", bound="NodePlugin")
 
-log = get_logger("dbgrains.cluster.node")
+log = get_logger(__name__)
 
 
 @with_old_members

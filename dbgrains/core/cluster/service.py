@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.model.topology import Member
 
-log = get_logger("dbgrains.cluster.service")
+log = get_logger(__name__)
 
 
 class Service(Process):

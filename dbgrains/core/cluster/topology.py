@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from dbgrains.remote.events import EndpointTerminated
     from dbgrains.remote.handshake import Hello
 
-log = get_logger("dbgrains.cluster.topology")
+log = get_logger(__name__)
 
 
 class TopologyListener:

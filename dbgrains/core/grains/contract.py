@@ -54,7 +54,7 @@ FORWARDED: Final = "__dbgrains_forwarded__"
 
 _WORD: Final = re.compile(r"(?<=[a-z0-9])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
 
-log = get_logger("dbgrains.grains.contract")
+log = get_logger(__name__)
 
 
 class GrainContract:

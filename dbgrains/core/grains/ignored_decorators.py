@@ -25,7 +25,7 @@ _SCHEDULING: Final = frozenset({"cancellable", "oneway", "readonly", "reentrant"
 
 _REPEAT_IT: Final = "declare it on both the interface (or in the .proto file) and the implementation"
 
-log = get_logger("dbgrains.grains.decorators")
+log = get_logger(__name__)
 
 
 def decorators_of(method: object) -> frozenset[str]:

@@ -58,7 +58,7 @@ two activations. `"available"` keeps it running, so there may be two.
 SpawnPredicate: TypeAlias = Callable[[str], bool | Awaitable[bool]]
 """Returns False for an identity that must not exist. Called before the identity is claimed."""
 
-log = get_logger("dbgrains.grains.kind")
+log = get_logger(__name__)
 
 
 class ActivationOptions(TypedDict, total=False):

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 KEYS_MAX: Final = 1_000
 T = TypeVar("T")
 
-log = get_logger("dbgrains.membership.gossip")
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

@@ -57,7 +57,7 @@ GOSSIP_ID: Final = "$gossip"
 HELPER_PROBES_MAX: Final = 64
 """Limit on concurrent probes on behalf of other members. Further requests time out at their sender."""
 
-log = get_logger("dbgrains.membership.gossiper")
+log = get_logger(__name__)
 
 
 class GossipListener(Protocol):

@@ -27,7 +27,7 @@ from dbgrains.serialization.plain import exact
 from dbgrains.serialization.pydantic_api import is_model
 from dbgrains.serialization.tree import dump
 
-log = get_logger("dbgrains.messaging.digest")
+log = get_logger(__name__)
 
 
 def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -> str | None:

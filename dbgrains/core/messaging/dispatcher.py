@@ -66,7 +66,7 @@ RejectionHook: TypeAlias = Callable[[ClusterCall, DbgrainsError, tuple[str, ...]
 """Gets a call that did not start, its error, and the members that have rejected it (the latest last). Returns a
 coroutine that finds another member for the call, or None to leave the call to the retry rules."""
 
-log = get_logger("dbgrains.messaging.dispatcher")
+log = get_logger(__name__)
 
 
 class Dispatcher:

@@ -79,7 +79,7 @@ _Grain: TypeAlias = tuple[str, str]
 
 _Outcome: TypeAlias = tuple[Any, Exception | None]
 
-log = get_logger("dbgrains.messaging.store_and_forward")
+log = get_logger(__name__)
 
 
 def mark_of(caller: GrainCell) -> str:

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from dbgrains.core.messaging.dispatcher import Dispatcher
     from dbgrains.model.identity import ClusterIdentity
 
-log = get_logger("dbgrains.messaging.target_search")
+log = get_logger(__name__)
 
 
 class TargetSearch:

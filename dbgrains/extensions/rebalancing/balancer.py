@@ -73,7 +73,7 @@ GOSSIP_ROUNDS: Final = 4
 FAILED_S: Final = 30.0
 """The backoff after an error, such as an exception in a placement strategy."""
 
-log = get_logger("dbgrains.rebalancing.balancer")
+log = get_logger(__name__)
 
 
 class Balancer(NodePlugin):

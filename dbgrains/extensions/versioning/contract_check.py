@@ -49,7 +49,7 @@ FIRST_WARNING_S: Final = 3600.0
 KNOWN_MAX: Final = 10_000
 """Size limit of the comparison cache. The oldest are evicted, and fetched again if needed."""
 
-log = get_logger("dbgrains.versioning.contract_check")
+log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,7 +47,7 @@ RETRY_S: Final = 0.05
 FAILING_S: Final = 10.0
 """After a grain fails to activate here, no grain of its kind is taken from an older member for this long."""
 
-log = get_logger("dbgrains.versioning.version_moves")
+log = get_logger(__name__)
 
 
 class VersionMoves:

@@ -28,7 +28,7 @@ KEEP_LABEL: Final = "dbgrains:keep"
 LABEL_BYTES_MAX: Final = 2048
 """Heartbeats and cluster providers have little space for labels."""
 
-log = get_logger("dbgrains.pubsub.retention")
+log = get_logger(__name__)
 
 
 class Retention:

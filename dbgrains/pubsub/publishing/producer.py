@@ -71,7 +71,7 @@ DELIVERED_TIMEOUT_S: Final = 3600.0
 RESPONSE_S: Final = 1.0
 """Minimum time that must remain to request the delivery results of a batch once more."""
 
-log = get_logger("dbgrains.pubsub.producer")
+log = get_logger(__name__)
 
 
 class Phase(Enum):

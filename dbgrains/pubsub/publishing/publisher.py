@@ -67,7 +67,7 @@ DELIVERY_GRACE_S: Final = 5.0
 ACCEPT_GRACE_S: Final = 5.0
 """Time for a topic to be reactivated and accept a message, after the lease of its crashed member has expired."""
 
-log = get_logger("dbgrains.pubsub.publisher")
+log = get_logger(__name__)
 
 _unreadable: Final[WeakSet[type]] = WeakSet()
 """Classes whose warning has been logged."""

@@ -64,7 +64,7 @@ _NO_DEFAULTS: Final[Mapping[str, bytes]] = MappingProxyType({})
 
 T = TypeVar("T")
 
-log = get_logger("dbgrains.state.writer")
+log = get_logger(__name__)
 
 
 class Clean:

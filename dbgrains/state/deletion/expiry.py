@@ -32,7 +32,7 @@ INTERVAL_MAX_S: Final = 86_400.0
 RETRY_S: Final = 60.0
 """Longest delay before a retry when the reminder could not be set."""
 
-log = get_logger("dbgrains.state.expiry")
+log = get_logger(__name__)
 
 
 async def confirm_expiry(context: GrainCell, headers: Headers | None) -> bool:

@@ -40,7 +40,7 @@ TOPICS_MAX: Final = 1_000
 
 _NOTHING_HANDLED: Final = HandledRanges()
 
-log = get_logger("dbgrains.state.message_dedup")
+log = get_logger(__name__)
 
 
 class MessageReceipt(Receipt):

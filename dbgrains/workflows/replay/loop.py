@@ -40,7 +40,7 @@ _PYTHON_CALLABLES: Final = (FunctionType, MethodType)
 
 _NO_IO: Final = "a workflow cannot use threads or I/O directly. Move this code into a `workflow.step`"
 
-log = get_logger("dbgrains.workflows.loop")
+log = get_logger(__name__)
 
 
 class _IdleCall(NamedTuple):

@@ -45,7 +45,7 @@ COUNTS_FRESH_S: Final = 10.0
 COUNTED_STATES: Final[tuple[Filter, ...]] = ("running", "waiting", "paused", "blocked", "failed", *CAUSES)
 """The other states can have millions of runs, which are too slow to count for each scrape."""
 
-log = get_logger("dbgrains.workflows.hosting")
+log = get_logger(__name__)
 
 
 class Workflows:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from dbgrains.workflows.records import Record
     from dbgrains.workflows.replay.execution import Execution
 
-log = get_logger("dbgrains.workflows.driver")  # applications configure loggers by name
+log = get_logger(__name__)
 
 
 def log_new_state(summary: LogSummary, run: RunName, record: Record, error: BaseException | None) -> None:

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 SLOW_STEP_S: Final = 2.0
 """While a deadlock is possible, each step that has taken this long may be waiting for a queued run."""
 
-log = get_logger("dbgrains.workflows.running")
+log = get_logger(__name__)
 
 
 class Finished(NamedTuple):

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from dbgrains.core.activation.pending_activation import PendingActivation
     from dbgrains.interfaces.plugins import Admission, IdentityLookup
 
-log = get_logger("dbgrains.activation.lifecycle.activate")
+log = get_logger(__name__)
 
 
 class MigrationHooks(Protocol):

@@ -54,7 +54,7 @@ CUT_OFF_AFTER_S: Final = 1.0
 
 LEASE_POLL_S: Final = 0.05
 
-log = get_logger("dbgrains.activation.lifecycle.deactivate")
+log = get_logger(__name__)
 
 
 def _any_used_half_its_time(items: Iterable[Queued], waiting_since: float, now: float) -> bool:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from dbgrains.core.activation.hosted_kind import HostedKind
     from dbgrains.interfaces.plugins import IdentityLookup
 
-log = get_logger("dbgrains.activation.lifecycle.deferred_releases")
+log = get_logger(__name__)
 
 
 class DeferredReleases:

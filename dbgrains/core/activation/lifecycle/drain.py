@@ -56,7 +56,7 @@ WAIT_MIN_S: Final = 0.01
 
 LOGGED_IDENTITIES_MAX: Final = 3
 
-log = get_logger("dbgrains.activation.lifecycle.drain")
+log = get_logger(__name__)
 
 
 class Schedule(NamedTuple):

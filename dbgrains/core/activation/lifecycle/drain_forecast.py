@@ -27,7 +27,7 @@ IDLE_S: Final = 25e-6
 USABLE_SHARE: Final = 0.8
 """The fraction of the timeout that the other steps of a shutdown leave for stopping grains."""
 
-log = get_logger("dbgrains.activation.lifecycle.drain_forecast")
+log = get_logger(__name__)
 
 
 async def warn_of_slow_drain(activator: Activator) -> None:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 INTERVAL_S: Final = 0.02
 """The interval at which `Pacing` checks whether delayed activations may start."""
 
-log = get_logger("dbgrains.activation.lifecycle.activate")
+log = get_logger(__name__)
 
 
 class Pacing:

@@ -23,7 +23,7 @@ _REMEDY: Final = "add members, deactivate idle grains sooner (idle_timeout_s), o
 _REMEDY_EMBEDDED: Final = f"start the member with `dbgrains run`, which freezes long-lived objects; or {_REMEDY}"
 _REMEDY_FROZEN: Final = f"{_REMEDY}; if grains leave reference cycles, break them in on_stopped"
 
-log = get_logger("dbgrains.cluster.garbage_collection.manager")
+log = get_logger(__name__)
 
 
 class GcManager:
