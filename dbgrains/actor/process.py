@@ -14,21 +14,16 @@ from typing import Final, Protocol, TypeAlias
 from dbgrains.actor.pid import PID
 from dbgrains.config import EVERY_KIND, Action, Right
 from dbgrains.errors import ActorFailedError, DbgrainsError, Outcome, RequestTimeoutError
+from dbgrains.model.headers import CHAIN_HEADER, HEADER_PREFIX
 
 Headers: TypeAlias = Mapping[str, str]
 
-CHAIN_HEADER: Final = "dbgrains-chain"
-"""Carries the call chain for deadlock detection. See `activation/turns/call_chain.py`."""
-
-
-OWN_MESSAGE_HEADER: Final = "dbgrains-own-message"
-"""Marks a message from a grain to itself, as `FOLLOW_UP` or `SELF_LOOP`. Timers do not set it."""
 
 FOLLOW_UP: Final = "first"
-"""Sent while the grain was handling another sender's message."""
+"""The value of `OWN_MESSAGE_HEADER` if the grain was handling another sender's message."""
 
 SELF_LOOP: Final = "later"
-"""Sent while the grain was handling a message from itself."""
+"""The value if the grain was handling a message from itself."""
 
 ABANDONED: Final = float("-inf")
 """The `waits_until` of a caller that was cancelled or has timed out."""
@@ -235,4 +230,4 @@ def passed_on(headers: Headers | None) -> Headers | None:
 
 def is_propagated(name: str) -> bool:
     """True if this header may be copied from a received message to a new one."""
-    return name == CHAIN_HEADER or not name.startswith("dbgrains-")
+    return name == CHAIN_HEADER or not name.startswith(HEADER_PREFIX)

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.messages import STARTED, Lifecycle
 from dbgrains.actor.process import Headers
+from dbgrains.model.headers import CAUSE_HEADER, QUEUED_HEADER, UNTRACED_HEADER
 from dbgrains.util.awaitables import is_awaitable
 
 if TYPE_CHECKING:
@@ -35,24 +36,13 @@ W3C_NAMES: Final = TRACE_NAMES | {"baggage"}
 PREFIX: Final = "context-"
 """The prefix of all other context headers."""
 
-QUEUED_HEADER: Final = "dbgrains-queued"
-"""When the message was queued, in nanoseconds since the epoch. Only set in sampled traces."""
-
 
 SAMPLED_FLAGS: Final = frozenset("13579bdf")
 """The possible last digits of a sampled `traceparent`."""
 
-CAUSE_HEADER: Final = "dbgrains-cause"
-"""The `traceparent` of the code that has scheduled a much later call, such as a reminder."""
-
-UNTRACED_HEADER: Final = "dbgrains-untraced"
-"""Added to a request whose sender has no tracing, so that a trace may start here.
-
-A sender with tracing sends a `traceparent` for every sampled trace. A request with neither header is therefore not
-sampled.
-"""
 
 UNTRACED: Final[Headers] = {UNTRACED_HEADER: "1"}
+"""A sender with tracing sends a `traceparent` for each sampled trace, so a request with neither is not sampled."""
 
 
 def carried_headers(headers: Headers | None) -> Headers | None:

@@ -18,11 +18,10 @@ from msgspec.structs import replace
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import passed_on
 from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX
-from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER
 from dbgrains.core.cluster.service import ask_in_turn
 from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.core.grains.context import ForgetGrain
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, with_key
+from dbgrains.core.grains.idempotency_key import with_key
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import (
     ActivationFailedError,
@@ -35,10 +34,10 @@ from dbgrains.errors import (
     RequestTimeoutError,
     SerializationError,
 )
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER, TRACKED_HEADER
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.reminders.calls import (
     FORGET,
-    TRACKED_HEADER,
     MethodMissingError,
     is_publish,
     job_of,

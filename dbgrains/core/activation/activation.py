@@ -26,19 +26,18 @@ from dbgrains.actor.mailbox import Queued, WaitingMailbox
 from dbgrains.actor.mailbox.batching import BatchReply
 from dbgrains.actor.messages import STARTED, Lifecycle
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import FOLLOW_UP, OWN_MESSAGE_HEADER, SELF_LOOP, Headers, ReplyTo, Sender
+from dbgrains.actor.process import FOLLOW_UP, SELF_LOOP, Headers, ReplyTo, Sender
 from dbgrains.compat.members import with_old_members
-from dbgrains.core.activation.one_way import RESENT_HEADER, OnewaySender, OwnLine, is_accepted_oneway
+from dbgrains.core.activation.one_way import OnewaySender, OwnLine, is_accepted_oneway
 from dbgrains.core.activation.turns.call_chain import begin_call, call_name, calls_in
 from dbgrains.core.activation.turns.effects import Operation, has_effects, record_effect
-from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER
 from dbgrains.core.activation.turns.running_turns import RunningTurns
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, responsible_turns
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.core.grains.identity import Identity
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.streams import StreamNext
 from dbgrains.errors import ActorFailedError, CallCycleError, QueueTimeoutError, RequestError
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, OWN_MESSAGE_HEADER, RESENT_HEADER
 from dbgrains.model.identity import ClusterIdentity, key_form
 from dbgrains.renamed import moved_to_sibling
 

@@ -11,15 +11,22 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.process import Headers, ReplyTo, Sender
-from dbgrains.core.activation.idempotency.deduplication import DIGEST_HEADER
 from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX
 from dbgrains.core.activation.methods.invoker import GrainActor, InlineGrainActor
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
 from dbgrains.core.activation.one_way import OnewaySender
-from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, UNSURE_HEADER, unsure_since
+from dbgrains.core.grains.idempotency_key import unsure_since
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import DbgrainsError
+from dbgrains.model.headers import (
+    DIGEST_HEADER,
+    IDEMPOTENCY_HEADER,
+    IN_LINE_HEADER,
+    MAX_ACTIVE_HEADER,
+    OUTBOX_HEADER,
+    PROBE_HEADER,
+    UNSURE_HEADER,
+)
 from dbgrains.renamed import renamed_in_module
 
 if TYPE_CHECKING:
@@ -27,14 +34,6 @@ if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.core.activation.activation import GrainCell
 
-PROBE_HEADER: Final = "dbgrains-gone-on"
-"""Makes an `Activate` a probe (see `messaging.store_and_forward`). Lists the senders that have buffered calls."""
-
-IN_LINE_HEADER: Final = "dbgrains-in-line"
-"""In the reply to a probe: the number of messages that wait for space in the grain's mailbox."""
-
-MAX_ACTIVE_HEADER: Final = "dbgrains-max-active"
-"""In the reply to an `Activate`: the kind's `max_active`, if the member has reached it."""
 
 _SKIP_EVICTION_CHECK: Final = inf
 """A time of a first attempt that is later than any eviction, so the idempotency cache cannot have lost the key."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final, cast
+from typing import TYPE_CHECKING, cast
 
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.timers import Timer
@@ -17,14 +17,13 @@ from dbgrains.config.durations import check_seconds, in_seconds
 from dbgrains.core.activation.hosted_grain import contract_in
 from dbgrains.core.grains.reference import attribute_of
 from dbgrains.errors import ConfigError
+from dbgrains.model.headers import TIMER_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.grains.context import GrainBase
     from dbgrains.core.grains.method import CallMessage
-
-_TIMER_HEADER: Final = "dbgrains-timer"
 
 
 class GrainTimers:
@@ -90,7 +89,7 @@ class GrainTimers:
 
 def timer_of(headers: Headers | None) -> str | None:
     """The name of the timer whose tick has these headers. None for any other message."""
-    return None if headers is None else headers.get(_TIMER_HEADER)
+    return None if headers is None else headers.get(TIMER_HEADER)
 
 
 class _MethodTimer(Timer):
@@ -99,7 +98,7 @@ class _MethodTimer(Timer):
     def __init__(self, cell: GrainCell, name: str, call: CallMessage, delay_s: float, interval_s: float | None) -> None:
         super().__init__(cell.timers._active, cell, cell.self, call, delay_s, interval_s, requests=False)
         self._cell, self._name, self._by_name = cell, name, cell.timers._by_name
-        self._headers = {**(self._headers or {}), _TIMER_HEADER: name}
+        self._headers = {**(self._headers or {}), TIMER_HEADER: name}
         self._by_name[name] = self
 
     def cancel(self) -> None:

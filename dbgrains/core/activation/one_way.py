@@ -18,19 +18,14 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dbgrains.actor.mailbox import Mailbox
 from dbgrains.actor.mailbox.backpressure import WaitEntry
 from dbgrains.actor.process import ABANDONED, Headers, ReplyTo, Sender
 from dbgrains.errors import DbgrainsError, Outcome
+from dbgrains.model.headers import ONEWAY_CALLER_HEADER, RESENT_HEADER
 from dbgrains.renamed import renamed_in_module
-
-RESENT_HEADER: Final = "dbgrains-sent-on"
-"""Marks a one-way call that a previous activation had accepted. The next one accepts it even if its mailbox is full."""
-
-ONEWAY_CALLER_HEADER: Final = "dbgrains-told-by"
-"""Identifies the grain that has made a one-way call, and that may continue before the call is accepted."""
 
 
 class OnewaySender(ReplyTo):

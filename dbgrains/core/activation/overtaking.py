@@ -19,10 +19,9 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.actor.cells.status import RUNNING
 from dbgrains.actor.mailbox import Queued, WaitingMailbox
 from dbgrains.actor.messages import PoisonPill
-from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, REMINDER_HEADER
 from dbgrains.core.grains.context import ForgetGrain
-from dbgrains.core.grains.idempotency_key import KEEP_HEADER
 from dbgrains.core.grains.method import CallMessage
+from dbgrains.model.headers import KEEP_HEADER, OUTBOX_HEADER, REMINDER_HEADER, RUN_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
@@ -30,8 +29,6 @@ if TYPE_CHECKING:
 STORED_CALL_HEADERS: Final = frozenset({OUTBOX_HEADER, REMINDER_HEADER, KEEP_HEADER})
 """A job, a reminder or a call step has one of these."""
 
-RUN_HEADER: Final = "dbgrains-run"
-"""In a call step: a hash of its run. Members of 0.6.0 omit it, so their steps count as those of one run."""
 
 DEBT_MAX: Final = 6
 """In samples. After a long turn of one caller, the next must not wait for as long again."""

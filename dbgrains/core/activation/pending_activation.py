@@ -13,11 +13,12 @@ from enum import Enum
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.actor.process import ABANDONED, CHAIN_HEADER, Headers, ReplyTo, is_abandoned, turn_not_reached
+from dbgrains.actor.process import ABANDONED, Headers, ReplyTo, is_abandoned, turn_not_reached
 from dbgrains.core.activation.request_queue import RequestQueue
 from dbgrains.core.activation.turns.call_chain import CALLS_MAX
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.errors import DbgrainsError
+from dbgrains.model.headers import CHAIN_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued

@@ -24,10 +24,11 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from dbgrains.actor.process import CHAIN_HEADER, Headers, ReplyTo, Sender, turn_not_reached
+from dbgrains.actor.process import Headers, ReplyTo, Sender, turn_not_reached
 from dbgrains.core.activation.overtaking import STORED_CALL_HEADERS
 from dbgrains.core.grains.method import CallMessage, GrainMethod
 from dbgrains.errors import OverloadedError
+from dbgrains.model.headers import CHAIN_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued

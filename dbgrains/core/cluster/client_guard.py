@@ -21,12 +21,12 @@ import msgspec
 from dbgrains.actor.messages import Terminated, Unwatch, Watch
 from dbgrains.actor.pid import PID
 from dbgrains.config import EVERY_KIND, Action, name_of
-from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.messaging.relay import NAMESPACE as RELAY
 from dbgrains.errors import AccessDeniedError, ClusterStateError, DbgrainsError
 from dbgrains.interfaces.state_index import FindGrains
 from dbgrains.logger import get_logger
+from dbgrains.model.headers import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER
 from dbgrains.model.identity import LIMIT_KIND, ClusterIdentity, encoded, from_key_form
 from dbgrains.model.reach import Call, Read
 from dbgrains.remote.serializer import GRAIN, EncodedMessage, split_wire_type

@@ -12,14 +12,7 @@ from typing import Final
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.process import Headers
 from dbgrains.errors import ConfigError
-
-IDEMPOTENCY_HEADER: Final = "dbgrains-idempotency-key"
-
-UNSURE_HEADER: Final = "dbgrains-may-have-run"
-"""Marks the retry of a call that may already have run. The value is the call's timeout in seconds."""
-
-KEEP_HEADER: Final = "dbgrains-keep-key"
-"""The least time, in whole seconds, for which a `@transaction` method stores the key. Applications cannot set it."""
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, KEEP_HEADER, UNSURE_HEADER
 
 KEEP_MAX_S: Final = 7 * 86_400
 

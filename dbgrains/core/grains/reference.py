@@ -20,11 +20,12 @@ from dbgrains.config import check_count, check_flag
 from dbgrains.config.timeouts import check_timeout
 from dbgrains.core.grains.codec import TypedArguments, sharing_test
 from dbgrains.core.grains.context import GrainBase
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, check_key, key_of_caller
+from dbgrains.core.grains.idempotency_key import check_key, key_of_caller
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.search import Search
 from dbgrains.core.grains.streams import RequestSender, StreamChannel, StreamReader
 from dbgrains.errors import ConfigError
+from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.serialization.references import in_name_of
 

@@ -33,7 +33,6 @@ from dbgrains.actor.future import Future
 from dbgrains.actor.process import Headers, turn_not_reached
 from dbgrains.core.activation.delivery import Activate
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, UNSURE_HEADER
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import (
     DbgrainsError,
@@ -46,6 +45,7 @@ from dbgrains.errors import (
     RequestTimeoutError,
     StorageUnavailableError,
 )
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, UNSURE_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.core.messaging.dispatcher import Dispatcher

@@ -22,8 +22,7 @@ from dbgrains.config import REQUEST_TIMEOUT_S_MAX
 from dbgrains.config.durations import in_seconds
 from dbgrains.config.timeouts import check_timeout
 from dbgrains.core.activation.delivery import Activate
-from dbgrains.core.activation.idempotency.deduplication import DIGEST_HEADER
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, with_key
+from dbgrains.core.grains.idempotency_key import with_key
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.streams import StreamChannel
@@ -37,6 +36,7 @@ from dbgrains.errors import (
     RequestTimeoutError,
     UnknownMessageTypeError,
 )
+from dbgrains.model.headers import DIGEST_HEADER, IDEMPOTENCY_HEADER
 from dbgrains.model.identity import check_name
 from dbgrains.util.clock import SWEEP_S
 

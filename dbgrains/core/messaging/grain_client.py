@@ -13,12 +13,10 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Sender
-from dbgrains.core.activation.one_way import ONEWAY_CALLER_HEADER
 from dbgrains.core.activation.turns.call_chain import begin_call, end_reading, grace_deadline
 from dbgrains.core.activation.turns.effects import Operation
 from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.core.activation.turns.turn import responsible_turns
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.method import CallMessage, GrainMethod
 from dbgrains.core.grains.reentrancy import TurnMode
@@ -27,6 +25,7 @@ from dbgrains.core.grains.streams import StreamChannel, StreamNext, StreamOpened
 from dbgrains.core.messaging.call import ClusterCall
 from dbgrains.core.messaging.client import Requests
 from dbgrains.core.messaging.store_and_forward import OnewayCall, StoreAndForward, mark_of
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, ONEWAY_CALLER_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from dbgrains.actor.process import Headers, Process, Sender
 from dbgrains.errors import ConnectionLostError, NotHereError, RequestError, RequestTimeoutError, UnreachableError
+from dbgrains.model.headers import RELAYED_FOR_HEADER
 from dbgrains.model.topology import Member
 from dbgrains.remote.link import LinkReply
 
@@ -29,8 +30,6 @@ if TYPE_CHECKING:
 
 NAMESPACE: Final = "@relay"
 
-RELAYED_FOR: Final = "dbgrains-relayed-for"
-"""Header with the original sender's member ID, from its handshake with the relay. Empty for a client."""
 
 RETRY_DIRECT_S: Final = 2.0
 """Interval between direct attempts to reach a relayed member."""
@@ -90,7 +89,7 @@ class _Relay(Process):
         elif not self._may_reach(member, peer.lane):
             sender.fail(UnreachableError(f"{me} has no connection to {member.id} either; nothing was sent"))
         else:
-            forwarded = {**(headers or {}), RELAYED_FOR: "" if peer.is_client else peer.member_id}
+            forwarded = {**(headers or {}), RELAYED_FOR_HEADER: "" if peer.is_client else peer.member_id}
             self._remote.post_request(
                 member.address, member.id, self._target, message, sender, deadline, forwarded, lane=peer.lane
             )
@@ -121,7 +120,7 @@ def asker_of(peer: Hello, headers: Headers | None) -> str | None:
     """The ID of the member that sent a request, directly or through `peer` as a relay. None for a client."""
     if peer.is_client:
         return None
-    relayed_for = None if headers is None else headers.get(RELAYED_FOR)
+    relayed_for = None if headers is None else headers.get(RELAYED_FOR_HEADER)
     if relayed_for is None:
         return peer.member_id
     return relayed_for or None  # empty if it was relayed for a client

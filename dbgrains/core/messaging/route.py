@@ -25,7 +25,6 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.actor.fence import rejection
-from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.core.activation.delivery import Activate
 from dbgrains.core.activation.request_queue import RequestQueue
 from dbgrains.core.messaging.call import ClusterCall
@@ -44,6 +43,7 @@ from dbgrains.errors import (
     RequestError,
     UnreachableError,
 )
+from dbgrains.model.headers import CHAIN_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.core.messaging.dispatcher import Dispatcher

@@ -18,14 +18,14 @@ from functools import partial
 from importlib import import_module
 from typing import Any, Final, TypeAlias, TypeVar
 
-from dbgrains.actor.process import CHAIN_HEADER, Headers
+from dbgrains.actor.process import Headers
 from dbgrains.actor.system import ActorSystem
 from dbgrains.core.activation.turns.call_chain import CALLS_MAX
-from dbgrains.core.activation.turns.job_attempt import REMINDER_HEADER
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, HOOK_TURN, Turn
 from dbgrains.extensions.django.connections import TurnConnections
 from dbgrains.extensions.django.hooks import STEP_TASK, is_configured
 from dbgrains.extensions.django.query_threads import BACKGROUND, QueryThreads, Session, session_of_this_thread
+from dbgrains.model.headers import CHAIN_HEADER, REMINDER_HEADER
 
 CHECK_S: Final = 0.05
 """How often the queue is checked while turns wait for a connection."""

@@ -2,7 +2,7 @@
 
 During a rolling upgrade, a caller may use a method, an argument or a message type that the receiving member does not
 have yet. That member rejects the call before it runs. The call is then placed as if its grain were inactive, and
-carries the rejecting members in the `REJECTED_BY` header. If the grain is still active on one of them, the new member
+carries the rejecting members in the `REJECTED_BY_HEADER`. If the grain is still active on one of them, the new member
 takes it over (`version_moves`). If no member can decode the call, it waits for one until its deadline. Other calls to
 the same grain do not wait for it.
 
@@ -14,11 +14,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from dbgrains.actor.fence import with_header
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import DbgrainsError, SerializationError, StorageUnavailableError, UnknownMessageTypeError
+from dbgrains.model.headers import REJECTED_BY_HEADER
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import is_older
 from dbgrains.util.backoff import backoff_s
@@ -30,12 +31,9 @@ if TYPE_CHECKING:
     from dbgrains.extensions.versioning.contract_check import ContractCheck
     from dbgrains.model.topology import Member
 
-REJECTED_BY: Final = "dbgrains-refused-by"
-"""Header with the IDs of the members that could not decode the call, separated by spaces."""
-
 
 def rejected_by(headers: Headers | None) -> list[str]:
-    return [] if headers is None else headers.get(REJECTED_BY, "").split()
+    return [] if headers is None else headers.get(REJECTED_BY_HEADER, "").split()
 
 
 class Rerouting:
@@ -64,7 +62,7 @@ class Rerouting:
             return None
         older = ", ".join(sorted(set(members)))
         call.last_error = type(error)(f"{error}\nNo newer member could take the call. Too old for it: {older}")
-        call.call_headers = with_header(call.call_headers, REJECTED_BY, " ".join(dict.fromkeys(members)))
+        call.call_headers = with_header(call.call_headers, REJECTED_BY_HEADER, " ".join(dict.fromkeys(members)))
         return self._wait_for_member(call, members)
 
     def _is_version_mismatch(self, call: ClusterCall, error: DbgrainsError, member_id: str) -> bool:

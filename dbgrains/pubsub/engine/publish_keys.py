@@ -8,8 +8,7 @@ from hashlib import blake2b
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from dbgrains.core.activation.idempotency.deduplication import DIGEST_HEADER
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
+from dbgrains.model.headers import DIGEST_HEADER, IDEMPOTENCY_HEADER
 from dbgrains.pubsub.codec import read_stored_keys
 from dbgrains.pubsub.message_log import MessageLog
 from dbgrains.pubsub.rules import Position

@@ -14,7 +14,6 @@ from weakref import WeakSet
 from dbgrains.actor.fence import with_header
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX
 from dbgrains.config.timeouts import check_timeout
-from dbgrains.core.activation.idempotency.deduplication import DIGEST_HEADER
 from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.core.grains.idempotency_key import with_key
 from dbgrains.core.messaging.digest import digest_of
@@ -28,10 +27,10 @@ from dbgrains.errors import (
     TopicOverloadedError,
 )
 from dbgrains.logger import get_logger
+from dbgrains.model.headers import DIGEST_HEADER, ONLY_ASKS_HEADER
 from dbgrains.model.identity import check_topic
 from dbgrains.pubsub.messages import (
     CONTROL_MESSAGES,
-    ONLY_ASKS_HEADER,
     TOPIC_KIND,
     Content,
     Payload,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from dbgrains.core.grains.idempotency_key import UNSURE_HEADER
+from dbgrains.model.headers import UNSURE_HEADER
 from dbgrains.pubsub.messages import CONTROL_MESSAGES, TOPIC_KIND, Content, Publish, not_publishable
 from dbgrains.pubsub.publishing.publisher import Publisher
 from dbgrains.pubsub.slot import PUBSUB

@@ -10,9 +10,9 @@ from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.methods.call_checks import CallChecks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, method_turn
 from dbgrains.core.grains.context import GrainBase
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.core.grains.method import GrainMethod
 from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.reminders.calls import is_acknowledged, is_queue_call
 from dbgrains.state.checks import mistakes
 from dbgrains.state.checks.call_record import CALL_RECORD, CallRecord

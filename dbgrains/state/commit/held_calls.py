@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from dbgrains.actor.process import CHAIN_HEADER, Headers
-from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, REMINDER_HEADER
+from dbgrains.actor.process import Headers
+from dbgrains.model.headers import CHAIN_HEADER, OUTBOX_HEADER, REMINDER_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.turns.running_turns import RunningTurns

@@ -11,9 +11,9 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.core.activation.turns.job_attempt import REMINDER_HEADER
 from dbgrains.errors import DbgrainsError
 from dbgrains.logger import get_logger
+from dbgrains.model.headers import REMINDER_HEADER
 from dbgrains.model.identity import encoded, key_form
 from dbgrains.reminders.calls import FORGET
 from dbgrains.reminders.rules import Plan

@@ -15,7 +15,7 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
-from dbgrains.pubsub.messages import TOPIC_HEADER
+from dbgrains.model.headers import TOPIC_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from dbgrains.actor.scheduler.load import yield_to_other_writes
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.core.grains.method import TRANSACTION_TYPE
-from dbgrains.pubsub.messages import TOPIC_HEADER
+from dbgrains.model.headers import TOPIC_HEADER
 from dbgrains.reminders.calls import SKIPS_DUPLICATES, is_acknowledged, is_called_by_queue, is_method, is_queue_call
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.receipts.keyed_call import KeyReceipt

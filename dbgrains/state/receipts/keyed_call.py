@@ -24,12 +24,7 @@ from dbgrains.core.activation.idempotency.keyed_run import Digest, Stored, keyed
 from dbgrains.core.activation.turns.effects import Operation, has_effects
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, responsible_turns
 from dbgrains.core.cluster.extensions import core_cluster
-from dbgrains.core.grains.idempotency_key import (
-    IDEMPOTENCY_HEADER,
-    KEEP_MAX_S,
-    TRAVEL_TIME_MAX_S,
-    requested_retention_s,
-)
+from dbgrains.core.grains.idempotency_key import KEEP_MAX_S, TRAVEL_TIME_MAX_S, requested_retention_s
 from dbgrains.core.grains.method import GrainMethod, InvalidValue
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import (
@@ -42,6 +37,7 @@ from dbgrains.errors import (
     StateFencedError,
     StorageUnavailableError,
 )
+from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.reminders.calls import is_acknowledged, is_queue_call, mark_acknowledged
 from dbgrains.serialization.references import in_name_of
 from dbgrains.state.receipts.receipt import Duplicate, Receipt

@@ -18,8 +18,9 @@ from dbgrains.actor.reply import PassedOnReply
 from dbgrains.core.activation.methods.invoker import GrainActor
 from dbgrains.errors import Outcome, StateError
 from dbgrains.logger import get_logger
+from dbgrains.model.headers import DEAD_LETTER_HEADER
 from dbgrains.model.identity import encoded
-from dbgrains.pubsub.messages import DEAD_LETTER_HEADER, TopicMessage
+from dbgrains.pubsub.messages import TopicMessage
 from dbgrains.pubsub.receiver.acknowledgement import AckSender, MessageAck
 from dbgrains.pubsub.rules import Position
 from dbgrains.reminders.calls import SKIPS_DUPLICATES

@@ -28,8 +28,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dbgrains.core.activation.turns.job_attempt import REMINDER_HEADER
 from dbgrains.interfaces.state_store import KeyRange, MapWrite, ReminderWrite, is_last_page
+from dbgrains.model.headers import REMINDER_HEADER
 from dbgrains.model.identity import encoded, key_form
 from dbgrains.reminders.calls import FORGET
 from dbgrains.reminders.rules import Plan

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from msgspec.structs import replace
 
-from dbgrains.actor.process import CHAIN_HEADER
 from dbgrains.core.activation.idempotency.keyed_run import cache_no_reply
 from dbgrains.core.activation.turns.job_attempt import SUSPENDED
 from dbgrains.core.cluster.extensions import core_cluster
@@ -23,6 +22,7 @@ from dbgrains.core.grains.method import InvalidValue
 from dbgrains.core.membership.releases import all_run
 from dbgrains.errors import DbgrainsError, GrainError, IdentityRefusedError, NonRetryableError, OverloadedError
 from dbgrains.jobs.preconditions import check_same_database
+from dbgrains.model.headers import CHAIN_HEADER
 from dbgrains.reminders.calls import calling_outbox
 from dbgrains.workflows.cluster_limit.grain import LimitGrain
 from dbgrains.workflows.names import RunName

@@ -12,9 +12,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, cast
 from zlib import crc32
 
 from dbgrains.core.activation.hosted_grain import grain_in
-from dbgrains.core.activation.overtaking import RUN_HEADER
 from dbgrains.core.cluster.extensions import core_cluster
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, KEEP_HEADER
 from dbgrains.errors import (
     AccessDeniedError,
     ActorFailedError,
@@ -29,6 +27,7 @@ from dbgrains.errors import (
     StorageUnavailableError,
 )
 from dbgrains.jobs.step_function import RESULT_BYTES_MAX
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, KEEP_HEADER, RUN_HEADER
 from dbgrains.reminders.calls import skips_duplicates
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.serialization.references import in_name_of

@@ -10,10 +10,10 @@ from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 from dbgrains.core.grains.equality import equals_references
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.core.grains.identity import Identity
 from dbgrains.core.grains.reference import G, GrainCalls, GrainClient, GrainReference
 from dbgrains.errors import ConfigError, MessageError
+from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.serialization.references import in_name_of
 from dbgrains.workflows.names import RunName

@@ -9,8 +9,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterConfig, Grain, GrainError, Outcome, State, idempotent, transaction
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER, KEEP_HEADER, UNSURE_HEADER
 from dbgrains.errors import SerializationError, StorageUnavailableError
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, KEEP_HEADER, UNSURE_HEADER
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 

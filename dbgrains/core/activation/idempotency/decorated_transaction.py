@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 from dbgrains.core.activation.idempotency.keyed_run import KeyedRun, keyed_run_in
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.core.grains.method import TRANSACTION_TYPE
+from dbgrains.model.headers import IDEMPOTENCY_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.methods.method_handler import MethodHandler

@@ -31,9 +31,6 @@ from dbgrains.errors import GrainError, Outcome, OverloadedError, RequestError
 from dbgrains.renamed import moved_to_sibling
 from dbgrains.serialization.message_copy import copied
 
-DIGEST_HEADER: Final = "dbgrains-idempotency-digest"
-"""Carries a digest of the message or of an HTTP request body, to detect a reused key."""
-
 REPLY_BYTES_MAX: Final = 8 * 1024 * 1024
 """Total size of the replies that one activation caches. For older calls it records only that they ran."""
 

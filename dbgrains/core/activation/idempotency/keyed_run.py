@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from dbgrains.actor.future import Future
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, comes_from_a_turn, has_changed_nothing
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.errors import (
     DbgrainsError,
     FencedError,
@@ -20,6 +19,7 @@ from dbgrains.errors import (
     RequestError,
     StorageUnavailableError,
 )
+from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.renamed import renamed_in_module
 
 if TYPE_CHECKING:

@@ -19,9 +19,9 @@ from dbgrains.core.activation.idempotency.decorated_transaction import receive_u
 from dbgrains.core.activation.methods.failures import fail_call, message_error, method_error
 from dbgrains.core.activation.methods.streams import stream_message
 from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.core.grains.method import CallMessage, InvalidValue
 from dbgrains.core.grains.streams import StreamCancel, StreamNext
+from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.renamed import moved_to_sibling
 from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, cannot_wait

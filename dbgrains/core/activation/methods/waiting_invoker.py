@@ -36,13 +36,14 @@ from dbgrains.core.activation.methods.resources import Resources
 from dbgrains.core.activation.methods.streams import check_stream_count, open_stream, stream_message
 from dbgrains.core.activation.nested_timeouts import admit_turn, record_failed_turn, record_returned_turn
 from dbgrains.core.activation.one_way import OnewaySender
-from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, run_attempt
+from dbgrains.core.activation.turns.job_attempt import run_attempt
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, HOOK_TURN, Turn
 from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode
 from dbgrains.core.grains.streams import StreamCancel, StreamNext
 from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError
+from dbgrains.model.headers import OUTBOX_HEADER
 from dbgrains.util.awaitables import is_awaitable
 from dbgrains.util.can_wait import Handling, handling_of, may_wait
 

@@ -26,10 +26,11 @@ from typing import TYPE_CHECKING, Any, Final, Self
 import msgspec
 
 from dbgrains.actor.fence import FencedHeaders
-from dbgrains.actor.process import CHAIN_HEADER, Headers
+from dbgrains.actor.process import Headers
 from dbgrains.config.durations import in_seconds
 from dbgrains.core.activation.turns.effects import record_failure
 from dbgrains.errors import ActorFailedError, Outcome, RequestTimeoutError
+from dbgrains.model.headers import CHAIN_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell

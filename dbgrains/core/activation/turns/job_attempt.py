@@ -11,20 +11,10 @@ from typing import Final, Protocol, TypeVar
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.errors import GrainError
+from dbgrains.model.headers import TIMEOUT_HEADER
 
 T = TypeVar("T")
 
-OUTBOX_HEADER: Final = "dbgrains-outbox"
-"""Marks a call as a job. The value names the grain that stores the job, and the job's number."""
-
-PUBLISHER_HEADER: Final = "dbgrains-publishing-job"
-"""Replaces `OUTBOX_HEADER` in the request of an `outbox.publish`, which the topic does not run as a job."""
-
-REMINDER_HEADER: Final = "dbgrains-reminder"
-"""Identifies the calling reminder: the version that the queue read, and the percent-encoded name."""
-
-TIMEOUT_HEADER: Final = "dbgrains-job-timeout"
-"""The job's `timeout` option, in seconds."""
 
 SUSPENDED: Final = "job_suspended"
 """The code of the GrainError that reports a suspension to the job's queue."""

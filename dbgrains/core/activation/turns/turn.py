@@ -26,11 +26,12 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from dbgrains.actor.cells.status import RUNNING
-from dbgrains.actor.process import CHAIN_HEADER, Headers, ReplyTo, Sender
+from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.core.activation.turns.call_chain import calls_made_by, waits_for_any
 from dbgrains.core.activation.turns.effects import SharedEffects
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import DbgrainsError, Outcome, RequestCancelledError, RequestError
+from dbgrains.model.headers import CHAIN_HEADER
 from dbgrains.renamed import moved_to_sibling
 from dbgrains.util.clock import SWEEP_S
 

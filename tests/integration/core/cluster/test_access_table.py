@@ -37,7 +37,6 @@ from dbgrains.actor.process import ReplyTo
 from dbgrains.asgi import gateway
 from dbgrains.codegen.command import Job, write
 from dbgrains.core.activation.delivery import Activate
-from dbgrains.core.activation.turns.job_attempt import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER
 from dbgrains.core.cluster.client_guard import SERVICE_NAME
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.core.grains.streams import StreamCancel, StreamNext
@@ -47,6 +46,7 @@ from dbgrains.grpc_server import GrpcServer, GrpcServerConfig
 from dbgrains.interfaces.state_index import FindGrains, Index
 from dbgrains.management.member import messages as reports
 from dbgrains.management.member import operator
+from dbgrains.model.headers import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.pubsub import messages as topics
 from dbgrains.pubsub.subscription import TopicSubscription

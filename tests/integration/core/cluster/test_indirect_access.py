@@ -24,10 +24,9 @@ from dbgrains import (
 )
 from dbgrains.actor.dead_letter import DeadLetterResponse
 from dbgrains.actor.messages import Lifecycle, Stop, Unwatch, Watch
-from dbgrains.actor.propagation import CAUSE_HEADER
-from dbgrains.core.activation.turns.job_attempt import REMINDER_HEADER
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.management.client.topics import inspect_topic, read_dead_letters, redeliver_dead_letter
+from dbgrains.model.headers import CAUSE_HEADER, REMINDER_HEADER
 from dbgrains.pubsub.messages import Content, DeliveryReport, Publish, Report
 from dbgrains.reminders.messages import StoreCall
 from dbgrains.reminders.rules import JobOptions, StoredCall

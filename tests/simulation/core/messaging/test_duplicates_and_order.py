@@ -21,8 +21,8 @@ from dbgrains import (
     reentrant,
 )
 from dbgrains.asgi import http_status
-from dbgrains.core.grains.idempotency_key import IDEMPOTENCY_HEADER
 from dbgrains.errors import ActorFailedError, NotHereError, Outcome, StorageUnavailableError
+from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_with_client

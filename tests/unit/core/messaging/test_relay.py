@@ -13,12 +13,13 @@ from dbgrains import Grain as TypedGrain
 from dbgrains.actor.future import Future
 from dbgrains.api.cluster import Cluster
 from dbgrains.core.cluster.lifecycle import ClusterState
-from dbgrains.core.messaging.relay import RELAYED_FOR, relay_name
+from dbgrains.core.messaging.relay import relay_name
 from dbgrains.errors import MessageError, NotHereError, Outcome, RequestError, UnknownMessageTypeError
 from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.handover.codec import SERVICE
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
+from dbgrains.model.headers import RELAYED_FOR_HEADER
 from dbgrains.testing.cluster_fixture import ClusterFixture, MemorySite, cluster_of
 from dbgrains.testing.conformance.lookup_grains import MESSAGES, Add, Goodbye, Where, Witness, grain_kind
 from dbgrains.testing.waiting import until
@@ -187,10 +188,10 @@ async def test_relay_preserves_sender_identity():
         await ask(one, relay, way, Releases(member_id=one.member_id))
 
         with pytest.raises(MessageError, match=f"{one.member_id} sent a message on behalf of '{relay.member_id}'"):
-            await ask(one, relay, way, Releases(member_id=relay.member_id), **{RELAYED_FOR: relay.member_id})
+            await ask(one, relay, way, Releases(member_id=relay.member_id), **{RELAYED_FOR_HEADER: relay.member_id})
         for target, receiver in ((way, relay), (SERVICE, other)):
             with pytest.raises(MessageError, match="a client may only look up the location of a grain"):
-                forged = {RELAYED_FOR: one.member_id}
+                forged = {RELAYED_FOR_HEADER: one.member_id}
                 await ask(cluster.client, receiver, target, Releases(member_id=one.member_id), **forged)
 
 
