@@ -3,8 +3,5 @@
     atomic               replaced by `transaction`
     redis_grain_state    replaced by `State`
 
-`dbgrains` still exports them, but `dir(dbgrains)` omits them. Other packages import only these two modules:
-
-    members              methods and attributes that were renamed or became internal
-    search_restart       a second loop over a finished search
+`dbgrains` still exports them, but `dir(dbgrains)` omits them. No other package imports them.
 """

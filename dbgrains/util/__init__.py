@@ -6,4 +6,5 @@ errors and logs    failure, failure_text, bugs, log_summary, visible_text
 databases          full_database, refused_login
 processes          signals, pid1, web_worker, request_scope, process_memory
 Python             introspection, lazy_exports
+older releases     old_members, search_restart
 """

@@ -13,10 +13,10 @@ import pytest
 
 from dbgrains import Cluster, DbIdentityLookup, Grain, Reminders, State, Topics
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
-from dbgrains.compat.members import OLD_MEMBERS, OldMember
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.state.reader import StateReader
 from dbgrains.testing.cluster_fixture import MemorySite, open_storage
+from dbgrains.util.old_members import OLD_MEMBERS, OldMember
 from tests.released import members
 from tests.released.packages import VERSIONS, environment_of, unpack
 
@@ -112,7 +112,7 @@ async def test_no_released_member_is_gone(release, objects):
         gone += [f"{path}.{member}" for member in sorted(missing) if member.partition("(")[0] not in internal]
 
     assert {"config", "grain", "grain(timeout=)", "__init__(redis=)"} <= set(classes["dbgrains:Cluster"])
-    assert not gone, f"restore these in dbgrains/compat/members.py: {gone}"
+    assert not gone, f"restore these in dbgrains/util/old_members.py: {gone}"
 
 
 async def test_old_members_warn_and_stay_out_of_dir(objects):

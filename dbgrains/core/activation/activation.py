@@ -27,7 +27,6 @@ from dbgrains.actor.mailbox.batching import BatchReply
 from dbgrains.actor.messages import STARTED, Lifecycle
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import FOLLOW_UP, SELF_LOOP, Headers, ReplyTo, Sender
-from dbgrains.compat.members import with_old_members
 from dbgrains.core.activation.one_way import OnewaySender, OwnLine, is_accepted_oneway
 from dbgrains.core.activation.turns.call_chain import begin_call, call_name, calls_in
 from dbgrains.core.activation.turns.effects import Operation, has_effects, record_effect
@@ -40,6 +39,7 @@ from dbgrains.errors import ActorFailedError, CallCycleError, QueueTimeoutError,
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, OWN_MESSAGE_HEADER, RESENT_HEADER
 from dbgrains.model.identity import ClusterIdentity, key_form
 from dbgrains.renamed import moved_to_sibling
+from dbgrains.util.old_members import with_old_members
 
 if TYPE_CHECKING:
     from dbgrains.actor.context import CapturedContext

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.future import Future
-from dbgrains.compat.members import with_old_members
 from dbgrains.config.durations import in_seconds
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.activator import Activator
@@ -51,6 +50,7 @@ from dbgrains.model.contract import Fingerprints
 from dbgrains.model.topology import NO_VIEW, Member, Topology, View
 from dbgrains.remote.events import EndpointRejected
 from dbgrains.remote.handshake import HandshakeRefusedError, Lane
+from dbgrains.util.old_members import with_old_members
 
 if TYPE_CHECKING:
     import random

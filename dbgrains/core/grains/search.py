@@ -17,11 +17,11 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
-from dbgrains.compat.search_restart import SearchRestart
 from dbgrains.config import check_count
 from dbgrains.core.grains.page_reader import PageReader
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_index import END_OF_VALUE, FindGrains, FoundGrains, identity_in
+from dbgrains.util.search_restart import SearchRestart
 
 G = TypeVar("G")
 

@@ -15,14 +15,10 @@ from types import CodeType, FrameType
 
 from dbgrains.logger import get_logger
 
-log = get_logger(__name__)
+log = get_logger("dbgrains.compat.search_restart")
 
 
 class SearchRestart:
-    """Decides whether an `async for` over a finished search runs it again. A search is an iterator, so it should stay
-    finished. But applications written for 0.4.0 may loop twice over the same search, and expect its results twice.
-    """
-
     def __init__(self) -> None:
         self._reads = 0
         """The loops and `anext` calls since the search last started."""
@@ -33,16 +29,8 @@ class SearchRestart:
         self._reads += 1
 
     def begin_loop(self, frame: FrameType, *, is_finished: bool) -> bool:
-        """Record the loop that begins in `frame`. Returns True if the search must restart for it.
-
-        It restarts only if one loop has read all of it, and this loop is another statement. The same statement again
-        is usually a helper that takes the next batch, and a restart would give it the same items for ever.
-
-        For example, two consecutive `async for` statements each get all results. One statement that runs twice finds
-        nothing the second time.
-        """
+        """Record the loop that begins in `frame`. Returns True if the search must restart for it."""
         loop = frame.f_code, frame.f_lasti  # the code and instruction offset identify the `async for` statement
-        # `_reads` counts the loops and `anext` calls since the search last started.
         was_read_in_one_loop = is_finished and self._reads == 1
         if not was_read_in_one_loop:  # continue where the last read has stopped
             if self._reads == 0:  # this loop starts the search, so it must never restart it

@@ -2,8 +2,6 @@
 
 When you rename or hide a member that a release had, add it to `OLD_MEMBERS`, and decorate its class with
 `with_old_members`. Type checkers, the API reference and an object's `dir()` do not show these members.
-
-Every layer imports this module, so it imports nothing of dbgrains: any such import would close a cycle.
 """
 
 from __future__ import annotations
