@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakValueDictionary
 
 from dbgrains.backends.postgres.url import PostgresUrl
 from dbgrains.core.cluster.timeline import Timeline
+
+if TYPE_CHECKING:
+    import asyncpg
+    from asyncpg import Record
+
+    from dbgrains.backends.postgres.driver import Connection
 
 _START_TIME: Final = "SELECT pg_postmaster_start_time()"
 
@@ -34,7 +40,7 @@ class Primary:
         self.timeline = Timeline()
         self._timeline_query = _TIMELINE
 
-    async def read_timeline(self, connection: Any) -> None:
+    async def read_timeline(self, connection: Connection) -> None:
         """If a managed server hides its WAL, every restart counts as a failover."""
         from asyncpg import FeatureNotSupportedError, ObjectNotInPrerequisiteStateError, SyntaxOrAccessError
 
@@ -48,7 +54,7 @@ class Primary:
     def expire_connections(self) -> None:
         self.generation += 1
 
-    async def connect(self, _dsn: str, **options: Any) -> Any:
+    async def connect(self, _dsn: str, **options: Any) -> asyncpg.Connection[Record]:
         """Like `asyncpg.connect`, but `timeout` applies to each host, as in libpq. A refused login ends the search.
 
         The current host is tried first, so that a silent one does not delay every connection, and an old primary that
@@ -59,7 +65,7 @@ class Primary:
         errors: list[Exception] = []
         for dsn in dict.fromkeys([self._current, *self._host_dsns]):
             try:
-                connection = await asyncpg.connect(dsn, **options)
+                connection: asyncpg.Connection[Record] = await asyncpg.connect(dsn, **options)
             except asyncpg.TargetServerAttributeNotMatched as error:
                 errors.append(error)
             except (OSError, asyncpg.CannotConnectNowError, asyncpg.ConnectionDoesNotExistError) as error:
@@ -80,6 +86,6 @@ def primary_of(url: PostgresUrl) -> Primary:
     return _PRIMARIES.setdefault(url.dsn, Primary(url.host_dsns))
 
 
-def reports_read_only(connection: Any) -> bool:
+def reports_read_only(connection: Connection) -> bool:
     """True if the server's last reply said that it has been made read-only. It does so since PostgreSQL 14."""
     return getattr(connection.get_settings(), "default_transaction_read_only", "off") == "on"

@@ -6,7 +6,7 @@ As in `batch`, a locked queue delays only its own jobs, and a job that the state
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
 from dbgrains.backends.postgres.pool import PostgresPool
@@ -19,6 +19,11 @@ from dbgrains.backends.postgres.queue_locks import (
 )
 from dbgrains.core.cluster.timeline import pinned_epoch
 from dbgrains.reminders.store import PAGE_MAX, StoredReminder
+
+if TYPE_CHECKING:
+    from asyncpg import Record
+
+    from dbgrains.backends.postgres.driver import Connection
 
 REPLACE_REMINDER: Final = """
 ON CONFLICT (cluster, grain, name) DO UPDATE SET version = greatest(known.version + 1, excluded.version),
@@ -84,7 +89,7 @@ class JobBatches:
             return [stored.pop((job.grain, job.name), None) for job in jobs]
         return [stored.get((job.grain, job.name)) for job in jobs]
 
-    async def _insert(self, connection: Any, jobs: Sequence[NewJob]) -> Sequence[Any]:
+    async def _insert(self, connection: Connection, jobs: Sequence[NewJob]) -> Sequence[Record]:
         queues, columns = list({job.queue for job in jobs}), list(zip(*jobs, strict=True))
         sql = self._waiting_sql if len(queues) == 1 else self._skipping_sql
         return await self._statements.try_batch(connection, sql, queues, columns)

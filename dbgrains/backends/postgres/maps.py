@@ -12,9 +12,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.interfaces.state_store import PAGE_BYTES, SCAN_MAX, KeyRange, MapWrite
+
+if TYPE_CHECKING:
+    from dbgrains.backends.postgres.driver import Connection
 
 PIECE: Final = 50_000
 """Rows that one statement deletes or counts, so that a map with millions of entries causes no timeout."""
@@ -49,7 +52,7 @@ class GrainKey(NamedTuple):
 class StoredMap:
     """One map of a grain, accessed through an `asyncpg.Connection`."""
 
-    def __init__(self, connection: Any, grain_key: GrainKey, name: str) -> None:
+    def __init__(self, connection: Connection, grain_key: GrainKey, name: str) -> None:
         self._connection = connection
         self._map = (*grain_key, name)
 
@@ -57,7 +60,7 @@ class StoredMap:
         if len(keys) == 1:
             return [await self._connection.fetchval(_READ_ONE, *self._map, keys[0])]
         statement = await self._connection.prepare(_READ_MANY, name="")
-        found = dict(await statement.fetch(*self._map, keys))
+        found = {row[0]: row[1] for row in await statement.fetch(*self._map, keys)}
         return [found[key] for key in keys]
 
     async def scan(self, key_range: KeyRange, count: int, *, backwards: bool) -> Sequence[tuple[bytes, bytes]]:
@@ -102,7 +105,7 @@ class StoredMap:
             key_range = replace(key_range, first=until)
 
 
-async def map_names(connection: Any, grain_key: GrainKey) -> Sequence[str]:
+async def map_names(connection: Connection, grain_key: GrainKey) -> Sequence[str]:
     """Names of the maps and lists in which a grain has entries."""
     found: list[str] = []
     while (name := await connection.fetchval(_NEXT_MAP, *grain_key, found[-1] if found else "")) is not None:

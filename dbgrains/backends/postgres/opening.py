@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
 from dbgrains.backends.postgres.write_statement import IS_UNCHANGED
@@ -16,6 +16,8 @@ from dbgrains.interfaces.state_index import split_write_id
 from dbgrains.interfaces.state_store import StoredValues
 
 if TYPE_CHECKING:
+    from asyncpg import Record
+
     from dbgrains.backends.postgres.state import PostgresStateStore
 
 BATCHED_BYTES_MAX: Final = 64_000
@@ -102,18 +104,18 @@ class Opener:
                 rows = await (await connection.prepare(_OPEN_BATCH, name="")).fetch(*arguments)
             else:
                 rows = await connection.fetch(_OPEN_BATCH, *arguments)
-        by_grain: dict[str, list[Any]] = defaultdict(list)
+        by_grain: dict[str, list[Record]] = defaultdict(list)
         for row in rows:
             by_grain[row["grain"]].append(row)
         return [_opened(by_grain[grain]) if grain in by_grain else None for grain, _ in asked]
 
 
-def _opened(rows: Sequence[Any]) -> Opened:
+def _opened(rows: Sequence[Record]) -> Opened:
     """Decode one grain's rows of `_OPEN_BATCH`."""
     values = [(row["name"], row["value"]) for row in rows if row["name"] is not None]
     return Opened(rows[0]["token"], stored_values(rows[0]["version"], values, rows[0]["write_id"]))
 
 
-def stored_values(version: int, rows: Sequence[Any], write_id: str) -> StoredValues:
+def stored_values(version: int, rows: Sequence[Record | tuple[str, bytes | None]], write_id: str) -> StoredValues:
     values = {name: value for name, value in rows if value is not None}
     return StoredValues(version, values, *split_write_id(write_id), [name for name, value in rows if value is None])

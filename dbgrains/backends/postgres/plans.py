@@ -11,7 +11,12 @@ import re
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from asyncpg import Record
+
+    from dbgrains.backends.postgres.driver import Connection
 
 PLAN_IS_CURRENT: Final = "(SELECT is_current FROM sizes)"
 """The condition on which every search and every change in the statement must depend."""
@@ -38,22 +43,24 @@ class PlanGuard:
         self._generation = 0
         """Never repeats: a text for a large table may have been planned again after VACUUM had shrunk it."""
 
-    async def fetch_array(self, connection: Any, steps: str, query: str, arguments: Sequence[object]) -> Any:
+    async def fetch_array(self, connection: Connection, steps: str, query: str, arguments: Sequence[object]) -> Any:
         """Run `WITH steps query`, and return the values of its only column."""
         rows = await self._run(connection, steps, f"ARRAY({query}) FROM sizes", arguments)
         return rows[0][1]
 
-    async def fetch(self, connection: Any, query: str, arguments: Sequence[object]) -> Sequence[Any]:
+    async def fetch(self, connection: Connection, query: str, arguments: Sequence[object]) -> Sequence[Record]:
         """Return the rows of `query`, or one row of NULLs if it has none."""
         return await self._run(
             connection, f"result AS ({query})", "result.* FROM sizes LEFT JOIN result ON true", arguments
         )
 
-    async def _run(self, connection: Any, steps: str, output: str, arguments: Sequence[object]) -> Sequence[Any]:
+    async def _run(
+        self, connection: Connection, steps: str, output: str, arguments: Sequence[object]
+    ) -> Sequence[Record]:
         sql, tables = _guarded(steps, output, len(arguments) + 1)
         while True:
             expected = [self._classes[table] for table in tables]
-            rows: Sequence[Any] = await connection.fetch(f"{sql} /* {self._generation} */", *arguments, expected)
+            rows: Sequence[Record] = await connection.fetch(f"{sql} /* {self._generation} */", *arguments, expected)
             if (found := rows[0]["classes"]) == expected:
                 return rows
             self._classes.update(zip(tables, found, strict=True))

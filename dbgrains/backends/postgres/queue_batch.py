@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
 from dbgrains.backends.postgres.plans import PLAN_IS_CURRENT
@@ -18,6 +18,8 @@ from dbgrains.core.cluster.timeline import pinned, pinned_epoch
 from dbgrains.reminders.store import PAGE_MAX, ReminderChange
 
 if TYPE_CHECKING:
+    from asyncpg import Record
+
     from dbgrains.backends.postgres.state import PostgresStateStore
 
 BACKLOG_MIN: Final = 32
@@ -64,7 +66,7 @@ kept AS (
     WHERE {_IS_EXPECTED}
 )"""
 
-_DueRows: TypeAlias = tuple[int, Sequence[Any]]
+_DueRows: TypeAlias = "tuple[int, Sequence[Record]]"
 """The time of a read, and its rows."""
 
 
@@ -101,7 +103,7 @@ class DueBatches:
                 return [None] * len(reads)
             now_us = clock[0]["now_us"]
             rows = await states._plan_guard.fetch(connection, _DUE, (states.cluster, now_us, queues, *cursors))
-        pages: dict[int, list[Any]] = defaultdict(list)
+        pages: dict[int, list[Record]] = defaultdict(list)
         for row in sorted(rows, key=itemgetter("number", "at_us", "grain", "name")):
             pages[row["number"]].append(row)
         return [
@@ -161,5 +163,5 @@ def _statement_for(changes: Sequence[ReminderChange], lock: str) -> tuple[str, S
     return locking(lock, steps), (*of_ended, *zip(*kept, strict=True))
 
 
-def _locked_queues(rows: Sequence[Any]) -> Sequence[int]:
+def _locked_queues(rows: Sequence[Record]) -> Sequence[int]:
     return (rows[0]["queues"] or ()) if rows else ()

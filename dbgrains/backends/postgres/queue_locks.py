@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.backends.postgres.pool import IDLE_S, PostgresPool, is_lock_timeout, may_be_committed
 from dbgrains.errors import StateError, StorageUnavailableError
@@ -19,6 +19,9 @@ from dbgrains.reminders.store import QUEUES_MIN
 from dbgrains.reminders.store_clock import StoreClock
 
 if TYPE_CHECKING:
+    from asyncpg import Record
+
+    from dbgrains.backends.postgres.driver import Connection
     from dbgrains.backends.postgres.state import PostgresStateStore
 
 QUEUES: Final = QUEUES_MIN
@@ -86,8 +89,8 @@ class QueueStatements:
             await connection.execute(sql, *self._lock_arguments([queue], timeout, NEVER_US), *arguments)
 
     async def try_batch(
-        self, connection: Any, sql: str, queues: Sequence[int], arguments: Sequence[object] = ()
-    ) -> Sequence[Any]:
+        self, connection: Connection, sql: str, queues: Sequence[int], arguments: Sequence[object] = ()
+    ) -> Sequence[Record]:
         """One bad or blocked item rolls back a batch, but must not fail the others. No rows are returned then."""
         try:
             return await self._fetch(connection, sql, queues, arguments, lock_timeout=SHORT_LOCK_TIMEOUT)
@@ -99,8 +102,8 @@ class QueueStatements:
             raise
 
     async def _fetch(
-        self, connection: Any, sql: str, queues: Sequence[int], arguments: Sequence[object], *, lock_timeout: str
-    ) -> Sequence[Any]:
+        self, connection: Connection, sql: str, queues: Sequence[int], arguments: Sequence[object], *, lock_timeout: str
+    ) -> Sequence[Record]:
         """Return the rows of `result`, or one of NULLs. Empty if it was late, as after a jump of the server's clock."""
         deadline_us = self._clock.now_us + round(self._pool.timeout_s * SECOND_US)
         record_reply = self._clock.begin_request()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
 from dbgrains.backends.postgres.maps import GrainKey
@@ -13,6 +13,9 @@ from dbgrains.core.cluster.timeline import pinned_epoch
 from dbgrains.errors import StateError
 
 if TYPE_CHECKING:
+    from asyncpg import Record
+
+    from dbgrains.backends.postgres.driver import Connection
     from dbgrains.backends.postgres.state import PostgresStateStore
 
 T = TypeVar("T")
@@ -49,7 +52,7 @@ _Keys: TypeAlias = Sequence[tuple[str | bytes, ...]]
 class ReadBatches(Generic[T]):
     """Collects the reads of one table into batches. `decode` converts a row of `query`."""
 
-    def __init__(self, states: PostgresStateStore, query: str, decode: Callable[[Any], T]) -> None:
+    def __init__(self, states: PostgresStateStore, query: str, decode: Callable[[Record], T]) -> None:
         self._states = states
         self._query = query
         self._decode = decode
@@ -58,7 +61,7 @@ class ReadBatches(Generic[T]):
         """Reads without a result. The first does not start a batch for one key, which would only delay it."""
 
     async def read(
-        self, grain_key: GrainKey, keys: _Keys, read_alone: Callable[[Any], Awaitable[Sequence[T | None]]]
+        self, grain_key: GrainKey, keys: _Keys, read_alone: Callable[[Connection], Awaitable[Sequence[T | None]]]
     ) -> Sequence[T | None]:
         """The value of each key, or None. If no batch can serve the read, `read_alone` is called with a connection."""
         if not keys:
@@ -88,7 +91,7 @@ class ReadBatches(Generic[T]):
         in_order = map(by_number.get, range(1, len(keys) + 1))
         return [self._values_of(list(islice(in_order, len(read)))) for read in batch.writes]
 
-    def _values_of(self, rows: Sequence[Any]) -> list[T | None] | None:
+    def _values_of(self, rows: Sequence[Record | None]) -> list[T | None] | None:
         if any(row is not None and row["size"] > ROW_BYTES_MAX for row in rows):
             return None
         return [None if row is None else self._decode(row) for row in rows]

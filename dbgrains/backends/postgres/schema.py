@@ -14,12 +14,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from textwrap import indent
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.backends.postgres.search_path import PATH_ADVICE, unintended_schema
 from dbgrains.backends.postgres.tables import ALL_TABLES
 from dbgrains.errors import StorageConfigError
 from dbgrains.logger import get_logger
+
+if TYPE_CHECKING:
+    from dbgrains.backends.postgres.driver import Connection
 
 GUARD: Final = "dbgrains_tables_need_alembic_include_name_filter"
 """The error of a refused DROP TABLE shows only this name, so it states the remedy. `pg_dump -t 'dbgrains_*'` must
@@ -88,7 +91,7 @@ class Schema:
         """The cluster whose state the pool stores, if any."""
         self._has_guard_failed = False
 
-    async def prepare(self, connection: Any, tables: Mapping[str, str]) -> None:
+    async def prepare(self, connection: Connection, tables: Mapping[str, str]) -> None:
         """Reject damaged tables, create missing ones, check this role's permissions, and add the guard.
 
         Existing tables get no DDL, which would require their owner's role and block behind VACUUM.
@@ -108,7 +111,7 @@ class Schema:
         if not self._has_guard_failed and await unguarded_tables(connection, tables):
             await self._add_guard(connection)
 
-    async def _check_path(self, connection: Any) -> None:
+    async def _check_path(self, connection: Connection) -> None:
         """Reject a path that did not arrive, unless the tables are already where the server's own path leads."""
         if (schema := await unintended_schema(connection, self.path)) is None:
             return
@@ -126,7 +129,7 @@ class Schema:
             help=f"to keep these tables, remove search_path from the URL; to use others, {PATH_ADVICE}",
         )
 
-    async def _warn_of_second_set(self, connection: Any) -> None:
+    async def _warn_of_second_set(self, connection: Connection) -> None:
         """Warn if tables outside the search path have rows of this cluster, or if this role cannot tell."""
         schemas = set()
         for schema, table, is_readable in await connection.fetch(_OFF_PATH):
@@ -142,7 +145,7 @@ class Schema:
                 help="give all members the same search_path; see docs/guides/sqlalchemy.md",
             )
 
-    async def _create(self, connection: Any, tables: Mapping[str, str]) -> None:
+    async def _create(self, connection: Connection, tables: Mapping[str, str]) -> None:
         import asyncpg
 
         try:
@@ -159,14 +162,14 @@ class Schema:
                 "run CREATE SCHEMA, or grant it USAGE on the schema"
             ) from error
 
-    async def _check_permissions(self, connection: Any, names: list[str]) -> None:
+    async def _check_permissions(self, connection: Connection, names: list[str]) -> None:
         if lacking := [right for (right,) in await connection.fetch(_LACKING, names)]:
             raise StorageConfigError(
                 f"postgres: {self._store}: this role may not {', '.join(sorted(lacking))} in {', '.join(names)}; "
                 "let their owner GRANT SELECT, INSERT, UPDATE, DELETE on them"
             )
 
-    async def _add_guard(self, connection: Any) -> None:
+    async def _add_guard(self, connection: Connection) -> None:
         """Only warn if the server refuses, because the tables work without a guard."""
         import asyncpg
 
@@ -181,17 +184,17 @@ class Schema:
             )
 
 
-async def has_tables(connection: Any, tables: Mapping[str, str]) -> bool:
+async def has_tables(connection: Connection, tables: Mapping[str, str]) -> bool:
     """True if all tables exist, with or without their indexes."""
     return not await connection.fetch(_MISSING, _table_names(tables))
 
 
-async def unguarded_tables(connection: Any, names: Iterable[str] = ALL_TABLES) -> list[str]:
+async def unguarded_tables(connection: Connection, names: Iterable[str] = ALL_TABLES) -> list[str]:
     """Return those of the tables that exist, and that the guard does not protect."""
     return [name for (name,) in await connection.fetch(_UNGUARDED, list(names))]
 
 
-async def restore_damage(connection: Any) -> str:
+async def restore_damage(connection: Connection) -> str:
     """Describe the tables that have lost their primary key. Empty if there are none."""
     names = [name for (name,) in await connection.fetch(_KEYLESS, _table_names(ALL_TABLES))]
     if not names:
@@ -202,9 +205,9 @@ async def restore_damage(connection: Any) -> str:
     )
 
 
-async def exposed_tables(connection: Any) -> dict[str, list[str]]:
+async def exposed_tables(connection: Connection) -> dict[str, list[str]]:
     """Return the tables that are granted to a role of Supabase's API, by role."""
-    return dict(await connection.fetch(_EXPOSED, list(ALL_TABLES)))
+    return {row[0]: row[1] for row in await connection.fetch(_EXPOSED, list(ALL_TABLES))}
 
 
 def migration_sql() -> str:

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 from urllib.parse import parse_qsl
+
+from dbgrains.backends.postgres.driver import Connection, fetch_one
 
 PATH_ADVICE: Final = (
     "set the path on the server with `ALTER ROLE ... SET search_path = ...`, and remove it from the connection's "
@@ -32,14 +34,14 @@ def first_schema(path: str) -> str | None:
     return None if schema == "$user" else schema
 
 
-async def unintended_schema(connection: Any, path: str) -> str | None:
+async def unintended_schema(connection: Connection, path: str) -> str | None:
     """The schema in which this connection creates tables, if `path` would choose another one.
 
     The server resolves both paths, because different strings can lead to the same schema.
     """
     if not path:
         return None
-    actual_path, actual = await connection.fetchrow("SELECT current_setting('search_path'), current_schema()")
+    actual_path, actual = await fetch_one(connection, "SELECT current_setting('search_path'), current_schema()")
     if actual_path == path:
         return None
     async with connection.transaction():

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.reminders.store import StoredReminder
+
+if TYPE_CHECKING:
+    from dbgrains.backends.postgres.driver import Connection
 
 ENTRIES_MAX: Final = 200
 ENTRY_BYTES_MAX: Final = 100_000
@@ -49,7 +52,7 @@ class SmallGrain:
     reminders: list[StoredReminder] = field(default_factory=list)
 
 
-async def read_small_grains(connection: Any, cluster: str, grains: Sequence[str]) -> dict[str, SmallGrain]:
+async def read_small_grains(connection: Connection, cluster: str, grains: Sequence[str]) -> dict[str, SmallGrain]:
     """The state of those `grains` that are small, without reminders. The connection must read from one snapshot."""
     found = {grain: SmallGrain(version) for grain, version in await connection.fetch(_VERSIONS, cluster, grains)}
     for grain, name, key, value in await connection.fetch(_ENTRIES, cluster, grains):

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 class PostgresStores:
     """The stores of one member. One of its `connections` is left for the member list."""
 
-    def __init__(self, url: str, connections: int, options: Mapping[str, Any] | None) -> None:
+    def __init__(self, url: str, connections: int, options: Mapping[str, object] | None) -> None:
         if not check_text("postgres", url).strip():  # libpq's format would take it for the local server
             raise ConfigError("postgres: got an empty string; expected a URL, or None")
         check_installed("Cluster(postgres=...)", "asyncpg", extra="postgres")

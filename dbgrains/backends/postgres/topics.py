@@ -11,8 +11,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from dbgrains.backends.postgres.driver import Connection, fetch_one
 from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
 from dbgrains.backends.postgres.tables import TOPIC_TABLES
 from dbgrains.backends.postgres.url import parse_url
@@ -28,6 +29,10 @@ from dbgrains.pubsub.persistence.expiry import UnusedLog
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscriber_store import OpenedTopic
 from dbgrains.pubsub.subscription import TopicSubscription, subscription_of
+
+if TYPE_CHECKING:
+    from asyncpg import Record
+
 
 TRIM_BATCH: Final = 1_000
 
@@ -224,7 +229,7 @@ class PostgresSubscriberStore:
         """Start a new epoch, which fences the topic's earlier activations, and read its subscribers."""
         row_key = self.row_key(topic)
         async with self.pool.transaction() as connection:
-            epoch, sequence = await connection.fetchrow(_OPEN, *row_key)
+            epoch, sequence = await fetch_one(connection, _OPEN, *row_key)
             # `close` stores the last sequence number. Clear it, so that a crash does not leave an outdated one.
             await connection.execute(f"UPDATE dbgrains_topics SET sequence = 0 WHERE {_OF_TOPIC}", *row_key)
             rows = await connection.fetch(
@@ -248,7 +253,7 @@ class PostgresSubscriberStore:
         return changed(found, epoch)
 
     @staticmethod
-    async def _add(connection: Any, row_key: tuple[str, str], added: Sequence[TopicSubscription]) -> None:
+    async def _add(connection: Connection, row_key: tuple[str, str], added: Sequence[TopicSubscription]) -> None:
         last = {one.key: one.guarantee for one in added}
         if last:
             await connection.execute(_ADD, *row_key, list(last), list(last.values()))
@@ -260,7 +265,7 @@ class PostgresSubscriberStore:
                 *self.row_key(topic),
                 [one.key for one in subscriptions],
             )
-        known = dict(rows)
+        known = {row[0]: row[1] for row in rows}
         return [index for index, one in enumerate(subscriptions) if known.get(one.key) != one.guarantee]
 
     async def restore(self, topic: str, epoch: int, subscriptions: Sequence[TopicSubscription]) -> Changed:
@@ -445,11 +450,11 @@ class PostgresMessageLog:
         )
         return changed(found, epoch)
 
-    async def _rows(self, query: str, topic: str, *arguments: Any) -> Any:
+    async def _rows(self, query: str, topic: str, *arguments: object) -> Sequence[Record]:
         async with self._store.pool.connection() as connection:
             return await connection.fetch(query, *self._store.row_key(topic), *arguments)
 
-    async def _value(self, query: str, topic: str, *arguments: Any) -> Any:
+    async def _value(self, query: str, topic: str, *arguments: object) -> Any:
         rows = await self._rows(query, topic, *arguments)
         return rows[0][0] if rows else None
 
@@ -493,9 +498,9 @@ class PostgresTopics:
     async def subscribers(self, topic: str) -> SubscriberList:
         where, key = f"WHERE {_OF_TOPIC}", self.store.row_key(topic)
         async with self.store.pool.connection() as connection:
-            epoch, sequence = await connection.fetchrow(f"SELECT epoch, sequence FROM dbgrains_topics {where}", *key)
+            epoch, sequence = await fetch_one(connection, f"SELECT epoch, sequence FROM dbgrains_topics {where}", *key)
             rows = await connection.fetch(f"SELECT subscriber, guarantee FROM dbgrains_subscribers {where}", *key)
-        return SubscriberList(epoch, sequence, dict(rows))
+        return SubscriberList(epoch, sequence, {row[0]: row[1] for row in rows})
 
 
 def changed(found: int | None, epoch: int) -> Changed:

@@ -9,7 +9,17 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-UNUSED_TOOLS = ("mypy", "pyright", "ruff", "import-linter", "grpc-stubs", "types-", "mkdocs", "opentelemetry-exporter")
+UNUSED_TOOLS = (
+    "mypy",
+    "pyright",
+    "ruff",
+    "import-linter",
+    "asyncpg-stubs",
+    "grpc-stubs",
+    "types-",
+    "mkdocs",
+    "opentelemetry-exporter",
+)
 """Packages of the group `dev` that the matrix does not run. Some of them would rule out the lowest versions."""
 UNDECLARED_LIMITS = ("click<8.2", "httpx<0.28")
 """The lowest typer and Starlette's test client fail with newer versions of these, but do not declare it."""

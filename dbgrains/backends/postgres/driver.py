@@ -1,0 +1,20 @@
+"""Typed access to asyncpg. It is an optional dependency, so only type checkers import it here."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypeAlias
+
+if TYPE_CHECKING:
+    import asyncpg
+    from asyncpg.pool import PoolConnectionProxy
+
+PooledConnection: TypeAlias = "PoolConnectionProxy[asyncpg.Record]"
+
+Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record] | PooledConnection"
+
+
+async def fetch_one(connection: Connection, query: str, *arguments: object) -> asyncpg.Record:
+    """Run a query that always returns a row."""
+    row = await connection.fetchrow(query, *arguments)
+    assert row is not None, query
+    return row
