@@ -86,8 +86,15 @@ class Connections(TransactionTestCase):
                 pid = getattr(self.clerk, name)()
                 asyncio.run(until(lambda pid=pid: asyncio.to_thread(is_closed, pid)))
 
-    def test_each_turn_gets_new_connection(self):
-        assert self.clerk.in_method() != self.clerk.in_method()
+    def test_turns_reuse_connections_without_conn_max_age(self):
+        assert len({self.clerk.in_method() for _ in range(20)}) < 10
+
+    def test_connection_that_broke_in_the_pool_is_replaced(self):
+        pid = self.clerk.in_method()
+
+        query("SELECT pg_terminate_backend(%s, 10000)", pid)
+
+        assert self.clerk.in_method() != pid
 
     def test_cursor_survives_other_turns(self):
         Invoice.objects.bulk_create(Invoice(order=number) for number in range(3))

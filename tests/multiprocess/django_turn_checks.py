@@ -7,14 +7,17 @@ from contextlib import suppress
 from unittest.mock import patch
 from uuid import uuid4
 
-from asgiref.sync import sync_to_async
-from django.db import connection
+from asgiref.sync import async_to_sync, sync_to_async
+from django.core.management import BaseCommand, call_command
+from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_save
-from django.test import TransactionTestCase
+from django.http import HttpResponse
+from django.test import TestCase, TransactionTestCase, override_settings
+from django.urls import path
 from shop.models import Invoice
 
-from dbgrains import Grain, SyncCluster, reentrant, workflow
+from dbgrains import Cluster, Grain, SyncCluster, reentrant, workflow
 from dbgrains.testing.waiting import until
 
 SLOTS = 5
@@ -37,6 +40,7 @@ class Gate:
 
 
 gate = Gate()
+thread_data = threading.local()
 
 
 def query(sql):
@@ -114,6 +118,23 @@ class Worker(Grain):
     async def swap_tenant(self, tenant: str) -> str:
         return await sync_to_async(swap_tenant)(tenant)
 
+    async def swap_thread_data(self, tenant: str) -> str:
+        def swap():
+            previous, thread_data.tenant = getattr(thread_data, "tenant", ""), tenant
+            return previous
+
+        return await sync_to_async(swap)()
+
+    async def read_through_driver(self, tenant: str) -> str:
+        await aquery("SELECT 1")
+        await sync_to_async(swap_tenant)(tenant)
+        await gate.wait()
+        return await aquery("SHOW app.tenant")
+
+    async def read_database(self, name: str) -> str:
+        await sync_to_async(lambda: setattr(connection, "settings_dict", connection.settings_dict | {"NAME": name}))()
+        return await aquery("SELECT current_database()")
+
     async def poll(self) -> None:
         await Invoice.objects.acount()
         gate.arrived.append(None)
@@ -185,6 +206,14 @@ class Case(TransactionTestCase):
     def wait_for_arrivals(self, count):
         return until(lambda: len(gate.arrived) >= count, timeout=60)
 
+    def gather_around_gate(self, calls, arrivals=None):
+        async def open_gate():
+            await self.wait_for_arrivals(arrivals or len(calls))
+            gate.opened.set()
+
+        gate.__init__()
+        return self.gather([*calls, open_gate()])[:-1]
+
     def call_grain_after_save(self):
         def receiver(instance, **_):
             counts.append(self.shop.grain(Worker, f"for {instance.order}", idempotency_key="key").count())
@@ -195,11 +224,15 @@ class Case(TransactionTestCase):
         return counts
 
 
+def create_tenants(test):
+    for name in TENANTS:
+        query(f"CREATE SCHEMA {name}; CREATE TABLE {name}.customer AS SELECT '{name}' AS name")
+        test.addCleanup(query, f"DROP SCHEMA {name} CASCADE")
+
+
 class Turns(Case):
     def setUp(self):
-        for name in TENANTS:
-            query(f"CREATE SCHEMA {name}; CREATE TABLE {name}.customer AS SELECT '{name}' AS name")
-            self.addCleanup(query, f"DROP SCHEMA {name} CASCADE")
+        create_tenants(self)
         self.addCleanup(connection.settings_dict.update, CONN_MAX_AGE=0)
         super().setUp()
 
@@ -208,7 +241,7 @@ class Turns(Case):
 
         def receiver(connection, **_):
             opened.append(connection.connection)
-            counts.append(sum(not one.closed for one in opened))
+            counts.append(sum(not one.closed for one in set(opened)))
 
         opened, counts = [], []
         connection_created.connect(receiver, weak=False)
@@ -368,6 +401,161 @@ class Turns(Case):
 
     def test_step_can_query_on_its_own_event_loop(self):
         assert self.shop.grain(Worker, "one").count_on_another_loop() == 0
+
+    def test_waiting_turns_share_the_pool(self):
+        query("CREATE SEQUENCE north.numbers")
+        first = "SELECT now(), nextval('north.numbers')"
+        self.enterContext(patch("dbgrains.extensions.django.connections._SEQUENCES._is_read", False))
+        for _ in range(3):
+            self.gather_around_gate([self.worker("first").sql_around_wait(first, "SELECT 1")])
+        calls = [self.worker(n).sql_around_wait(first, "SELECT pg_backend_pid()") for n in range(40)]
+
+        assert len(set(self.gather_around_gate(calls))) <= 3 * SLOTS
+
+    def test_currval_follows_nextval(self):
+        query("CREATE SEQUENCE north.ids")
+        statements = "SELECT nextval('north.ids')", "SELECT currval('north.ids')"
+
+        for start in (1, 13):
+            calls = [self.worker(n).sql_around_wait(*statements) for n in range(12)]
+            assert sorted(self.gather_around_gate(calls)) == list(range(start, start + 12))
+
+    def test_setting_that_bypasses_django_stays_with_its_turn(self):
+        calls = [self.worker(n).read_through_driver(tenant) for n, tenant in enumerate(TENANTS * 8)]
+
+        assert tuple(self.gather_around_gate(calls)) == TENANTS * 8
+
+    def test_unobserved_setting_does_not_reach_later_turns(self):
+        query("CREATE VIEW north.entry AS SELECT set_config('app.tenant', 'north', false)")
+        worker = self.shop.grain(Worker, "one")
+
+        for _ in range(5):
+            worker.sql("SELECT * FROM north.entry")
+            assert not worker.sql("SELECT current_setting('app.tenant', true)")
+
+    def test_roles_tables_and_statements_do_not_reach_later_turns(self):
+        worker = self.shop.grain(Worker, "one")
+
+        for sql in ["CREATE TEMP TABLE note ()", "PREPARE one AS SELECT 1", "SET ROLE pg_monitor", "BEGIN"] * 3:
+            worker.sql(sql)
+            assert worker.sql("SELECT current_user") == "postgres"
+
+    def test_thread_local_tenant_does_not_reach_later_turns(self):
+        assert [self.shop.grain(Worker, "one").swap_thread_data("north") for _ in range(5)] == [""] * 5
+
+    def test_tenants_with_their_own_databases_stay_apart(self):
+        names = ["shop", "postgres"] * 8
+
+        assert self.gather(self.worker(n).read_database(name) for n, name in enumerate(names)) == names
+
+    def test_turns_wait_at_the_limit_of_the_database(self):
+        query("CREATE ROLE limited LOGIN CONNECTION LIMIT 3")
+        self.enterContext(patch.dict(connection.settings_dict, USER="limited"))
+        tenants = TENANTS * 6
+        calls = [self.worker(uuid4()).sql_around_wait(f"SET app.tenant = {one}", "SHOW app.tenant") for one in tenants]
+
+        assert tuple(self.gather_around_gate(calls, arrivals=3)) == tenants
+
+    def test_receiver_can_call_through_the_global_cluster(self):
+        async def count(name):
+            return await self.worker(name).count()
+
+        def receiver(instance, **_):
+            results.append(async_to_sync(count)(f"for {instance.order}"))
+
+        results = []
+        post_save.connect(receiver, Invoice, weak=False)
+        self.addCleanup(post_save.disconnect, receiver, Invoice)
+        self.gather(self.worker(n).bill() for n in range(150))  # more than max_connections
+
+        assert len(results) == 150
+
+    def test_released_advisory_lock_is_logged(self):
+        with self.assertLogs("dbgrains", "WARNING") as logs:
+            self.shop.grain(Worker, "one").sql("SELECT pg_advisory_lock(7)")
+            query("SELECT pg_advisory_xact_lock(7)")  # waits for the release
+
+        assert "advisory lock released" in str(logs.output)
+
+    def test_single_thread_keeps_thread_data_and_locks(self):
+        with SyncCluster("single", kinds=[Worker], django_single_thread=True) as cluster:
+            cluster.grain(Worker, "one").swap_thread_data("north")
+            cluster.grain(Worker, "one").sql("SELECT pg_advisory_lock(8)")
+
+            assert cluster.grain(Worker, "two").swap_thread_data("") == "north"
+            assert cluster.grain(Worker, "two").sql("SELECT pg_advisory_unlock(8)::int") == 1
+
+
+async def read_tenants(cluster):
+    return tuple(await asyncio.gather(*(cluster.grain(Worker, str(n)).read(one) for n, one in enumerate(TENANTS * 5))))
+
+
+async def start_and_read():
+    async with Cluster("test", kinds=[Worker]) as cluster:
+        return await read_tenants(cluster)
+
+
+async def start_in_view(request):
+    response = HttpResponse()
+    response.cluster = Cluster("test", kinds=[Worker])
+    await response.cluster.start_member()
+    response.tenants = await read_tenants(response.cluster)
+    return response
+
+
+def sync_middleware(get_response):
+    return lambda request: get_response(request)
+
+
+urlpatterns = [path("", start_in_view)]
+
+
+@override_settings(ROOT_URLCONF=__name__)
+class Starts(TransactionTestCase):
+    def setUp(self):
+        create_tenants(self)
+
+    def test_on_an_event_loop(self):
+        with self.assertNoLogs("dbgrains.cluster.django_connections"):  # the probe of asgiref passes
+            assert asyncio.run(start_and_read()) == TENANTS * 5
+
+    def test_in_a_management_command(self):
+        class Command(BaseCommand):
+            @transaction.atomic
+            def handle(self, **_):
+                assert async_to_sync(start_and_read)() == TENANTS * 5
+
+        call_command(Command())
+
+    def test_in_a_view_under_asgi(self):
+        async def visit():
+            response = await self.async_client_class().get("/")
+            try:
+                assert response.tenants == await read_tenants(response.cluster) == TENANTS * 5
+            finally:
+                await response.cluster.shutdown()
+
+        for middleware in ([], [f"{__name__}.sync_middleware"]):
+            with self.subTest(middleware), self.settings(MIDDLEWARE=middleware):
+                asyncio.run(visit())
+
+
+class InTestTransaction(TestCase):
+    async def test_grains_see_uncommitted_rows(self):
+        await Invoice.objects.acreate(order="1")
+
+        async with Cluster("test", kinds=[Worker]) as cluster:
+            assert await cluster.grain(Worker, "one").count() == 1
+
+
+class PreparedStatements(Case):
+    def test_statements_survive_resets(self):
+        options = {"server_side_binding": True, "prepare_threshold": 0}
+        self.enterContext(patch.dict(connection.settings_dict, OPTIONS=options))
+        worker = self.shop.grain(Worker, "one")
+
+        assert [worker.count() for _ in range(20)] == [0] * 20
+        assert any(worker.sql("SELECT count(*) FROM pg_prepared_statements") > 1 for _ in range(5))
 
 
 class DjangosPool(Case):

@@ -117,7 +117,7 @@ def test_connections_and_context_variables(project):
 @pytest.mark.parametrize(
     ("settings", "tests"),
     [
-        ("", "Turns"),
+        ("", "Turns Starts InTestTransaction PreparedStatements"),
         ("DATABASES['default']['OPTIONS'] = {'pool': True}", "DjangosPool"),
         ("DATABASES = {'default': {'ENGINE': 'django.db.backends.sqlite3', 'NAME': 'shop.db'}}", "Sqlite"),
     ],
@@ -129,8 +129,9 @@ def test_turns_have_their_own_connections(project, settings, tests):
         pytest.importorskip("psycopg_pool")
     shutil.copy(Path(__file__).with_name("django_turn_checks.py"), project.directory)
     project.append("mysite/settings.py", settings)
+    labels = [f"django_turn_checks.{name}" for name in tests.split()]
 
-    assert re.search(r"Ran [1-9]", project.python("-m", "django", "test", f"django_turn_checks.{tests}"))
+    assert re.search(r"Ran [1-9]", project.python("-m", "django", "test", *labels))
 
 
 @pytest.mark.parametrize(

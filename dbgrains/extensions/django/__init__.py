@@ -1,1 +1,4 @@
-"""Keeps the turns that use Django's ORM apart. Start with `hooks`, which loads the rest where Django is configured."""
+"""Keeps the turns that use Django's ORM apart. docs/guides/django.md has the rules.
+
+Read `hooks`, `routing`, `turns`, `sessions`, `connections` and `pool` in that order, which is the path of a query.
+"""

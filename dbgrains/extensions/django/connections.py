@@ -1,219 +1,239 @@
-"""Closes Django's database connections after steps and turns. Does nothing in a process that has not configured Django.
-
-Django has one connection per thread and database, and cleans it up only around a request. Grains query in two places:
-
-* A synchronous step has a thread to itself, so `run_and_close` closes that thread's connections after it.
-* Async queries and `sync_to_async` run in a thread that `django_turns` lends to their turn. `TurnConnections` treats
-  each turn in that thread like a request.
-"""
+"""Connects Django's `DatabaseWrapper` objects to the pool. Each turn has its own, where libraries store the tenant."""
 
 from __future__ import annotations
 
+import math
 import re
-import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
-from operator import methodcaller
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
-from dbgrains.logger import get_logger
+from dbgrains.extensions.django.hooks import close_connections, log
+from dbgrains.extensions.django.pool import Pool, Pooled
+from dbgrains.extensions.django.sql import SequenceUse, leaves_state
 
+RETRY_S: Final = 0.1
 SQLITE_WAIT_S: Final = 1.0
 """The longest wait for `_SQLITE_LOCK`. Its holder may be waiting for this very call, as in a `post_save` receiver."""
 
-_SQLITE_LOCK: Final = threading.Lock()
-"""Makes calls take turns on SQLite, where concurrent writers fail with "database is locked"."""
-
-_IN_MEMORY: Final[dict[tuple[str, str], Any]] = {}
-"""By alias and name. A SQLite database in memory lives in its connection, so all turns share that."""
-
-_LEAVES_STATE: Final = re.compile(
-    r"""
-    (\A|;) (?! [\s(]* (SELECT|INSERT|UPDATE|DELETE|WITH|SAVEPOINT|RELEASE|ROLLBACK|\Z) )  # such as SET or LISTEN
-    | (\A|;) \s* SELECT \s+ (\*\s+FROM\s+)? [\w."]+ \( (?! .* \bFROM\b )  # a function that is called for its effect
-    | \bset_\w+\( | advisory_lock | get_lock | \bINTO \s+ (TEMP|TEMPORARY)\b
-    """,
-    re.IGNORECASE | re.DOTALL | re.VERBOSE,
+_RESET: Final = (
+    b"CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; SET client_encoding = UTF8; UNLISTEN *;"
+    b"DISCARD TEMP; DISCARD SEQUENCES; SELECT pg_advisory_unlock_all()"
 )
-"""Finds SQL after which a new connection would differ. After a false match, a turn only keeps its connection longer."""
+"""`DISCARD ALL` would drop the driver's prepared statements. Behind PgBouncer, `RESET ALL` loses Django's encoding."""
+
+_OUTLASTS_RESET: Final = re.compile(r"\b(prepare|listen|load)\b")
+_AT_LIMIT: Final = re.compile("too many (clients|connections)|slots are reserved|max_(client|user)_conn", re.IGNORECASE)
+_SQLITE_LOCK: Final = threading.Lock()  # concurrent writers would fail with "database is locked"
+_IN_MEMORY: Final[dict[tuple[str, str], object]] = {}
+_SEQUENCES: Final = SequenceUse()
+_BORROWERS: Final = threading.local()
+_HANDLER: Final = import_module("django.db").connections
 
 T = TypeVar("T")
 
-log = get_logger("dbgrains.cluster.django_connections")
-
-
-def run_and_close(step: Callable[[], T]) -> T:
-    """Run a synchronous step. Ignores `CONN_MAX_AGE`, or each of the many step threads would keep a connection."""
-    try:
-        return step()
-    finally:
-        _clean_up(methodcaller("close"))
-
 
 class TurnConnections:
-    """Django's connections in the current thread, which one turn after another uses.
+    """Django's connections in the thread of one turn."""
 
-    Each turn gets new `DatabaseWrapper` objects, because libraries store the tenant in them. If `CONN_MAX_AGE` allows
-    it, a new wrapper takes over the driver's connection of an old one, as if it came from a pool.
-    """
+    def __init__(self, pool: Pool) -> None:
+        self.has_state = self._uses_sqlite = False
+        self._borrowers: list[_Borrower] = []
+        with suppress(Exception):  # a query reports invalid settings
+            for alias in _HANDLER:
+                with suppress(Exception):  # an unused database may lack its driver
+                    wrapper = _HANDLER[alias]
+                    self._uses_sqlite |= alias == "default" and wrapper.vendor == "sqlite"
+                    if shared := share_if_in_memory(wrapper):
+                        _HANDLER[alias] = shared
+                    else:
+                        self._borrowers.append(_Borrower(wrapper, pool))
 
-    def __init__(self) -> None:
-        self._is_in_turn = False
-        self._has_state = False
-        """True if the turn may rely on a setting, a lock or a temporary table of its connections."""
-        self._cursors = WeakSet[Any]()
-        """The cursors that are still referenced, as by `aiterator()`."""
-        self._uses_sqlite = False
-        self._connections: list[Any] = []
-        self._spares: dict[str, Any] = {}
-        """The wrappers of earlier turns whose connections are open and reset, by alias."""
-
-    def run(self, function: Callable[[], T]) -> T:
-        """Run one query or `sync_to_async` function of the current turn."""
-        if self._is_in_turn:
-            _clean_up(_close_if_broken)
-        else:
-            self._begin_turn()
-        # Concurrent writers fail on SQLite, so calls take turns. The lock's holder may be waiting for this very call,
-        # as in a `post_save` receiver that calls a grain. So after a timeout, run without the lock.
+    def run(self, function: Callable[[], T], deadline: float) -> T:
         is_locked = self._uses_sqlite and _SQLITE_LOCK.acquire(timeout=SQLITE_WAIT_S)
         try:
+            for borrower in self._borrowers:
+                borrower.resume(deadline)
             return function()
         finally:
             if is_locked:
                 _SQLITE_LOCK.release()
+            released = [borrower.release() for borrower in self._borrowers]
+            self.has_state = not all(released)
 
-    def can_reconnect(self) -> bool:
-        opened = [connection for connection in self._connections if connection.connection is not None]
-        is_in_transaction = any(connection.in_atomic_block or not connection.autocommit for connection in opened)
-        return not opened or not (self._has_state or self._cursors or is_in_transaction)
+    def end(self) -> None:
+        for borrower in self._borrowers:
+            with suppress(Exception):  # a broken connection is closed below
+                borrower.end()
+        close_connections()
 
-    def close(self) -> None:
-        for connection in (*self._connections, *self._spares.values()):
-            _close(connection)
-        self._spares.clear()
-        self._has_state = False
 
-    def end_session(self) -> None:
-        """Apply Django's rules for the end of a request, but never pass a setting on to the next turn."""
-        for connection in self._connections:
-            if self._try_reset(connection):
-                self._spares[connection.alias] = connection
-            else:
-                _close(connection)
-        self._connections.clear()
-        self._cursors.clear()
-        self._is_in_turn = self._has_state = False
+class _Borrower:
+    """Supplies one wrapper. Django's own `connect` still runs, and sets up a reused connection like a new one."""
 
-    def _begin_turn(self) -> None:
-        self._is_in_turn = True
-        handler = import_module("django.db").connections
-        with suppress(Exception):  # a query reports invalid settings
-            for old in handler.all(initialized_only=True):
-                del handler[old.alias]
-            for alias in handler:
-                with suppress(Exception):  # an unused database may lack its driver
-                    handler[alias] = self._adopt(handler[alias])
-
-    def _adopt(self, connection: Any) -> Any:
-        """Prepare a new `DatabaseWrapper`, Django's connection object, and return the one that the turn should use."""
-        settings = connection.settings_dict
-        if connection.vendor == "sqlite":
-            self._uses_sqlite |= connection.alias == "default"
-            if connection.is_in_memory_db():  # the data lives in the connection, so all turns share the first one
-                connection.inc_thread_sharing()
-                return _IN_MEMORY.setdefault((connection.alias, str(settings["NAME"])), connection)
-        if connection.vendor == "postgresql" and settings["OPTIONS"].get("pool"):
-            # Bypass Django's pool. Workflow steps and web requests can empty it, and a turn with its last connection
-            # would deadlock with its own nested call. The query threads are a pool already.
+    def __init__(self, wrapper: Any, pool: Pool) -> None:
+        self._wrapper, self._pool = wrapper, pool
+        self._held: Pooled | None = None
+        self._released: Pooled | None = None
+        self._has_state = self._must_close = False
+        self._cursors = WeakSet[object]()
+        self._nextvals: set[int] = set()
+        self._deadline = 0.0
+        self._is_postgres = wrapper.vendor == "postgresql"
+        settings = wrapper.settings_dict
+        if self._is_postgres and settings["OPTIONS"].get("pool"):  # steps and web requests can empty Django's pool
             options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
-            connection.settings_dict = settings | {"OPTIONS": options, "CONN_MAX_AGE": None}
-        # `_observe` notices SQL whose effect a reconnect would lose, such as `SET`. `_run_setup` exempts the SQL that
-        # runs while Django opens a connection or cursor, because that would run again.
-        connection.execute_wrappers.append(self._observe)
-        reuse_or_connect = partial(self._connect, connection, connection.connect)
-        connection.connect = partial(self._run_setup, reuse_or_connect)
-        connection.cursor = partial(self._run_setup, connection.cursor)
-        self._connections.append(connection)
-        return connection
+            wrapper.settings_dict = settings | {"OPTIONS": options, "CONN_MAX_AGE": None}
+        self._connect, wrapper.get_new_connection = wrapper.get_new_connection, self._borrow
+        self._disconnect, wrapper._close = wrapper._close, self._close
+        wrapper.execute_wrappers.append(self._execute)
+        for name in ("connect", "_cursor"):
+            setattr(wrapper, name, partial(self._run_setup, getattr(wrapper, name)))
+        setattr(_BORROWERS, wrapper.alias, self)
 
-    def _run_setup(self, set_up: Callable[..., T], *args: Any, **kwargs: Any) -> T:
-        """Ignore statements that would run again after a reconnect, such as django-tenants' `SET` for each cursor."""
-        had_state = self._has_state
+    def resume(self, deadline: float) -> None:
+        self._deadline, released, self._released = deadline, self._released, None
+        if released is not None and self._pool.take_back(released, self):
+            self._held, self._wrapper.connection = released, released.driver
+        elif released is not None:
+            self._wrapper.close()  # a tenant library then repeats its `SET`
+        close_if_broken(self._wrapper)
+
+    def release(self) -> bool:
+        """Offer the connection to other turns, unless this turn would miss it."""
+        if self._held is not None and not self._has_state and not self._is_in_use():
+            self._released, self._held, self._wrapper.connection = self._held, None, None
+            self._pool.put(self._released, self)
+        return self._held is None
+
+    def end(self) -> None:
+        _SEQUENCES.finished.extend(self._nextvals)
+        self.resume(0.0)
+        if (held := self._held) is None:
+            return
+        if self._has_state and self._is_postgres:
+            with held.driver.cursor() as cursor:
+                cursor.execute("SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
+                if cursor.fetchone():
+                    hint = "unlock it in the turn that locks it, or pass django_single_thread=True"
+                    log.warning("advisory lock released at the end of its turn", database=held.alias, help=hint)
+        if not self._must_close and not self._is_in_use() and (not self._has_state or self._reset(held)):
+            self._held = self._wrapper.connection = None
+            self._pool.put(held, None)
+
+    def observe(self, cursor: object, statement: object) -> None:
+        sql = str(statement).lower()
+        self._cursors.add(cursor)
+        if _SEQUENCES.observe(sql):
+            self._has_state = True
+            self._nextvals.add(hash(sql))
+        if leaves_state(sql):
+            self._has_state = True
+            self._must_close |= not self._is_postgres or bool(_OUTLASTS_RESET.search(sql))
+
+    def _is_in_use(self) -> bool:
+        """True during a transaction, with an open cursor, or with a mode that the driver stores."""
+        wrapper, driver = self._wrapper, self._wrapper.connection
+        if self._is_postgres and (
+            driver.info.transaction_status or _modes(driver) != (self._held and self._held.modes)
+        ):
+            return True
+        has_cursor = any(not getattr(cursor, "closed", False) for cursor in self._cursors)
+        return has_cursor or wrapper.in_atomic_block or not wrapper.autocommit
+
+    def _borrow(self, parameters: object) -> object:
+        can_connect = True
+        while self._held is None:
+            if (found := self._pool.take(self._wrapper.alias, can_connect=can_connect)) is None:
+                self._held, can_connect = self._try_connect(parameters), False
+            elif found.parameters == parameters and time.monotonic() < found.expires_at and self._reset(found):
+                self._held, self._wrapper.isolation_level = found, found.isolation_level
+            else:
+                self._pool.close(found)
+        return self._held.driver
+
+    def _try_connect(self, parameters: object) -> Pooled | None:
+        wrapper = self._wrapper
         try:
-            return set_up(*args, **kwargs)
-        finally:
-            self._has_state = had_state
+            driver = self._connect(parameters)
+        except wrapper.Database.OperationalError as error:
+            if not _AT_LIMIT.search(str(error)) or time.monotonic() >= self._deadline:
+                raise
+            time.sleep(RETRY_S)
+            return None
+        if self._is_postgres and isinstance(driver.cursor_factory, type):
+            driver.cursor_factory = _observed(driver.cursor_factory, wrapper.alias)
+        # Other databases have no reset, and a custom backend may connect differently for each tenant.
+        can_reset = self._is_postgres and self._connect.__module__.startswith("django.")
+        max_age = wrapper.settings_dict["CONN_MAX_AGE"]
+        expires_at = math.inf if max_age is None or (can_reset and not max_age) else time.monotonic() + max_age
+        level = getattr(wrapper, "isolation_level", None)
+        self._pool.add(opened := Pooled(driver, wrapper.alias, parameters, level, _modes(driver), expires_at))
+        return opened
 
-    def _connect(self, connection: Any, connect: Callable[[], None]) -> None:
-        """Replace `connection.connect`, to reuse the open connection of an earlier turn if there is a healthy one.
-
-        Django's own `connect` still runs, and gets the spare from `get_new_connection`. So it is set up like a new
-        connection: its time zone, its role, and the `connection_created` signal.
-        """
-        spare = self._spares.pop(connection.alias, None)
-        if spare is not None:
-            spare.close_if_unusable_or_obsolete()
-            spare.close_if_health_check_failed()
-        if spare is None or spare.connection is None:
-            connect()
-        else:
-            connection.get_new_connection = lambda _: spare.connection
-            try:
-                connect()
-            finally:
-                del connection.get_new_connection
-            connection.close_at = spare.close_at
-            connection.isolation_level = getattr(spare, "isolation_level", None)  # set by `get_new_connection`
-
-    def _try_reset(self, connection: Any) -> bool:
-        """True if another turn can use the connection. A library's `SET` may have bypassed `_observe`."""
-        with suppress(Exception):  # the connection is broken, or in a transaction
-            connection.close_if_unusable_or_obsolete()
-            if connection.connection is None or connection.in_atomic_block:
-                return False
-            if connection.vendor != "postgresql":
-                return not self._has_state
-            with connection.connection.cursor() as cursor:
-                cursor.execute("DISCARD ALL")
+    def _reset(self, connection: Pooled) -> bool:
+        """False if the connection is broken. Runs for each new user, because a trigger can leave state unobserved."""
+        with suppress(Exception):
+            if hasattr(connection.driver, "pgconn"):  # a cursor of psycopg 3 might prepare the statements, and fail
+                return not connection.driver.pgconn.exec_(_RESET).error_message
+            cursor = connection.driver.cursor()
+            cursor.execute(_RESET if self._is_postgres else "SELECT 1" + self._wrapper.features.bare_select_suffix)
+            cursor.close()
             return True
         return False
 
-    def _observe(self, execute: Callable[..., T], sql: object, values: object, many: bool, context: Any) -> T:
-        self._cursors.add(context["cursor"])
-        self._has_state = self._has_state or _LEAVES_STATE.search(str(sql)) is not None
+    def _close(self) -> None:
+        held, self._held, self._has_state, self._must_close = self._held, None, False, False
+        try:
+            self._disconnect()
+        finally:
+            if held is not None:
+                self._pool.close(held)
+
+    def _run_setup(self, set_up: Callable[..., T], *args: object, **kwargs: object) -> T:
+        """Ignore SQL that would be repeated on another connection, such as django-tenants' `SET` for each cursor."""
+        before = self._has_state, self._must_close
+        try:
+            return set_up(*args, **kwargs)
+        finally:
+            self._has_state, self._must_close = before
+
+    def _execute(self, execute: Callable[..., T], sql: object, values: object, many: bool, context: Any) -> T:
+        self.observe(context["cursor"], sql)
         return execute(sql, values, many, context)
 
 
-def _close(connection: Any) -> None:
-    try:
-        connection.close()
-    except Exception as error:  # noqa: BLE001  the thread must go on to its next turn
-        log.warning("failed to close a Django connection", error=repr(error))
+@cache
+def _observed(cursor_class: Any, alias: str) -> type:
+    """Subclass psycopg's cursor, to see the SQL that bypasses Django."""
+
+    def execute(cursor: object, query: object, *args: object, **kwargs: object) -> object:
+        if borrower := getattr(_BORROWERS, alias, None):
+            borrower.observe(cursor, query)
+        return cursor_class.execute(cursor, query, *args, **kwargs)
+
+    return type(cursor_class.__name__, (cursor_class,), {"execute": execute})
 
 
-def _close_if_broken(connection: Any) -> None:
-    if connection.errors_occurred and connection.connection is not None and not connection.in_atomic_block:
-        if connection.is_usable():
-            connection.errors_occurred = False
-        else:
-            connection.close()
+def _modes(driver: object) -> list[object]:
+    return [getattr(driver, name, None) for name in ("isolation_level", "read_only", "readonly", "row_factory")]
 
 
-def _clean_up(close: Callable[[Any], object]) -> None:
-    """Apply `close` to each connection of this thread."""
-    if not is_configured():
-        return
-    try:
-        for connection in import_module("django.db").connections.all(initialized_only=True):
-            close(connection)
-    except Exception as error:  # noqa: BLE001  a step that has committed must not be retried for this
-        log.warning("failed to close a Django connection", error=repr(error))
+def share_if_in_memory(wrapper: Any) -> object:
+    """A SQLite database in memory lives in its connection, so all turns share the first wrapper."""
+    if wrapper.vendor != "sqlite" or not wrapper.is_in_memory_db():
+        return None
+    wrapper.inc_thread_sharing()
+    return _IN_MEMORY.setdefault((wrapper.alias, str(wrapper.settings_dict["NAME"])), wrapper)
 
 
-def is_configured() -> bool:
-    return "django.conf" in sys.modules and bool(import_module("django.conf").settings.configured)
+def close_if_broken(wrapper: Any, *, is_suspect: bool = False) -> None:
+    if (is_suspect or wrapper.errors_occurred) and wrapper.connection is not None and not wrapper.in_atomic_block:
+        wrapper.errors_occurred = False
+        if not wrapper.is_usable():
+            wrapper.close()

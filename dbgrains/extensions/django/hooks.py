@@ -10,21 +10,24 @@ from contextvars import Context, ContextVar, copy_context
 from typing import Final, TypeVar
 
 from dbgrains.actor.process import Headers
-from dbgrains.actor.system import ActorSystem
+from dbgrains.core.cluster.cluster import CoreCluster
+from dbgrains.logger import get_logger
 
 STEP_TASK: Final = ContextVar[weakref.ref[asyncio.Task[object]] | None]("dbgrains_step_task", default=None)
 """The task of an async step, whose tasks share its session. A strong reference would be a cycle."""
 
 T = TypeVar("T")
 
+log = get_logger("dbgrains.cluster.django_connections")
 
-def turn_context(system: ActorSystem, pool_size: int) -> Context:
+
+def turn_context(cluster: CoreCluster, pool_size: int, single_thread: bool) -> Context:
     """A copy of the current context, in which `sync_to_async` uses the thread of its turn."""
     if not is_configured():
         return copy_context()
-    from dbgrains.extensions.django import turns
+    from dbgrains.extensions.django import routing
 
-    return turns.turn_context(system, pool_size)
+    return routing.turn_context(cluster, pool_size, single_thread)
 
 
 def headers_of_blocking_call() -> Headers | None:
@@ -36,11 +39,19 @@ def headers_of_blocking_call() -> Headers | None:
 
 
 def run_and_close(step: Callable[[], T]) -> T:
-    if not is_configured():
+    """Run a synchronous step. Ignores `CONN_MAX_AGE`, or each of the many step threads would keep a connection."""
+    try:
         return step()
-    from dbgrains.extensions.django import connections
+    finally:
+        close_connections()
 
-    return connections.run_and_close(step)
+
+def close_connections() -> None:
+    try:
+        if is_configured() and "django.db" in sys.modules:
+            sys.modules["django.db"].connections.close_all()
+    except Exception as error:  # noqa: BLE001  a step that has committed must not be retried for this
+        log.warning("failed to close a Django connection", error=repr(error))
 
 
 def is_configured() -> bool:

@@ -1,36 +1,35 @@
-"""Gives each turn that uses Django's async queries or `sync_to_async` its own thread, and so its own connections.
-
-`turn_context` directs these calls to `_TurnExecutor`, which learns from each call which turn has made it. So turns that
-do not query are not wrapped, and hooks, timers and async steps are covered too. `query_threads` has the limits, and
-`django_connections` closes the connections.
-"""
+"""Finds the session of each `sync_to_async` call from its task, so turns that do not query cost nothing."""
 
 from __future__ import annotations
 
 import asyncio
+import time
 import weakref
-from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from concurrent.futures import Executor, Future
 from contextlib import suppress
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, ContextVar
 from functools import partial
-from importlib import import_module
 from typing import Any, Final, TypeAlias, TypeVar
 
 from dbgrains.actor.process import Headers
 from dbgrains.actor.system import ActorSystem
 from dbgrains.core.activation.turns.call_chain import CALLS_MAX
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, HOOK_TURN, Turn
-from dbgrains.extensions.django.connections import TurnConnections
-from dbgrains.extensions.django.hooks import STEP_TASK, is_configured
-from dbgrains.extensions.django.query_threads import BACKGROUND, QueryThreads, Session, session_of_this_thread
+from dbgrains.extensions.django.hooks import STEP_TASK
+from dbgrains.extensions.django.pool import Pool
+from dbgrains.extensions.django.sessions import Call, Scheduler, Session, this_thread
 from dbgrains.model.headers import CHAIN_HEADER, REMINDER_HEADER
 
 CHECK_S: Final = 0.05
 """How often the queue is checked while turns wait for a connection."""
 
 WARN_AFTER_S: Final = 5.0
+
+CONNECT_WAIT_S: Final = 30.0
+"""How long code without a deadline waits at the database's connection limit."""
+
+BACKGROUND: Final = 0
 
 _INHERITED: Final = ContextVar[Session | None]("dbgrains_query_session", default=None)
 """Passes a session on to new tasks in code without a `Turn`, such as a plain actor."""
@@ -40,48 +39,39 @@ _Task: TypeAlias = asyncio.Task[Any]
 T = TypeVar("T")
 
 
-def turn_context(system: ActorSystem, connections_max: int) -> Context:
-    """A copy of the current context, in which `sync_to_async` uses the thread of its turn."""
-    context = copy_context()
-    if is_configured():
-        # This is what `async with ThreadSensitiveContext()` does for each request of Django's ASGI handler.
-        sync = import_module("asgiref.sync")
-        scope = sync.ThreadSensitiveContext()
-        sync.SyncToAsync.context_to_thread_executor[scope] = _TurnExecutor(system, connections_max)
-        context.run(sync.SyncToAsync.thread_sensitive_context.set, scope)
-    return context
+def awaited_tasks_of(function: object) -> Sized:
+    """asgiref binds a list to the function that it submits, to which `async_to_sync` adds its task."""
+    return next((bound for bound in getattr(function, "args", ()) if isinstance(bound, list)), ())
 
 
 def headers_of_blocking_call() -> Headers | None:
     """Marks a call of a `SyncCluster` as nested if it blocks the thread of a turn, as in a `post_save` receiver."""
-    session = session_of_this_thread()
+    session = this_thread.session
     if session is None:
         return None
     # A call chain of this length ranks the call above the session. Its entries name no member, so they close no cycle.
     return {CHAIN_HEADER: "\n".join(["sync_to_async\t"] * max(1, session.priority))}
 
 
-class _TurnExecutor(Executor):
-    """Runs the `sync_to_async` calls of one cluster. A *session* is a thread with its database connections. Each turn
-    gets one, and shares it with the tasks that it starts, just as a Django request would.
+class TurnExecutor(Executor):
+    """Gives each turn a session, until the turn and those of its tasks that have queried have ended."""
 
-    The session ends when the turn has ended, and so have those of its tasks that have queried: one of them may have an
-    open cursor or a lock.
-    """
-
-    def __init__(self, system: ActorSystem, connections_max: int) -> None:
+    def __init__(self, system: ActorSystem, pool_size: int) -> None:
         self._system = weakref.ref(system)  # its contexts hold the weak key under which asgiref stores `self`
-        self._threads = QueryThreads(connections_max, TurnConnections, self._start_checks)
+        self._scheduler = Scheduler(Pool(pool_size), self._start_checks)
         self._sessions: dict[_Task, Session] = {}
         """The key of a turn is the worker task that runs it."""
-        self._task_counts = Counter[Session]()
-        self._is_checking = False
 
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         task = asyncio.current_task()
         assert task is not None
         session = self._sessions.get(task) or self._find_session(task)
-        return self._threads.submit(session, partial(function, *args, **kwargs))
+        turn, result = _running_turn(), Future[T]()
+        deadline = None if turn is None else turn.waits_until
+        wait_s = CONNECT_WAIT_S if turn is None or deadline is None else deadline - turn.cell.system.now()
+        call = Call(partial(function, *args, **kwargs), result, time.monotonic() + wait_s, awaited_tasks_of(function))
+        self._scheduler.submit(session, call)
+        return result
 
     def _find_session(self, task: _Task) -> Session:
         """Choose the session for a task that has none yet.
@@ -109,7 +99,7 @@ class _TurnExecutor(Executor):
         """Give `task` this session until its turn or the task ends, unless it has one. Return the task's session."""
         if task not in self._sessions:
             self._sessions[task] = session
-            self._task_counts[session] += 1
+            session.tasks += 1
             if system is not None and system.workers.is_worker(task):
                 system.workers.call_after_turn(task, partial(self._end_turn, task))
             else:
@@ -119,34 +109,23 @@ class _TurnExecutor(Executor):
     def _end_turn(self, task: _Task) -> None:
         session = self._sessions[task]
         self._leave(task)
-        self._threads.move_to_background(session)  # tasks of the turn may still use it
+        session.priority, session.current_priority = BACKGROUND, None  # tasks of the turn may still use it
 
     def _leave(self, task: _Task) -> None:
         session = self._sessions.pop(task)
-        self._task_counts[session] -= 1
-        if not self._task_counts[session]:
-            del self._task_counts[session]
-            self._threads.end(session)
+        session.tasks -= 1
+        if not session.tasks:
+            self._scheduler.end(session)
 
     def _start_checks(self) -> None:
         """Called in any thread."""
-        system = self._system()
-        if system is not None and not self._is_checking:
-            self._is_checking = True
+        if (system := self._system()) is not None:
             with suppress(RuntimeError):  # the event loop is closed
                 system.loop.call_soon_threadsafe(self._check, system, context=Context())
 
     def _check(self, system: ActorSystem) -> None:
-        """Try to unblock the sessions that wait for a connection, and repeat every `CHECK_S` while any is waiting."""
-        # A query thread can queue a session and call `_start_checks` at any time. Clear the flag before reading the
-        # queue, so that such a session is either seen below or schedules a check itself.
-        self._is_checking = False
-        stall_s = self._threads.relieve_stall(CHECK_S)  # how long the queue has not moved
-        if stall_s is None:
-            return  # no session is waiting
-        if self._is_checking:
-            return  # another thread has just scheduled the next check
-        self._is_checking = True
+        if (stall_s := self._scheduler.check(CHECK_S)) is None:
+            return
         system.loop.call_later(CHECK_S, self._check, system)
         if stall_s >= WARN_AFTER_S:
             system.summary.warning(
@@ -196,7 +175,7 @@ def _priority_of(turn: Turn) -> int:
 
 
 def _inherited_priority_of(turn: Turn) -> int:
-    """A turn that blocks a mailbox inherits the priority of the nested calls in it, whose callers may hold slots."""
+    """A turn that blocks a mailbox inherits the priority of the nested calls in it, whose callers may be running."""
     blocks_mailbox = turn is turn.cell._mailbox_turn or not turn.is_method
     queued = (turn.cell.box or ()) if blocks_mailbox else ()
     chains = [headers[CHAIN_HEADER] for _, _, headers, _ in queued if headers and CHAIN_HEADER in headers]

@@ -1,0 +1,147 @@
+"""Runs the `sync_to_async` functions of each turn in a new thread, and limits how many run concurrently."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import defaultdict, deque
+from collections.abc import Callable, Sized
+from concurrent.futures import Future
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, NamedTuple
+
+from dbgrains.extensions.django.connections import TurnConnections
+from dbgrains.extensions.django.pool import Pool
+from dbgrains.util.daemon_threads import run_into
+
+
+class Call(NamedTuple):
+    function: Callable[[], object]
+    result: Future[Any]
+    deadline: float
+    awaited_tasks: Sized
+    """Not empty while the function waits in `async_to_sync`."""
+
+
+class Session:
+    """The functions of one turn and its tasks, which share a thread."""
+
+    def __init__(self, priority: int = 0, current_priority: Callable[[], int] | None = None) -> None:
+        self.priority = priority
+        self.current_priority = current_priority
+        self.tasks = 0
+        self.calls = deque[Call]()
+        """The running call, and those behind it. Each task has at most one here."""
+        self.inbox = SimpleQueue[Call | None]()
+        self.has_thread = self.has_state = self.is_over = False
+
+    @property
+    def rank(self) -> tuple[int, bool]:
+        """Turns that have started go first, or a burst would start a thread for each of its turns."""
+        return self.priority, self.has_thread
+
+
+class _ThisThread(threading.local):
+    session: Session | None = None
+
+
+this_thread = _ThisThread()
+
+
+class Scheduler:
+    """Runs as many functions as the pool has connections. Thread-safe. Three exceptions prevent deadlocks:
+
+    * A session with state never waits, because the running functions may wait for its locks.
+    * Each rank can always run one function. A nested call ranks above its caller.
+    * A call through the global cluster does not name its caller, but arrives after it. So a function that waits in
+      `async_to_sync` lets the newest function run. The oldest would often be one more caller.
+    """
+
+    def __init__(self, pool: Pool, start_checks: Callable[[], None]) -> None:
+        self._pool = pool
+        self._start_checks = start_checks
+        self._lock = threading.Lock()
+        self._running: dict[Session, tuple[int, bool]] = {}
+        self._queues = defaultdict[tuple[int, bool], deque[Session]](deque)
+        self._moved_at = 0.0
+        self._is_checked = False
+
+    def submit(self, session: Session, call: Call) -> None:
+        with self._lock:
+            session.calls.append(call)
+            if len(session.calls) == 1:
+                self._advance(session)
+                self._start_newest(session.rank)
+
+    def end(self, session: Session) -> None:
+        """Stop the session's thread, after any call that a cancelled turn has left running."""
+        with self._lock:
+            session.is_over = True
+            if not session.calls:
+                session.inbox.put(None)
+
+    def check(self, min_stall_s: float) -> float | None:
+        """Return for how long no function has started, or None if none waits and the checks can stop."""
+        with self._lock:
+            if time.monotonic() - self._moved_at >= min_stall_s:
+                waiting = [session for queue in self._queues.values() for session in queue]
+                self._queues.clear()
+                for session in waiting:
+                    if session.current_priority is not None:
+                        session.priority = session.current_priority()
+                    self._advance(session)
+                for rank in self._queues:
+                    self._start_newest(rank)
+            self._is_checked = any(self._queues.values())
+            return time.monotonic() - self._moved_at if self._is_checked else None
+
+    def _advance(self, session: Session) -> None:
+        """Schedule the next call of a session that is neither running nor queued, and start what can run."""
+        while session.calls and session.calls[0].result.cancelled():
+            session.calls.popleft()
+        if session.calls and session.has_state:
+            session.inbox.put(session.calls[0])
+        elif session.calls:
+            self._queues[session.rank].append(session)
+        elif session.is_over:
+            session.inbox.put(None)
+        for rank, queue in sorted(self._queues.items(), reverse=True):
+            while queue and self._has_capacity(rank) and self._start(queue[0], rank):
+                queue.popleft()
+            if queue and not self._is_checked:
+                self._is_checked, self._moved_at = True, time.monotonic()
+                self._start_checks()
+
+    def _has_capacity(self, rank: tuple[int, bool]) -> bool:
+        return len(self._running) < self._pool.size or rank not in self._running.values()
+
+    def _start_newest(self, rank: tuple[int, bool]) -> None:
+        if queue := self._queues[rank]:
+            active = sum(not session.calls[0].awaited_tasks for session in self._running)
+            if active < self._pool.size and self._start(queue[-1], rank):
+                queue.pop()
+
+    def _start(self, session: Session, rank: tuple[int, bool]) -> bool:
+        if not session.has_thread:
+            try:
+                threading.Thread(target=self._serve, args=(session,), name="dbgrains query", daemon=True).start()
+            except RuntimeError:  # the system has no thread left
+                return False
+            session.has_thread = True
+        self._running[session], self._moved_at = rank, time.monotonic()
+        session.inbox.put(session.calls[0])
+        return True
+
+    def _serve(self, session: Session) -> None:
+        this_thread.session = session
+        connections = TurnConnections(self._pool)
+        while call := session.inbox.get():
+            run_into(partial(connections.run, call.function, call.deadline), call.result)
+            del call  # a waiting stream must not keep its last result alive
+            with self._lock:
+                self._running.pop(session, None)
+                session.has_state = connections.has_state
+                session.calls.popleft()
+                self._advance(session)
+        connections.end()

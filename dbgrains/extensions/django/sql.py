@@ -1,0 +1,47 @@
+"""Decides whether SQL leaves state in its connection. After a false match, a turn only keeps its connection longer."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from typing import Final
+
+_STATEMENT: Final = re.compile(
+    r"""(\A|;) (?! [\s(]* (select|insert|update|delete|with|show|savepoint|release|rollback|\Z) )
+    | \binto \s+ ((local|global)\s+)? (temp|temporary|pg_temp)\b | \bpg_settings\b | := | \binto \s+ @""",
+    re.VERBOSE,
+)
+_CALL: Final = re.compile(r'(?:\binto\s+|\bas\s+|::)[\w."]+|(?<![\w."])([\w."]++)\s*\(')
+_HARMLESS: Final = re.compile(
+    r"""select|from|join|on|using|where|and|or|not|in|any|all|exists|as|by|having|values|set|conflict|returning|distinct
+    |union|intersect|except|when|then|else|i?like|between|over|filter|group|lateral|array|row|cast|extract|coalesce
+    |nullif|greatest|least|count|sum|avg|min|max|(array|string|jsonb?)_agg|bool_(and|or)|row_number|(dense_)?rank|lag|lead
+    |now|(clock|statement)_timestamp|date(_trunc|_part)?|upper|lower|length|concat|[lr]?trim|substr(ing)?|replace|md5
+    |left|right|abs|round|floor|ceil(ing)?|mod|power|random|gen_random_uuid|unnest|generate_series|unaccent|similarity
+    |jsonb?_(build_object|extract|set|type)|to_(char|jsonb?|tsvector)|(plain|phrase|websearch_)?to_tsquery|ts_rank|version
+    |nextval|current_(setting|schema|database)|pg_(backend_pid|sleep|notify|(try_)?advisory_xact_lock)""",
+    re.VERBOSE,
+)
+"""Keywords and built-in functions. Any other function may run `SET`."""
+
+
+def leaves_state(sql: str) -> bool:
+    """`sql` is in lower case."""
+    return bool(_STATEMENT.search(sql)) or any(name and not _HARMLESS.fullmatch(name) for name in _CALL.findall(sql))
+
+
+class SequenceUse:
+    """Predicts whether `currval()` follows a statement, because its value cannot move to another connection."""
+
+    def __init__(self) -> None:
+        self.finished = deque[int](maxlen=1000)
+        """Hashes of the statements with `nextval()` whose turns have ended."""
+        self._is_read = False
+
+    def observe(self, sql: str) -> bool:
+        """True if the turn may read a value that this statement generates."""
+        if "currval" in sql or "lastval" in sql:
+            self._is_read = True
+        if self._is_read:
+            return "nextval" in sql or ("insert" in sql and "returning" not in sql)
+        return "nextval" in sql and hash(sql) not in self.finished
