@@ -300,10 +300,10 @@ class Turns(Case):
 
     def test_nested_calls_run_while_their_callers_hold_all_connections(self):
         counts = self.count_open_connections()
-        nested = [self.worker(n).read_after_calls("north", [f"{n}a", f"{n}b"]) for n in range(30)]
+        nested = [self.worker(n).read_after_calls("north", [f"{n}a", f"{n}b"]) for n in range(60)]
 
-        assert self.gather(nested) == ["north"] * 30
-        assert max(counts) <= 2 * SLOTS + 2
+        assert self.gather(nested) == ["north"] * 60
+        assert max(counts) < 45  # turns with state exceed the pool, but nested calls go first and free them
 
     def test_nested_call_is_not_stuck_behind_a_turn_that_waits_for_a_connection(self):
         nested = [self.worker(n).read_after_calls("north", ["shared"]) for n in range(30)]

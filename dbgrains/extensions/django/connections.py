@@ -22,8 +22,8 @@ SQLITE_WAIT_S: Final = 1.0
 """The longest wait for `_SQLITE_LOCK`. Its holder may be waiting for this very call, as in a `post_save` receiver."""
 
 _RESET: Final = (
-    b"CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; SET client_encoding = UTF8; UNLISTEN *;"
-    b"DISCARD TEMP; DISCARD SEQUENCES; SELECT pg_advisory_unlock_all()"
+    "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; SET client_encoding = UTF8; UNLISTEN *;"
+    "DISCARD TEMP; DISCARD SEQUENCES; SELECT pg_advisory_unlock_all()"
 )
 """`DISCARD ALL` would drop the driver's prepared statements. Behind PgBouncer, `RESET ALL` loses Django's encoding."""
 
@@ -127,8 +127,8 @@ class _Borrower:
             self._pool.put(held, None)
 
     def observe(self, cursor: object, statement: object) -> None:
-        sql = str(statement).lower()
         self._cursors.add(cursor)
+        sql = str(statement).lower()
         if _SEQUENCES.observe(sql):
             self._has_state = True
             self._nextvals.add(hash(sql))
@@ -180,7 +180,9 @@ class _Borrower:
         """False if the connection is broken. Runs for each new user, because a trigger can leave state unobserved."""
         with suppress(Exception):
             if hasattr(connection.driver, "pgconn"):  # a cursor of psycopg 3 might prepare the statements, and fail
-                return not connection.driver.pgconn.exec_(_RESET).error_message
+                zone = (self._wrapper.timezone_name or "").replace("'", "''")  # saves Django a round trip
+                sql = f"{_RESET}; SET TIME ZONE '{zone}'" if zone else _RESET
+                return not connection.driver.pgconn.exec_(sql.encode()).error_message
             cursor = connection.driver.cursor()
             cursor.execute(_RESET if self._is_postgres else "SELECT 1" + self._wrapper.features.bare_select_suffix)
             cursor.close()

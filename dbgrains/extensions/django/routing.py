@@ -42,7 +42,7 @@ def _context_with(executor: Executor, preferred: Executor | None = None) -> Cont
     context, scope = copy_context(), _SYNC.ThreadSensitiveContext()
     _SYNC.SyncToAsync.context_to_thread_executor[scope] = executor
     context.run(_SYNC.SyncToAsync.thread_sensitive_context.set, scope)
-    # asgiref prefers the thread that waits in `async_to_sync`, which all turns would inherit. Before 3.9, a copy of a
+    # asgiref prefers the thread that waits in `async_to_sync`, which all turns would inherit. In 3.8, a copy of a
     # context shares that attribute with the original, so replace the variable that holds it.
     scratch = Context()
     scratch.run(setattr, _SYNC.AsyncToSync.executors, "current", preferred)

@@ -56,6 +56,9 @@ class Scheduler:
     * Each rank can always run one function. A nested call ranks above its caller.
     * A call through the global cluster does not name its caller, but arrives after it. So a function that waits in
       `async_to_sync` lets the newest function run. The oldest would often be one more caller.
+
+    A session that gains state still counts until it ends or `check` runs. Otherwise a burst of tenants would take
+    all of the database's connections, and leave none for their nested calls.
     """
 
     def __init__(self, pool: Pool, start_checks: Callable[[], None]) -> None:
@@ -63,6 +66,8 @@ class Scheduler:
         self._start_checks = start_checks
         self._lock = threading.Lock()
         self._running: dict[Session, tuple[int, bool]] = {}
+        self._keeping: dict[Session, tuple[int, bool]] = {}
+        self._has_freed = False
         self._queues = defaultdict[tuple[int, bool], deque[Session]](deque)
         self._moved_at = 0.0
         self._is_checked = False
@@ -84,6 +89,7 @@ class Scheduler:
     def check(self, min_stall_s: float) -> float | None:
         """Return for how long no function has started, or None if none waits and the checks can stop."""
         with self._lock:
+            self._stop_counting()
             if time.monotonic() - self._moved_at >= min_stall_s:
                 waiting = [session for queue in self._queues.values() for session in queue]
                 self._queues.clear()
@@ -93,8 +99,17 @@ class Scheduler:
                     self._advance(session)
                 for rank in self._queues:
                     self._start_newest(rank)
+            self._start_queued()
             self._is_checked = any(self._queues.values())
             return time.monotonic() - self._moved_at if self._is_checked else None
+
+    def _stop_counting(self) -> None:
+        """While nested calls run, their callers may end soon. Then exempt one session, and only if none ended."""
+        is_nesting = any(priority > 1 for priority, _ in (*self._running.values(), *self._keeping.values()))
+        count = int(not self._has_freed) if is_nesting else len(self._keeping)
+        for session in list(self._keeping)[:count]:
+            del self._keeping[session]
+        self._has_freed = False
 
     def _advance(self, session: Session) -> None:
         """Schedule the next call of a session that is neither running nor queued, and start what can run."""
@@ -106,6 +121,9 @@ class Scheduler:
             self._queues[session.rank].append(session)
         elif session.is_over:
             session.inbox.put(None)
+        self._start_queued()
+
+    def _start_queued(self) -> None:
         for rank, queue in sorted(self._queues.items(), reverse=True):
             while queue and self._has_capacity(rank) and self._start(queue[0], rank):
                 queue.popleft()
@@ -114,12 +132,13 @@ class Scheduler:
                 self._start_checks()
 
     def _has_capacity(self, rank: tuple[int, bool]) -> bool:
-        return len(self._running) < self._pool.size or rank not in self._running.values()
+        counted = [*self._running.values(), *self._keeping.values()]
+        return len(counted) < self._pool.size or rank not in counted
 
     def _start_newest(self, rank: tuple[int, bool]) -> None:
         if queue := self._queues[rank]:
             active = sum(not session.calls[0].awaited_tasks for session in self._running)
-            if active < self._pool.size and self._start(queue[-1], rank):
+            if active + len(self._keeping) < self._pool.size and self._start(queue[-1], rank):
                 queue.pop()
 
     def _start(self, session: Session, rank: tuple[int, bool]) -> bool:
@@ -140,8 +159,14 @@ class Scheduler:
             run_into(partial(connections.run, call.function, call.deadline), call.result)
             del call  # a waiting stream must not keep its last result alive
             with self._lock:
-                self._running.pop(session, None)
+                rank = self._running.pop(session, None) or self._keeping.pop(session, None)
+                if rank and connections.has_state:
+                    self._keeping[session] = rank
                 session.has_state = connections.has_state
                 session.calls.popleft()
                 self._advance(session)
         connections.end()
+        with self._lock:
+            if rank := self._keeping.pop(session, None):
+                self._has_freed |= rank[0] <= 1  # nested calls from other members must not block turns forever
+                self._start_queued()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import deque
+from functools import lru_cache
 from typing import Final
 
 _STATEMENT: Final = re.compile(
@@ -25,6 +26,7 @@ _HARMLESS: Final = re.compile(
 """Keywords and built-in functions. Any other function may run `SET`."""
 
 
+@lru_cache(maxsize=32)  # few, because a bulk insert can be large
 def leaves_state(sql: str) -> bool:
     """`sql` is in lower case."""
     return bool(_STATEMENT.search(sql)) or any(name and not _HARMLESS.fullmatch(name) for name in _CALL.findall(sql))
