@@ -72,7 +72,7 @@ def _probe() -> bool:
     submitted: list[object] = []
 
     class Recorder(Executor):
-        def submit(self, function: Callable[..., object], /, *args: object, **kwargs: object) -> Future[Any]:
+        def submit(self, function: Callable[..., object], /, *args: Any, **kwargs: Any) -> Future[Any]:
             submitted.append(function)
             raise asyncio.InvalidStateError  # ends the coroutine below
 
@@ -89,7 +89,7 @@ class _SingleThread(Executor):
         self._thread = DaemonThreads(1, "dbgrains django")
         self._used_at = 0.0
 
-    def submit(self, function: Callable[..., object], /, *args: object, **kwargs: object) -> Future[Any]:
+    def submit(self, function: Callable[..., object], /, *args: Any, **kwargs: Any) -> Future[Any]:
         return self._thread.submit(partial(self._run, partial(function, *args, **kwargs)))
 
     async def leave(self, cluster: CoreCluster) -> None:
