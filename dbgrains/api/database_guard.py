@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from dbgrains.backends.postgres.cluster_record import ClusterRecord, ClusterRecords
 from dbgrains.backends.redis.data_mark import DataMark
 from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError, StorageConfigError
 from dbgrains.interfaces.capabilities import storage_of
 from dbgrains.logger import get_logger
@@ -91,7 +92,7 @@ def install_database_guard(cluster: CoreCluster, postgres: PostgresPool | None) 
             await _check_without_postgres(cluster, mark)
         is_checked = True
 
-    cluster._hooks.on_open.insert(0, check)
+    internals(cluster).hooks.on_open.insert(0, check)
 
 
 async def _check_without_postgres(cluster: CoreCluster, mark: DataMark) -> None:
@@ -130,7 +131,7 @@ class _PostgresGuard:
         # Keep renewing the record. A member that starts with the wrong Redis then sees that this cluster is running.
         tasks = TaskSet(log, "failed to renew the cluster record")
         tasks.spawn(self._renew_forever(mark, record), "dbgrains cluster record")
-        cluster._hooks.on_close.append(tasks.close)
+        internals(cluster).hooks.on_close.append(tasks.close)
 
     async def _read_record(self, coordinator: str) -> ClusterRecord | None:
         record = await self._records.read()

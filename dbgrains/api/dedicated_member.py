@@ -25,6 +25,7 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.config import described
 from dbgrains.core.cluster.garbage_collection import THRESHOLD as GC_THRESHOLD  # noqa: F401  old name, in released docs
 from dbgrains.core.cluster.garbage_collection.freezer import freezing
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import StopReason
 from dbgrains.errors import ConfigError, DbgrainsError, HandshakeError
 from dbgrains.logger import get_logger
@@ -75,7 +76,7 @@ def run_member(
     _check_arguments(cluster, until)
     manages_gc = cluster.config.manage_gc and not cluster.is_client
     with freezing() if manages_gc else nullcontext() as freezer, asyncio.Runner(loop_factory=loop_factory()) as runner:
-        cluster._lifecycle.freezer = freezer
+        internals(cluster).lifecycle.freezer = freezer
         failure: Exception | None = None
         try:
             code = runner.run(serve(cluster, until=until, is_worker=is_worker))
@@ -132,7 +133,7 @@ async def _cancel_remaining_tasks() -> list[str]:
 def _remaining_s(cluster: Cluster) -> float:
     """Return how much of the shutdown timeout remains for application code that is still running."""
     now = cluster.system.clock.now()
-    lifecycle = cluster._lifecycle
+    lifecycle = internals(cluster).lifecycle
     began_at = now if lifecycle.shutdown_began_at is None else lifecycle.shutdown_began_at
     # Reserve the end of the timeout for `_cancel_remaining_tasks`, but allow a short wait even after the deadline.
     deadline = began_at + cluster.config.shutdown_timeout_s - LAST_TASKS_S
@@ -175,7 +176,7 @@ async def serve(
     asked = asyncio.Event()
     _decide_hard_fence(cluster)
     application_s = 0.0 if until is None else cluster.config.shutdown_timeout_s
-    signals = Signals(asked, application_s, is_worker=is_worker, on_signal=cluster._start_pending_saves)
+    signals = Signals(asked, application_s, is_worker=is_worker, on_signal=internals(cluster).start_pending_saves)
     with signals:
         signalled = new_task(asked.wait())
         if not await _join_unless_stopped(cluster, signalled):
@@ -198,8 +199,9 @@ async def serve(
         error = reason.exception()
         if isinstance(error, Exception):
             raise error
-    code = _exit_code_for(cluster._lifecycle.stop_reason) if stopped_itself else EXIT_LEFT
-    has_lost_work = cluster._node is not None and cluster._node.leaving.has_lost_work  # such as pending saves
+    code = _exit_code_for(internals(cluster).lifecycle.stop_reason) if stopped_itself else EXIT_LEFT
+    node = internals(cluster).node
+    has_lost_work = node is not None and node.leaving.has_lost_work  # such as pending saves
     if code == EXIT_LEFT and signals.has_received and has_lost_work:
         return EXIT_WORK_LOST
     return code

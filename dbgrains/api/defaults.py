@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 from dbgrains.config import check_text
 from dbgrains.config.durability import Durability, check_durability
 from dbgrains.core.cluster.cluster import CoreCluster
+from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ConfigError
 from dbgrains.extensions.json_api.calls import install_json_calls
 from dbgrains.extensions.json_api.host_service import HostService
@@ -50,7 +51,7 @@ log = get_logger(__name__)
 
 def install_builtins(cluster: CoreCluster) -> None:
     """Plug in the capabilities that need no configuration. Call it after the extensions have added their kinds."""
-    cluster._hooks.node_plugins += [Versioning, AlwaysRunning, Balancer, LossCheck]
+    internals(cluster).hooks.node_plugins += [Versioning, AlwaysRunning, Balancer, LossCheck]
     install_database_health(cluster)
     install_operator_service(cluster)
     host_service = HostService(cluster)

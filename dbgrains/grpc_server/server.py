@@ -13,6 +13,7 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2
 from dbgrains.api.cluster import Cluster
 from dbgrains.config import GrpcServerConfig, check_function, check_list, check_settings
 from dbgrains.core.cluster.extensions import EXTENSION_SHARE
+from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ConfigError
 from dbgrains.grpc_server.calls import Authenticate, Calls
 from dbgrains.grpc_server.service import ServedService, descriptions, services_of
@@ -102,7 +103,7 @@ class GrpcServer:
     def attach(self, cluster: Cluster) -> tuple[()]:
         """Register the services with the cluster. Called when the cluster is created."""
         for service in self._services:
-            if cluster._use_contract(service.contract):
+            if internals(cluster).use_contract(service.contract):
                 raise ConfigError(
                     f"GrpcServer: kind {service.contract.kind!r} of service {service.name} is that of another class in "
                     "this process as well; give one of them another kind"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, cast
 
 from dbgrains.core.cluster.extensions import Slot
+from dbgrains.core.cluster.internals import internals
 from dbgrains.reminders.slot import REMINDERS
 
 if TYPE_CHECKING:
@@ -25,4 +26,4 @@ def install_reminders(cluster: CoreCluster, extension: Reminders, runtime: JobRu
     REMINDERS_EXTENSION.fill(cluster, extension)
     REMINDERS_RUNTIME.fill(cluster, runtime)
     REMINDERS.fill(cluster, runtime)
-    cluster._hooks.on_open.append(runtime.open)
+    internals(cluster).hooks.on_open.append(runtime.open)

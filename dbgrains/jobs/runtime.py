@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
+from dbgrains.core.cluster.slots import JOB_TRACKER
 from dbgrains.jobs.attempts import record_attempt
 from dbgrains.jobs.grain_outbox import GrainOutbox
 from dbgrains.jobs.outbox import Outbox
@@ -14,8 +14,9 @@ from dbgrains.reminders.job_entries import ended_jobs
 from dbgrains.reminders.runtime import ReminderRuntime
 
 if TYPE_CHECKING:
+    from dbgrains.core.activation.turns.turn import Turn
     from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.context import ActivationContext
+    from dbgrains.core.grains.context import ActivationContext, GrainBase
     from dbgrains.reminders.store import ReminderStore
 
 
@@ -27,12 +28,7 @@ class JobRuntime(ReminderRuntime):
     ) -> None:
         super().__init__(cluster, store, call_timeout_s=call_timeout_s, calls_max=calls_max)
         if store is not None:
-            cluster._hooks.around_job = partial(record_attempt, store)
-            cluster._hooks.ended_jobs = self._ended_jobs
-
-    async def _ended_jobs(self, headers: Sequence[str]) -> set[str]:
-        by_job = {parse_job_header(header): header for header in headers}
-        return {by_job[job] for job in await ended_jobs(self.store, list(by_job))}
+            JOB_TRACKER.fill(cluster, _JobTracker(store))
 
     @property
     def outbox(self) -> Outbox:
@@ -42,3 +38,15 @@ class JobRuntime(ReminderRuntime):
     def outbox_of(self, context: ActivationContext) -> GrainOutbox:
         """The outbox of the grain with this context."""
         return GrainOutbox(self, context)
+
+
+class _JobTracker:
+    def __init__(self, store: ReminderStore) -> None:
+        self._store = store
+
+    def run_attempt(self, grain: GrainBase, turn: Turn, attempt: Callable[[], Awaitable[object]]) -> Awaitable[object]:
+        return record_attempt(self._store, grain, turn, attempt)
+
+    async def ended_jobs(self, headers: Sequence[str]) -> set[str]:
+        by_job = {parse_job_header(header): header for header in headers}
+        return {by_job[job] for job in await ended_jobs(self._store, list(by_job))}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.cluster.extensions import Slot
+from dbgrains.core.cluster.internals import internals
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
@@ -17,5 +18,5 @@ PUBSUB: Final[Slot[PubSub]] = Slot(
 
 def install_pubsub(cluster: CoreCluster, pubsub: PubSub) -> None:
     PUBSUB.fill(cluster, pubsub)
-    cluster._hooks.on_open.append(pubsub.open)
-    cluster._hooks.pinned.append(pubsub.is_subscribed)  # a subscription by PID would not follow the grain
+    internals(cluster).hooks.on_open.append(pubsub.open)
+    internals(cluster).hooks.pinned.append(pubsub.is_subscribed)  # a subscription by PID would not follow the grain

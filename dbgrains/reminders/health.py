@@ -16,6 +16,7 @@ from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.reminders.calls import receiver_of
@@ -160,5 +161,5 @@ class JobHealth:
         return JobProblem.OVERDUE if row.due_us < self._reminders.store.now_us - OVERDUE_S * SECOND_US else None
 
     def _actor_of(self, queue: int) -> QueueActor | None:
-        cell = self._reminders.cluster._hosted_kinds[QUEUE_KIND].active.get(str(queue))
+        cell = internals(self._reminders.cluster).hosted_kinds[QUEUE_KIND].active.get(str(queue))
         return cell.actor if cell is not None and isinstance(cell.actor, QueueActor) else None

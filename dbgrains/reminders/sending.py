@@ -18,7 +18,9 @@ from msgspec.structs import replace
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import passed_on
 from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.service import ask_in_turn
+from dbgrains.core.cluster.slots import JOB_PUBLISHER, RUN_STARTER
 from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.core.grains.idempotency_key import with_key
@@ -46,12 +48,12 @@ from dbgrains.reminders.calls import (
 )
 from dbgrains.reminders.messages import REMINDERS_ID, CallReminded
 from dbgrains.reminders.schedule import SECOND_US, from_us
-from dbgrains.reminders.slot import REMINDERS
+from dbgrains.reminders.slot import REMINDERS, RUN_JOBS
 from dbgrains.util.full_database import is_database_full
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.cluster.extensions import PublishJob
+    from dbgrains.core.cluster.slots import JobPublisher
     from dbgrains.core.grains.contract import GrainContract
     from dbgrains.core.grains.method import CallMessage, GrainMethod
     from dbgrains.model.topology import Member
@@ -69,13 +71,13 @@ async def call_grain(cluster: CoreCluster, request: CallReminded) -> None:
     hosts: Sequence[Member] = cluster.member_list.select(request.kind)
     # The error to raise if no host takes the call. Each failure below replaces it with a more specific one.
     error: DbgrainsError = NoMemberForKindError(f"no member hosts kind {request.kind!r}")
-    if request.kind in cluster.kinds or (is_publish(request.call) and cluster._hooks.publish_job is not None):
+    if request.kind in cluster.kinds or (is_publish(request.call) and JOB_PUBLISHER.get(cluster) is not None):
         try:
             await call_from_here(cluster, request)
         except DbgrainsError as failure:
             if not is_unsupported_call(failure):
                 raise
-            hosts = cluster._other_versions(request.kind)  # members with this version would reject it too
+            hosts = internals(cluster).other_versions(request.kind)  # members with this version would reject it too
             if not hosts:
                 raise
             error = failure
@@ -96,8 +98,8 @@ async def call_from_here(cluster: CoreCluster, request: CallReminded) -> None:
     """
     identity = ClusterIdentity(request.kind, request.identity)
     call, headers, timeout_s = request.call, request.headers, request.timeout_s
-    if is_publish(call) and (publish := cluster._hooks.publish_job) is not None:
-        await _publish(cluster, request, call, publish)
+    if is_publish(call) and (publisher := JOB_PUBLISHER.get(cluster)) is not None:
+        await _publish(cluster, request, call, publisher)
         return
     name = request.method if call is None else call.method
     if (workflow := hosted_workflow(cluster, identity.kind, name)) is not None:
@@ -110,7 +112,7 @@ async def call_from_here(cluster: CoreCluster, request: CallReminded) -> None:
         else call_of(cluster, identity.kind, request.method, request.due_us, call)
     )
     keyed = with_key(headers, key_of(headers))  # so that a retry joins a call that is still running
-    send = partial(cluster._send_request, identity.identity, identity.kind, message, timeout_s, keyed)
+    send = partial(internals(cluster).send_request, identity.identity, identity.kind, message, timeout_s, keyed)
     job, jobs_max = job_of(headers), jobs_max_of(cluster, identity.kind)
     if job is None or jobs_max is None:
         await send()
@@ -128,7 +130,7 @@ async def call_from_here(cluster: CoreCluster, request: CallReminded) -> None:
         await cluster.system.root.request_async(PID(host.address, REMINDERS_ID), request, timeout_s)
 
 
-async def _publish(cluster: CoreCluster, request: CallReminded, call: StoredCall, publish: PublishJob) -> None:
+async def _publish(cluster: CoreCluster, request: CallReminded, call: StoredCall, publisher: JobPublisher) -> None:
     """Publish the message of an `outbox.publish` job, with an idempotency key by which its topic recognizes a retry."""
     headers = request.headers
     key = key_of(headers).removeprefix(JOB_KEY_PREFIX)  # with that prefix, the key would expire with the attempt
@@ -137,23 +139,18 @@ async def _publish(cluster: CoreCluster, request: CallReminded, call: StoredCall
     may_be_retry = TRACKED_HEADER in headers
     age_s = max(0, REMINDERS.require(cluster).store.now_us - request.due_us) / SECOND_US
     search_s = age_s if may_be_retry else None
-    await publish(
+    await publisher.publish(
         request.identity, call.arguments, headers=publish_headers, timeout_s=request.timeout_s, search_s=search_s
     )
 
 
 async def _start_run(cluster: CoreCluster, request: CallReminded, workflow: GrainMethod) -> None:
-    """Start a run for a job or reminder whose method is a workflow.
-
-    This package may not import `workflows`, which therefore registers its start functions as hooks.
-    """
+    """Start a run for a job or reminder whose method is a workflow."""
     if request.call is not None:  # a job, which has stored arguments
-        assert cluster._hooks.start_run_of_job is not None
-        await cluster._hooks.start_run_of_job(request, workflow)
+        await RUN_JOBS.require(cluster).start_run_of_job(request, workflow)
         return
-    assert cluster._hooks.start_run is not None
     name, _ = parse_reminder_header(request.headers[REMINDER_HEADER])
-    await cluster._hooks.start_run(
+    await RUN_STARTER.require(cluster).start_run(
         request.identity,
         _reminder_call(workflow, request.due_us),
         key=run_key(name, request.due_us),  # a retry for the same due time finds the same run

@@ -16,6 +16,7 @@ from typing import Final, TypeAlias
 from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.operations import OperationCounts
 from dbgrains.core.activation.hosted_kind import HostedKind
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.core.membership.heartbeat import GossipKeys, MemberHeartbeat
 from dbgrains.interfaces.capabilities import capabilities_of, gauge_of, renewal_latency_of, storage_of
@@ -172,7 +173,7 @@ def _database_memory(cluster: Cluster) -> Iterable[Sample]:
 
 
 def _hosted(cluster: Cluster) -> Iterable[HostedKind]:
-    return [] if cluster.is_client or cluster.state is ClusterState.NEW else cluster._hosted_kinds.values()
+    return [] if cluster.is_client or cluster.state is ClusterState.NEW else internals(cluster).hosted_kinds.values()
 
 
 def _turns(cluster: Cluster) -> Iterable[Sample]:
@@ -198,7 +199,7 @@ def _renewal_latency(cluster: Cluster) -> Iterable[Sample]:
 
 def _lease_left(cluster: Cluster) -> Iterable[Sample]:
     """With a lookup that is based on views, the member's registration is its lease."""
-    node = cluster._node
+    node = internals(cluster).node
     if node is None or node.registration is None or not node.uses_views:
         left_s = None if cluster.is_client else gauge_of(cluster.lookup, "lease_left_s")
         return [] if left_s is None else [({}, left_s)]
@@ -245,7 +246,7 @@ def _storage(cluster: Cluster) -> Iterable[Sample]:
 def _location_cache(cluster: Cluster) -> Iterable[Sample]:
     if cluster.state is not ClusterState.RUNNING:
         return []
-    counts = cluster._pid_cache_statistics
+    counts = internals(cluster).pid_cache_statistics
     return [({"result": "found"}, counts.hits), ({"result": "missing"}, counts.misses)]
 
 

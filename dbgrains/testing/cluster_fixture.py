@@ -26,6 +26,7 @@ from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.backends.memory.transport import MemoryNetwork
 from dbgrains.config import ActorSystemConfig, ClusterConfig, RemoteConfig, check_function
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.errors import StorageUnavailableError
@@ -164,7 +165,7 @@ class ClusterFixture:
         member_id = member.member_id
         self.members.remove(member)
         parts.cut_off()
-        await member._abandon()
+        await internals(member).abandon()
         await _shut_down(member)
         if noticed:
             parts.buried(self.name, member_id)
@@ -208,7 +209,7 @@ class ClusterFixture:
             extensions=self._extensions(),
             system=ActorSystem(self.name, ActorSystemConfig(seed=self._seed)) if self._seed is not None else None,
         )
-        cluster.system._is_development = True
+        internals(cluster).is_development = True
         cluster.register_messages(*self._messages)
         self._parts[cluster] = parts
         return cluster

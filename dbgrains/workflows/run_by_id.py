@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.core.cluster.extensions import core_cluster
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.codec import TypedValue
 from dbgrains.errors import InvalidIdentityError, NoMemberForKindError
 from dbgrains.model.identity import check_name
@@ -46,8 +47,7 @@ def run_with_id(caller: Caller, run_id: str, result_type: object) -> WorkflowRun
 async def _wait_for_workflow(cluster: CoreCluster, name: RunName, timeout_s: float) -> None:
     """Wait until a member hosts the run's workflow. Fails with the same errors as a call to a kind without a host."""
     deadline = cluster.system.now() + timeout_s
-    # The dispatcher sends this process's calls. There is none before the cluster has started, or after it has stopped.
-    while cluster._dispatcher or cluster._dispatcher_while_joining():
+    while internals(cluster).can_send:
         if is_workflow(cluster, name.kind):
             return
         members = cluster.member_list
@@ -63,4 +63,4 @@ async def _wait_for_workflow(cluster: CoreCluster, name: RunName, timeout_s: flo
             error.retryable = can_gain_members
             raise error
         await asyncio.sleep(min(left_s, HOST_POLL_S))
-    raise cluster._not_running(f"request to run {name.id:.80}")
+    raise internals(cluster).not_running(f"request to run {name.id:.80}")

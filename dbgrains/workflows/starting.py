@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from dbgrains.core.cluster.internals import internals
 from dbgrains.model.identity import check_name
 from dbgrains.reminders.calls import names_of_parameters
 from dbgrains.workflows.names import RunName
@@ -37,9 +38,9 @@ def checked_run_name(method: GrainMethod, identity: str, key: str) -> RunName:
 async def start_run(
     cluster: CoreCluster, identity: str, message: CallMessage, *, key: str, timeout_s: float, headers: Headers | None
 ) -> str:
-    """See `StartRun`."""
+    """See `RunStarter`."""
     name = checked_run_name(message.method, identity, key)
     start = run_class(name.kind).contract().methods["start"].call((start_request(message.method, message),))
-    send = partial(cluster._send_request, name.identity, name.kind, start, timeout_s, headers)
+    send = partial(internals(cluster).send_request, name.identity, name.kind, start, timeout_s, headers)
     await send_start(send, cluster.system.now)
     return name.id

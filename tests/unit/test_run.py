@@ -25,6 +25,7 @@ from dbgrains import (
 )
 from dbgrains.api import dedicated_member
 from dbgrains.core.cluster import debuggers
+from dbgrains.core.cluster.internals import internals
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.run import (
     EXIT_GAVE_UP,
@@ -62,7 +63,7 @@ async def test_leave_during_join_is_graceful():
     class Lookup(SingleNodeIdentityLookup):
         async def start(self, services: ClusterServices) -> None:
             await super().start(services)
-            cluster._lifecycle.leave_by_command("an operator asked for it")
+            internals(cluster).lifecycle.leave_by_command("an operator asked for it")
             await until(lambda: cluster.state is ClusterState.STOPPING)
 
     cluster = Cluster(name="served", lookup=Lookup())
@@ -198,7 +199,7 @@ async def test_incompatible_member_exits_as_misconfigured(cluster: Cluster):
     serving = asyncio.create_task(serve(cluster))
     await until(lambda: cluster.state is ClusterState.RUNNING)
 
-    cluster._lifecycle.incompatible("settings: they must be equal")
+    internals(cluster).lifecycle.incompatible("settings: they must be equal")
 
     assert await serving == EXIT_MISCONFIGURED
 

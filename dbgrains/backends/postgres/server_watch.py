@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.cluster.data_loss import POSSIBLE_DATA_LOSS
 from dbgrains.core.cluster.health import MemberNotice
+from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError
 from dbgrains.logger import get_logger
 from dbgrains.util.tasks import TaskSet
@@ -32,7 +33,7 @@ class ServerWatch:
         """Watch until the cluster shuts down."""
         tasks = TaskSet(log, "failed to watch the PostgreSQL server")
         tasks.spawn(self._watch(await self._start_time()), "dbgrains postgres server")
-        self._cluster._hooks.on_close.append(tasks.close)
+        internals(self._cluster).hooks.on_close.append(tasks.close)
 
     async def _watch(self, known: object) -> None:
         while True:

@@ -38,6 +38,7 @@ from dbgrains.cli.workers.worker_processes import (
     WorkerProcesses,
 )
 from dbgrains.config.checks import check_installed
+from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.lookups.process_lock import PROCESSES_MAX
 from dbgrains.testing.redis_server import EmbeddedRedis, Options, RedisServerError
@@ -142,7 +143,7 @@ def _run_worker(program: str, *, is_dev: bool) -> int:
         if isinstance(ending.code, str):
             print(ending.code, file=sys.stderr)
         return EXIT_NOT_LOADED
-    cluster.system._is_development = is_dev
+    internals(cluster).is_development = is_dev
     processes = int(os.environ[WORKER_VARIABLE])
     if processes > 1 and cluster.provider is None:
         raise ConfigError(

@@ -1,7 +1,8 @@
 """The life cycle of a member, from the construction of a cluster object to its shutdown.
 
     cluster, lifecycle      the base of the public `Cluster`, and its states: start, rejoin, shutdown
-    extensions              the extension points for capabilities and for users' extensions
+    internals               what the rest of dbgrains may use of a cluster, beyond its public API
+    extensions, slots       the extension points for capabilities and for users' extensions
     node                    one incarnation, with its `join` and `leave` procedures and its `topology` listener
     compatibility           whether the other members accept the version and settings of a node
     reachability            whether they can connect to it

@@ -17,8 +17,9 @@ from dbgrains.config import ClusterConfig, RemoteConfig, check_flag, check_list,
 from dbgrains.core.activation.methods.interceptor import Interceptor
 from dbgrains.core.activation.methods.producer import prepare_kind
 from dbgrains.core.cluster.access import Access
-from dbgrains.core.cluster.extensions import EXTENSION_SHARE, Hooks, core_cluster
-from dbgrains.core.cluster.lifecycle import ClusterState, JoinedAgain, Lifecycle, OneTimeEvent, StopReason
+from dbgrains.core.cluster.extensions import EXTENSION_SHARE, core_cluster
+from dbgrains.core.cluster.internals import ClusterInternals
+from dbgrains.core.cluster.lifecycle import ClusterState, JoinedAgain, OneTimeEvent, StopReason
 from dbgrains.core.cluster.node import Node
 from dbgrains.core.grains.kind import ClusterKind, HasClusterKind, kinds_by_name, message_classes
 from dbgrains.core.grains.reference import GrainCalls
@@ -26,24 +27,18 @@ from dbgrains.core.membership.block_list import ClusterBlockList
 from dbgrains.core.membership.gossip import Gossip
 from dbgrains.core.messaging.client import MessagingClient
 from dbgrains.core.messaging.grain_client import GrainRequests
-from dbgrains.core.messaging.message_check import MessageCheck
 from dbgrains.errors import AlreadyStartedError, ClusterNotRunningError, ConfigError, DbgrainsError
-from dbgrains.interfaces.capabilities import storage_of
-from dbgrains.interfaces.database_check import CheckedStore
 from dbgrains.interfaces.plugins import StrictLookup
-from dbgrains.model.topology import by_age
 from dbgrains.remote.remote import Remote
 from dbgrains.remote.serializer import Serializers
 from dbgrains.remote.transport.health import Health
 from dbgrains.renamed import moved_to_top_level
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.hosted_kind import HostedKind
     from dbgrains.core.grains.contract import GrainContract
     from dbgrains.core.grains.method import GrainMethod
     from dbgrains.core.membership.member_list import MemberList
     from dbgrains.core.messaging.dispatcher import Dispatcher
-    from dbgrains.core.messaging.location_cache import PidCacheStatistics
     from dbgrains.interfaces.plugins import ClusterProvider, ExtensionOf, IdentityLookup
     from dbgrains.interfaces.state_store import StateStore
     from dbgrains.model.identity import ClusterIdentity
@@ -85,10 +80,6 @@ class CoreCluster(MessagingClient, GrainCalls):
         self.extensions = extensions
         self.states: StateStore | None = None
         """The store for declared state, set by an extension. None selects the lookup's database, or memory."""
-        self._default_states: StateStore | None = None
-        """The store that is used if `states` is None. It is selected on first use, and shared by all activations."""
-        self._own_states: StateStore | None = None
-        """The in-memory store that is used if there is no database and no other process can be a member."""
         self.joined = OneTimeEvent()
         """Await it to wait until this process has joined."""
         self.closing = OneTimeEvent()
@@ -106,28 +97,22 @@ class CoreCluster(MessagingClient, GrainCalls):
         self.access._operator_drain = self.config.operator_drain
         self._is_client = client
         self._node: Node | None = None
-        self._contracts = ContractRegistry()
-        self._hooks = Hooks()
-        self._slots: dict[object, Any] = {}
-        self._lifecycle = Lifecycle(self, owns_system=system is None)
         is_networked = remote is not None or transport is not None or provider is not None
         self._remote = self._new_remote(remote, transport) if is_networked else None
         self._check_client()
-        self._serializers = Serializers() if self._remote is None else self._remote.serializers
-        self._message_check = MessageCheck(self._serializers)
+        serializers = Serializers() if self._remote is None else self._remote.serializers
+        self._internals: ClusterInternals = ClusterInternals(self, serializers, owns_system=system is None)
         if self._remote is None and system is None:
-            self.system.copy_for_wire = self._message_check.checked_copy
+            self.system.copy_for_wire = self._internals.message_check.checked_copy
         self.register_messages(*messages)
         for kind in self.kinds.values():
-            self._serializers._register_on_demand(message_classes(kind))
+            serializers._register_on_demand(message_classes(kind))
         self.health = self._remote.health if self._remote is not None else Health()
         """The status that the standard gRPC health service reports: whether this process can take work."""
-        self.gossip = Gossip(self.system, self.config, self._serializers)
+        self.gossip = Gossip(self.system, self.config, serializers)
         """Gossip between the members: their heartbeats, and custom keys."""
         self.block_list = ClusterBlockList(lambda: None if self._node is None else self._node.gossiper)
         """The incarnations that are evicted from the cluster, with reasons. Can be changed."""
-        self._has_interceptors = any(isinstance(extension, Interceptor) for extension in extensions)
-        """True if an extension runs code around each request."""
 
     def _new_remote(self, config: RemoteConfig | None, transport: Transport | None) -> Remote:
         has_policy = self.config.access is not None
@@ -148,15 +133,6 @@ class CoreCluster(MessagingClient, GrainCalls):
             )
         return remote
 
-    def _warn_if_state_outlives(self, data: str) -> None:
-        """Call it after storing `data` in memory. Warns once if the state of grains is in a database."""
-        if isinstance(self.states or storage_of(self.lookup), CheckedStore):
-            self.system.summary.warning_once(
-                f"state is persistent, but {data} are in memory, and are lost when this process exits",
-                {"help": "pass postgres= or redis= to Cluster instead of separate stores"},
-                cluster=self.name,
-            )
-
     def _attach_extensions(self) -> None:
         """Finish construction. The subclass calls this once the attributes that extensions may use exist."""
         interceptors = [extension for extension in self.extensions if isinstance(extension, Interceptor)]
@@ -173,7 +149,7 @@ class CoreCluster(MessagingClient, GrainCalls):
         for kind in self.kinds.values():
             if kind.contract is not None:
                 self._use_contract(kind.contract)
-        self.system.on_shutdown(self._lifecycle.system_stops, ends_by_itself=True)
+        self.system.on_shutdown(self._internals.lifecycle.system_stops, ends_by_itself=True)
 
     def _stores_reminders(self) -> bool:
         """True if reminders have a store. Raises ConfigError if the extension is missing."""
@@ -217,7 +193,7 @@ class CoreCluster(MessagingClient, GrainCalls):
         if (loop := self.system.loop_elsewhere) is not None:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self.shutdown(), loop))
         else:
-            await self._lifecycle.shutdown()
+            await self._internals.lifecycle.shutdown()
 
     def prepare_to_leave(self) -> None:
         """Make health checks report that this process is about to leave, so that load balancers stop sending it work.
@@ -225,27 +201,15 @@ class CoreCluster(MessagingClient, GrainCalls):
         From now on, `save_later` does not wait for its deadline. Until `shutdown`, the process still hosts grains, and
         makes and serves calls.
         """
-        self._lifecycle.prepare_to_leave()
-        self._start_pending_saves()
-
-    def _start_pending_saves(self) -> None:
-        """Stop waiting for the deadlines of `save_later`: a supervisor may kill this process before it has left."""
-        if self._node is not None:
-            self._node.activator.leaves_soon = True
-
-    async def _abandon(self) -> None:
-        """Stop immediately, as if the process had crashed: nothing is announced, and the provider releases nothing.
-
-        For failover tests. Disconnect the lookup's storage first.
-        """
-        await asyncio.shield(self._lifecycle.begin_shutdown(graceful=False))
+        self._internals.lifecycle.prepare_to_leave()
+        self._internals.start_pending_saves()
 
     async def joined_again(self) -> JoinedAgain:
         """Wait for the next time that this process rejoins. Raises ClusterNotRunningError if it stops instead.
 
         To see every rejoin, subscribe to `JoinedAgain` on the event stream.
         """
-        return await self._lifecycle.next_rejoin()
+        return await self._internals.lifecycle.next_rejoin()
 
     async def __aenter__(self) -> Self:
         await self._start(is_client=self._is_client)
@@ -264,12 +228,12 @@ class CoreCluster(MessagingClient, GrainCalls):
         if not is_client:
             for kind in self.kinds.values():
                 kind.check_states(self)
-        await self._lifecycle.start()
+        await self._internals.lifecycle.start()
 
     async def _join(self, former_ids: frozenset[str]) -> Node:
         """Join as a new incarnation, and hand it the calls that were held since the previous one was evicted."""
         node = self._node = Node(self, former_ids)
-        node.plugins += [create(node) for create in self._hooks.node_plugins]
+        node.plugins += [create(node) for create in self._internals.hooks.node_plugins]
         dispatcher = await node.start()
         before, self._dispatcher = self._dispatcher, dispatcher
         self._routes = dispatcher.routes
@@ -309,24 +273,28 @@ class CoreCluster(MessagingClient, GrainCalls):
     @property
     def state(self) -> ClusterState:
         """The lifecycle state of this cluster object."""
-        return self._lifecycle.state
+        return self._internals.lifecycle.state
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop:
         """The event loop on which this cluster was started. Calls must come from this loop."""
-        if self._lifecycle.starting is None:
+        if self._internals.lifecycle.starting is None:
             raise self._not_running("loop")
-        return self._lifecycle.starting.get_loop()
+        return self._internals.lifecycle.starting.get_loop()
 
     @property
     def is_leaving(self) -> bool:
         """True if this process is about to leave, is leaving, or has left."""
-        return self._lifecycle.leaves_soon or self.state in (ClusterState.STOPPING, ClusterState.STOPPED)
+        return self._internals.lifecycle.leaves_soon or self.state in (ClusterState.STOPPING, ClusterState.STOPPED)
 
     @property
     def asked_to_leave(self) -> str:
         """The reason, if an operator told this process to leave. Otherwise empty."""
-        return self._lifecycle.stop_description if self._lifecycle.stop_reason is StopReason.OPERATOR else ""
+        return (
+            self._internals.lifecycle.stop_description
+            if self._internals.lifecycle.stop_reason is StopReason.OPERATOR
+            else ""
+        )
 
     @property
     def is_client(self) -> bool:
@@ -354,21 +322,6 @@ class CoreCluster(MessagingClient, GrainCalls):
         return self._running_node("member_list").members
 
     @property
-    def _pid_cache_statistics(self) -> PidCacheStatistics:
-        """Statistics of the cache for the locations of grains on other members."""
-        return self._running_node("pid_cache_statistics").cache.statistics()
-
-    def _other_versions(self, kind: str) -> list[Member]:
-        """The members that host another version of a kind than this one, as in a rolling upgrade. Newest first."""
-        node = self._running_node("other_versions")
-        hosts = sorted(node.topology.hosting(kind), key=lambda host: by_age(host.id), reverse=True)
-        return [host for host in hosts if host.id != node.member.id and not node.has_same_contract(host.id, kind)]
-
-    def _forget_location(self, identity: str, kind: str) -> None:
-        """Remove a moved grain from the location cache, so that the next call asks the lookup."""
-        self._running_node("forget_location").cache.forget(kind, identity)
-
-    @property
     def activation_count(self) -> int:
         """The number of activations on this member, including those that are starting or stopping."""
         return self._running_node("activation_count").activator.count
@@ -376,11 +329,6 @@ class CoreCluster(MessagingClient, GrainCalls):
     def activations(self) -> list[ClusterIdentity]:
         """The identities that are active on this member, including those that are starting or stopping."""
         return [cell.cluster_identity for cell in self._running_node("activations").activator.cells()]
-
-    @property
-    def _hosted_kinds(self) -> Mapping[str, HostedKind]:
-        """The kinds that this member hosts, with their activations. For monitoring."""
-        return self._running_node("hosted_kinds").activator.kinds
 
     def get_kinds(self) -> list[str]:
         """The names of the kinds that this member hosts."""
@@ -398,15 +346,15 @@ class CoreCluster(MessagingClient, GrainCalls):
         annotation of a kind's `on_receive` need no registration. `remote.serializers` has more options.
         """
         if self._remote is None:  # it can pass on any object, so an unserializable class is not an error
-            self._serializers._register_on_demand(types)
+            self._internals.serializers._register_on_demand(types)
         else:
             for cls in types:
                 self._remote.serializers.register(cls)
 
     def _use_contract(self, contract: GrainContract) -> Mapping[GrainMethod, GrainMethod]:
-        aliases = self._contracts.aliases.get(contract)
+        aliases = self._internals.contracts.aliases.get(contract)
         if aliases is None:
-            aliases = self._contracts.add(contract, self._remote)
+            aliases = self._internals.contracts.add(contract, self._remote)
             if self._node is not None:
                 self._node.contracts_changed()
         return aliases
@@ -426,28 +374,6 @@ class CoreCluster(MessagingClient, GrainCalls):
 
     def __repr__(self) -> str:
         return f"Cluster({self.name!r}, {self.state.value}, kinds=[{', '.join(sorted(self.kinds))}])"
-
-
-class ContractRegistry:
-    """The contracts of the kinds that this process hosts or calls. The first one for a name wins."""
-
-    def __init__(self) -> None:
-        self.by_kind: dict[str, GrainContract] = {}
-        self.aliases: dict[GrainContract, Mapping[GrainMethod, GrainMethod]] = {}
-        """For each contract, its methods that an earlier contract registered already, and the ones to call instead."""
-        self._methods: dict[str, GrainMethod] = {}
-
-    def add(self, contract: GrainContract, remote: Remote | None) -> Mapping[GrainMethod, GrainMethod]:
-        aliases = contract.known_from(self._methods)
-        if remote is not None:
-            contract.register(remote.serializers, besides=aliases)
-        for method in contract.methods.values():
-            self._methods.setdefault(method.full_name, method)
-        first = self.by_kind.setdefault(contract.kind, contract)
-        contract.warn_if_changed(first)
-        contract.warn_if_decorators_differ(first)
-        self.aliases[contract] = aliases
-        return aliases
 
 
 def _check_plugins(lookup: object, provider: object, remote: object, transport: object, system: object) -> None:

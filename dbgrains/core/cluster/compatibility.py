@@ -95,7 +95,7 @@ class CompatibilityCheck:
         if node.phase is Phase.JOINED:  # before that, `wait_until_accepted` decides
             reason = self.handshakes.reason_to_stop(self.existing_members, node.peer_ids)
             if reason is not None:
-                node.cluster._lifecycle.incompatible(reason)
+                node.cluster._internals.lifecycle.incompatible(reason)
 
     def begin_discovery(self, duration_s: float) -> None:
         """Start the period in which existing members may find a seed that has started alone, and outvote it."""
@@ -107,7 +107,7 @@ class CompatibilityCheck:
         others = {member.address for member in node.topology.members if member.id != node.member.id}
         reason = self.handshakes.stop_expecting(others)
         if reason is not None and node.phase in MEMBER_PHASES:
-            node.cluster._lifecycle.incompatible(reason)
+            node.cluster._internals.lifecycle.incompatible(reason)
         else:
             self._discovery_timer = None
             self.announce_joined()

@@ -1,7 +1,7 @@
 """The ways in which capabilities and users' extensions plug into a cluster that does not import them.
 
 * `ExtensionHost` runs the life cycle methods of the objects in `Cluster(extensions=...)`.
-* `Hooks` are the extension points that a capability registers callbacks with.
+* `Hooks` are the extension points that a capability registers callbacks with, through `internals(cluster)`.
 * A `Slot` stores a capability's object on a cluster, and finds it again with its type.
 """
 
@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
@@ -19,16 +19,13 @@ from dbgrains.util.failure_text import failure_fields, repr_of
 from dbgrains.util.tasks import ends_task
 
 if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers, Process
+    from dbgrains.actor.process import Process
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.activation.protocols import AroundJob
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.core.cluster.node import Node
-    from dbgrains.core.grains.method import CallMessage, GrainMethod
     from dbgrains.core.membership.member_list import TopologyChanged
     from dbgrains.core.messaging.dispatcher import Dispatcher
     from dbgrains.interfaces.plugins import ExtensionOf
-    from dbgrains.model.identity import ClusterIdentity
 
 EXTENSION_SHARE: Final = 0.25
 """Fraction of `shutdown_timeout_s` that each extension gets to stop, and that queued calls get to start."""
@@ -42,21 +39,6 @@ def core_cluster(system: ActorSystem) -> CoreCluster:
     """The cluster of a system that has one, such as the system of a grain."""
     cluster: CoreCluster = system.cluster
     return cluster
-
-
-class StartRun(Protocol):
-    async def __call__(
-        self, identity: str, message: CallMessage, *, key: str, timeout_s: float, headers: Headers | None
-    ) -> str:
-        """Start the run with this key unless it exists, and return its id. `message` calls a workflow's method."""
-        ...
-
-
-class PublishJob(Protocol):
-    async def __call__(
-        self, topic: str, stored: bytes, *, headers: Headers, timeout_s: float, search_s: float | None
-    ) -> None:
-        """Publish a stored message, unless an attempt in the last `search_s` has done so. None in the first attempt."""
 
 
 @dataclass(slots=True)
@@ -81,27 +63,6 @@ class Hooks:
 
     turn_context: Callable[[], Context] = copy_context
     """Called by the task that starts the cluster, for the context variables that all turns inherit."""
-
-    around_job: AroundJob | None = None
-    """Read on each join."""
-
-    publish_job: PublishJob | None = None
-    """Runs the attempt of a job that `outbox.publish` has stored."""
-
-    is_persistent_topic: Callable[[str], bool] = lambda _: False
-    """Such a topic deduplicates the attempts of that job."""
-
-    ended_jobs: Callable[[Sequence[str]], Awaitable[set[str]]] | None = None
-    """Takes values of `PUBLISHER_HEADER`, and returns those whose jobs are no longer stored."""
-
-    start_run: StartRun | None = None
-    """Set if a kind has workflows. Reminders and JSON calls use it, because they have no grain reference."""
-
-    start_run_of_job: Callable[[Any, GrainMethod], Awaitable[None]] | None = None
-    """Set if a kind has workflows. Takes the `CallReminded` of a job whose method has become that workflow."""
-
-    delete_expired_run: Callable[[ClusterIdentity, Any], Awaitable[bool]] | None = None
-    """Set if a kind has workflows. Takes the `Expiry` of a run's job, and returns False if the job must be called."""
 
     labels: list[Callable[[], dict[str, str]]] = field(default_factory=list)
     """Called on each join, for labels that this member advertises."""
@@ -135,7 +96,7 @@ class Slot(Generic[T]):
     """Rest of the error message for a cluster that has none."""
 
     def get(self, cluster: CoreCluster) -> T | None:
-        found: T | None = cluster._slots.get(self)
+        found: T | None = cluster._internals.slots.get(self)
         return found
 
     def require(self, cluster: CoreCluster) -> T:
@@ -149,9 +110,9 @@ class Slot(Generic[T]):
         return self.require(system.cluster)
 
     def fill(self, cluster: CoreCluster, value: T) -> None:
-        if self in cluster._slots:
+        if self in cluster._internals.slots:
             raise ConfigError(f"cluster {cluster.name!r} has {self.name} already; pass only one extension for them")
-        cluster._slots[self] = value
+        cluster._internals.slots[self] = value
 
 
 class ExtensionHost:
@@ -164,7 +125,7 @@ class ExtensionHost:
     def register_services(self) -> None:
         cluster = self._cluster
         if cluster.remote is not None and not cluster.is_client:
-            for name, service in cluster._hooks.services.items():
+            for name, service in cluster._internals.hooks.services.items():
                 cluster.system.registry.add(name, service)
 
     async def start(self) -> None:
@@ -180,9 +141,9 @@ class ExtensionHost:
 
     async def detach(self) -> None:
         await self._call(self._cluster.extensions, "detach", "extension failed to detach")
-        for close in self._cluster._hooks.on_close:
+        for close in self._cluster._internals.hooks.on_close:
             await close()
-        for name in self._cluster._hooks.services:
+        for name in self._cluster._internals.hooks.services:
             self._cluster.system.registry.remove(name)
 
     async def _call(self, extensions: Sequence[object], method: str, failed: str) -> None:

@@ -60,7 +60,7 @@ class JoinProcedure:
         leave.push("lookup", leave.stop_lookup)
         await self._start_plugin(cluster.lookup, undo_steps=["lookup"])
         node.begin_hard_fence()
-        for open_store in cluster._hooks.on_open:
+        for open_store in cluster._internals.hooks.on_open:
             await open_store()
         dispatcher = self._accept_calls()
         if cluster.provider is not None:
@@ -149,7 +149,7 @@ class JoinProcedure:
         """Complete `node.member`, whose address is known now. Raises ConfigError if it is too large to gossip."""
         node, config, me = self._node, self._node.config, self._node.member.id
         labels = {**kind_labels(node.kinds.values()), **config.labels, **RELEASE_LABELS}
-        for advertised in node.cluster._hooks.labels:
+        for advertised in node.cluster._internals.hooks.labels:
             labels.update(advertised())
         node.member = Member(id=me, address=node.system.address, kinds=frozenset(node.kinds), labels=labels)
         size, limit = size_of(node.heartbeat()), config.gossip.message_bytes_max
@@ -163,7 +163,7 @@ class JoinProcedure:
     def _start_gossip(self) -> None:
         node, config, me = self._node, self._node.config, self._node.member.id
         watchdog = Watchdog(config.failure_detection.stalled_after_s, self._loop_stalled, **node.log_fields)
-        gc_manager = GcManager(node, node.cluster._lifecycle.freezer)
+        gc_manager = GcManager(node, node.cluster._internals.lifecycle.freezer)
         node.leaving.push("gossip", lambda: node.leaving.stop_gossip(watchdog, gc_manager))
         node.heartbeat.start()
         if isinstance(node.clock, SystemClock):  # a loop in virtual time does not stall
@@ -200,7 +200,7 @@ class JoinProcedure:
         node, cluster, leave = self._node, self._node.cluster, self._node.leaving
         dispatcher = node.dispatcher = Dispatcher(
             node.system, node.member, node.config, lookup=cluster.lookup, members=node.members, cache=node.cache,
-            activator=node.activator, remote=node.remote, hosting_hints=cluster._hosting_hints,
+            activator=node.activator, remote=node.remote, hosting_hints=cluster._internals.hosting_hints,
         )  # fmt: skip
         left = ClusterNotRunningError(f"member {node.member.id} has left {node.cluster_name!r}")
         leave.push("requests", lambda: dispatcher.close(left))
@@ -208,7 +208,7 @@ class JoinProcedure:
         serve_grain_names(node.system.registry, node.activator)
         if node.remote is not None:
             open_relay(node.system.registry, node.listener.present_member, node.remote)
-        leave.push("last messages", cluster._lifecycle.drained)
+        leave.push("last messages", cluster._internals.lifecycle.drained)
         leave.push(DRAIN_STEP, leave.drain)
         node.activator.start()
         for plugin in node.plugins:

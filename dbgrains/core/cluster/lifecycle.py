@@ -145,7 +145,7 @@ class Lifecycle:
     async def start(self) -> None:
         """Join and start the extensions. On failure, shut down and raise the error."""
         cluster = self._cluster
-        cluster._hooks.turn_context().run(cluster.system.begin_here)
+        cluster._internals.hooks.turn_context().run(cluster.system.begin_here)
         self._enter(ClusterState.STARTING)
         self.starting = new_task(self._start(), name="dbgrains cluster start")
         try:

@@ -34,6 +34,7 @@ from dbgrains.core.cluster.leave import LeaveProcedure
 from dbgrains.core.cluster.phase import MEMBER_PHASES, JoinPolicy, Phase
 from dbgrains.core.cluster.reachability import ReachabilityCheck
 from dbgrains.core.cluster.service import Service
+from dbgrains.core.cluster.slots import JOB_TRACKER
 from dbgrains.core.cluster.topology import TopologyListener
 from dbgrains.core.membership.flapping import FlappingMembers
 from dbgrains.core.membership.gossiper import Gossiper
@@ -98,7 +99,8 @@ class Node:
         self.cache = LocationCache(config.pid_cache_max, config.pid_cache_ttl_s, system.now)
         outbound = GrainMessaging(system, config, cluster, cluster._grain_client)
         self.activator = Activator(system, config, self.kinds.values(), cluster.lookup, outbound)
-        self.activator.around_job = cluster._hooks.around_job
+        jobs = JOB_TRACKER.get(cluster)
+        self.activator.around_job = None if jobs is None else jobs.run_attempt
         self.dispatcher: Dispatcher | None = None
         self.heartbeat = Heartbeat(lambda: self.member, self.activator.kinds.values(), system.coarse)
         self.gossiper = Gossiper(
@@ -163,7 +165,7 @@ class Node:
             self.notify("lost its membership", reason)
             if self._hard_fence is not None:  # the grains are fenced, so the process no longer needs to be killed
                 self._hard_fence.ended()
-            self.cluster._lifecycle.lost(reason)
+            self.cluster._internals.lifecycle.lost(reason)
         elif self.phase is not Phase.LOST and not self.policy.has_leases:
             # Evicted while leaving. The others will not wait for this member, and no lease fences its grains.
             fence_all(self.activator, reason)

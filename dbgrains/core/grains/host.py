@@ -13,6 +13,10 @@ if TYPE_CHECKING:
     from dbgrains.remote.remote import Remote
 
 
+class HostInternals(Protocol):
+    is_development: bool
+
+
 class HostCluster(Protocol):
     """The part of a `CoreCluster` that grains and their references use."""
 
@@ -20,5 +24,7 @@ class HostCluster(Protocol):
 
     @property
     def remote(self) -> Remote | None: ...
+    @property
+    def _internals(self) -> HostInternals: ...
     def _stores_reminders(self) -> bool: ...
     def _use_contract(self, contract: GrainContract) -> Mapping[GrainMethod, GrainMethod]: ...

@@ -120,7 +120,7 @@ class MessagingClient(Requests):
     """The caller's side of a cluster. `Cluster` extends it, and connects it to each new incarnation."""
 
     # Every call reads these, and slots keep that fast on a wide class: see `ActorSystem.__slots__`.
-    __slots__ = ("_dispatcher", "_hosted", "_hosting_hints", "_inline_left", "_request_timeout_s", "_routes")
+    __slots__ = ("_dispatcher", "_hosted", "_inline_left", "_request_timeout_s", "_routes")
 
     def __init__(self, request_timeout_s: float) -> None:
         self._request_timeout_s = request_timeout_s
@@ -131,8 +131,6 @@ class MessagingClient(Requests):
         """The dispatcher's routes: grains with calls that a new call must not overtake."""
         self._inline_left = INLINE_BUDGET
         """Inline calls until one yields to the event loop, so that a loop of calls cannot starve other tasks."""
-        self._hosting_hints: dict[str, str] = {}
-        """By kind: how to fix a NoMemberForKindError. For kinds that an extension provides."""
 
     async def _send_request(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from dbgrains.core.cluster.slots import RUN_STARTER
 from dbgrains.core.grains.streams import StreamReader
 from dbgrains.errors import ClusterStateError, NotHereError
 from dbgrains.extensions.json_api.host_service import HostService, ask_host
@@ -73,8 +74,7 @@ class JsonCalls:
         method = self._method(request.kind, request.method)
         message = await read_call(method, request.arguments, cluster)
         if request.method in self._contract(request.kind).workflows:
-            assert cluster._hooks.start_run is not None
-            run_id = await cluster._hooks.start_run(
+            run_id = await RUN_STARTER.require(cluster).start_run(
                 request.identity, message, key=cluster.system.draw_ulid(), timeout_s=request.timeout_s, headers=None
             )
             return JsonAnswer(msgspec.json.encode(run_id))

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.config import Action, Right
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.service import TaskService, ask_in_turn
 from dbgrains.errors import ClusterStateError, MessageError, NoMemberForKindError, NotHereError, UnreachableError
 from dbgrains.model.topology import by_age
@@ -38,8 +39,8 @@ class HostService(TaskService):
 
         None is for a request that is checked by what it reaches: see `model/reach`.
         """
-        cluster._hooks.services[HOST_SERVICE] = self
-        cluster._hooks.on_close.append(self.close)
+        internals(cluster).hooks.services[HOST_SERVICE] = self
+        internals(cluster).hooks.on_close.append(self.close)
 
     async def respond(self, request: Any) -> object:
         if type(request) not in self.handlers:

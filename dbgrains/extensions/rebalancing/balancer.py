@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.config.cluster import ADAPTIVE_RATE
 from dbgrains.core.cluster.extensions import NodePlugin
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.membership.heartbeat import MemberState
 from dbgrains.errors import DbgrainsError
 from dbgrains.extensions.rebalancing.rules import (
@@ -267,7 +268,7 @@ class Balancer(NodePlugin):
             not cell.has_dependents
             and (may_restart_timers or not cell._has_timers)
             and kind.may_move(getattr(cell.actor, "grain", None))
-            and not any(pins(cell.id) for pins in self._node.cluster._hooks.pinned)
+            and not any(pins(cell.id) for pins in internals(self._node.cluster).hooks.pinned)
         )
 
     def _report_balanced(self, hosted: HostedKind, uneven: UnevenKind, counts: Mapping[str, int]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from dbgrains.core.cluster.extensions import NodePlugin
+from dbgrains.core.cluster.internals import internals
 from dbgrains.extensions.versioning.contract_check import ContractCheck
 from dbgrains.extensions.versioning.version_moves import VersionMoves
 
@@ -15,7 +16,7 @@ if TYPE_CHECKING:
 
 class Versioning(NodePlugin):
     def __init__(self, node: Node) -> None:
-        self.contracts = ContractCheck(node, node.cluster._contracts.by_kind.values)
+        self.contracts = ContractCheck(node, internals(node.cluster).contracts.by_kind.values)
         self._moves = VersionMoves(node)
 
     def start(self, dispatcher: Dispatcher) -> None:

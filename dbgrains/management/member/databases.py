@@ -12,6 +12,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.cluster.extensions import Slot
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.errors import DbgrainsError
 from dbgrains.interfaces.capabilities import storage_of
@@ -39,7 +40,7 @@ log = get_logger(__name__)
 def install_database_health(cluster: CoreCluster) -> None:
     health = DatabaseHealth(cluster)
     DATABASES.fill(cluster, health)
-    cluster._hooks.on_close.append(health.close)
+    internals(cluster).hooks.on_close.append(health.close)
 
 
 class DatabaseHealth:

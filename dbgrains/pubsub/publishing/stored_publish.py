@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from dbgrains.core.cluster.internals import internals
 from dbgrains.model.headers import UNSURE_HEADER
 from dbgrains.pubsub.messages import CONTROL_MESSAGES, TOPIC_KIND, Content, Publish, not_publishable
 from dbgrains.pubsub.publishing.publisher import Publisher
@@ -27,21 +28,32 @@ def stored_message(cluster: CoreCluster, topic: str, message: object) -> bytes:
     publisher: Publisher = PUBSUB.require(cluster).publisher(cluster)
     if isinstance(message, CONTROL_MESSAGES):
         raise not_publishable(message)
-    payload = cluster._serializers.encode(message)
+    payload = internals(cluster).serializers.encode(message)
     publisher.content(topic, [message], [payload])  # checks the size
     return msgspec.msgpack.encode(payload)
 
 
-async def publish_stored(
-    runtime: TopicRuntime, topic: str, stored: bytes, *, headers: Headers, timeout_s: float, search_s: float | None
-) -> None:
-    """See `PublishJob`. A member forwards the bytes, so it need not have the class of the message."""
-    cluster = runtime.cluster
-    wire, data = msgspec.msgpack.decode(stored, type=tuple[str, bytes])
-    if runtime.serializers is None:
-        content = Content([cluster._serializers.decoder(wire)(data)], None)
-    else:
-        content = Content(None, [(wire, data)])
-    if search_s is not None and runtime.keep_s(topic) is not None:
-        headers = {**headers, UNSURE_HEADER: str(timeout_s + search_s)}  # the topic counts back from the deadline
-    await cluster._send_request(topic, TOPIC_KIND, Publish(content, wait_delivered=False), timeout_s, headers)
+class StoredPublisher:
+    """Implements `JobPublisher`."""
+
+    def __init__(self, runtime: TopicRuntime) -> None:
+        self._runtime = runtime
+
+    def is_persistent(self, topic: str) -> bool:
+        return self._runtime.keep_s(topic) is not None
+
+    async def publish(
+        self, topic: str, stored: bytes, *, headers: Headers, timeout_s: float, search_s: float | None
+    ) -> None:
+        """A member forwards the bytes, so it need not have the class of the message."""
+        cluster = self._runtime.cluster
+        wire, data = msgspec.msgpack.decode(stored, type=tuple[str, bytes])
+        if self._runtime.serializers is None:
+            content = Content([internals(cluster).serializers.decoder(wire)(data)], None)
+        else:
+            content = Content(None, [(wire, data)])
+        if search_s is not None and self.is_persistent(topic):
+            headers = {**headers, UNSURE_HEADER: str(timeout_s + search_s)}  # the topic counts back from the deadline
+        await internals(cluster).send_request(
+            topic, TOPIC_KIND, Publish(content, wait_delivered=False), timeout_s, headers
+        )

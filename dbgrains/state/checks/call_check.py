@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.methods.call_checks import CallChecks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, method_turn
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.method import GrainMethod
 from dbgrains.core.grains.reentrancy import TurnMode
@@ -47,7 +48,7 @@ class CallCheck:
 
     def __enter__(self) -> None:
         for value in self._session.values:
-            if self._context.system._is_development or value.stored_size <= VALUE_BYTES_MAX:
+            if internals(self._context.system.cluster).is_development or value.stored_size <= VALUE_BYTES_MAX:
                 self._snapshots[value] = value.snapshot(value.current)
                 held = value.used_outside_methods
                 if held is not NO_OBJECT and held is not value.current and value.draft is None and is_mutable(held):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.core.cluster.internals import internals
 from dbgrains.state.checks.mutation_watch import MutationWatch
 
 if TYPE_CHECKING:
@@ -15,7 +16,7 @@ class CallRecord:
     def __init__(self, context: GrainCell) -> None:
         self.context: GrainCell | None = context
         """None once the call has ended. Its tasks may outlive it."""
-        self.reads = MutationWatch(is_thorough=context.system._is_development)
+        self.reads = MutationWatch(is_thorough=internals(context.system.cluster).is_development)
         self.has_written = False
         self.call_before_rollback = ""
         """A call or publish that a transaction made before it was rolled back."""

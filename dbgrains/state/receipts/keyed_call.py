@@ -24,6 +24,7 @@ from dbgrains.core.activation.idempotency.keyed_run import Digest, Stored, keyed
 from dbgrains.core.activation.turns.effects import Operation, has_effects
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, responsible_turns
 from dbgrains.core.cluster.extensions import core_cluster
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.idempotency_key import KEEP_MAX_S, TRAVEL_TIME_MAX_S, requested_retention_s
 from dbgrains.core.grains.method import GrainMethod, InvalidValue
 from dbgrains.core.grains.reentrancy import TurnMode
@@ -220,7 +221,9 @@ class KeyReceipt(Receipt):
         """
         try:
             if self._method is None:  # `on_receive` declares no result type, so its reply is encoded as a message
-                reply = msgspec.msgpack.encode(core_cluster(self._turn.cell.system)._serializers.encode(result))
+                reply = msgspec.msgpack.encode(
+                    internals(core_cluster(self._turn.cell.system)).serializers.encode(result)
+                )
             elif self._method.result is None:
                 return None
             else:
@@ -232,7 +235,7 @@ class KeyReceipt(Receipt):
     def _decoded(self, reply: bytes) -> object:
         if self._method is None:
             wire_type, payload = msgspec.msgpack.decode(reply, type=tuple[str, bytes])
-            return core_cluster(self._turn.cell.system)._serializers.decoder(wire_type)(payload)
+            return internals(core_cluster(self._turn.cell.system)).serializers.decoder(wire_type)(payload)
         if (codec := self._method.result) is None:
             return None
         result = codec.unpack(reply)

@@ -18,6 +18,7 @@ import contextlib
 import pytest
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import (
     ConnectionLostError,
     FencedError,
@@ -214,7 +215,7 @@ class IdentityLookupConformance(LookupChanges):
     ) -> None:
         await cluster.client.request("1", "user", Add(), PATIENCE_S)
         await cluster.client.request("1", "user", Add(), PATIENCE_S)
-        assert cluster.client._pid_cache_statistics.size == 1
+        assert internals(cluster.client).pid_cache_statistics.size == 1
         owner = cluster.owner_of("1", "user")
 
         await cluster.client.request("1", "user", Goodbye(), PATIENCE_S)
@@ -222,7 +223,7 @@ class IdentityLookupConformance(LookupChanges):
 
         assert await cluster.client.request("1", "user", Add(), PATIENCE_S) == 1
         assert cluster.owner_of("1", "user") is owner
-        assert cluster.client._pid_cache_statistics.forgotten == 0
+        assert internals(cluster.client).pid_cache_statistics.forgotten == 0
         assert witness.starts_of("user", "1") == 2
 
     async def test_each_activation_has_a_larger_token(self, cluster: ClusterFixture) -> None:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import Outcome, RequestError
 from dbgrains.testing.simulation.table import States
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
@@ -185,7 +186,7 @@ class Watcher:
         cluster = self._watched.get(process)
         if cluster is None:
             return
-        node = cluster._node
+        node = internals(cluster).node
         known = self._open[process]
         if not known and (node is None or not node.activator.count):
             return

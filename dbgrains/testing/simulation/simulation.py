@@ -30,6 +30,7 @@ from dbgrains.backends.memory.database import MemoryShard
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.config import ActorSystemConfig, ClusterConfig, LeaseConfig, RemoteConfig, check_function
 from dbgrains.config.durations import in_seconds
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.kind import HasClusterKind
@@ -254,7 +255,6 @@ class _Participant:
             self.process.clock,
             draw_ulid=self._draw_ulid,
         )
-        self.system._is_development = True
         self.cluster = Cluster(
             name=NAME,
             provider=sim.registry.provider(self.process),
@@ -268,6 +268,7 @@ class _Participant:
             system=self.system,
         )
         """The real `Cluster` that runs in `process`."""
+        internals(self.cluster).is_development = True
 
     @property
     def id(self) -> str:
@@ -320,7 +321,7 @@ class SimulatedMember(_Participant):
 
     def active(self, kind: str) -> dict[str, Any]:
         """Return this member's activations of a kind, by identity."""
-        node = self.cluster._node
+        node = internals(self.cluster).node
         hosted = None if node is None else node.activator.kinds.get(kind)
         return {} if hosted is None else hosted.active
 

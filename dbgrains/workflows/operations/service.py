@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.config import Action
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.search import Page
 from dbgrains.errors import ClusterStateError, DbgrainsError, GrainError, StorageUnavailableError
 from dbgrains.extensions.json_api.host_service import HOST_SERVICE, HostService
@@ -141,7 +142,7 @@ class RunService:
 
 
 def host_service(cluster: CoreCluster) -> HostService:
-    service = cluster._hooks.services[HOST_SERVICE]
+    service = internals(cluster).hooks.services[HOST_SERVICE]
     assert isinstance(service, HostService)
     return service
 

@@ -8,13 +8,15 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.core.cluster.internals import internals
+from dbgrains.core.cluster.slots import RUN_STARTER
 from dbgrains.core.grains.contract import WorkflowDeclaration
 from dbgrains.core.grains.kind import ClusterKind, GrainKind
 from dbgrains.errors import ActivationFailedError, DbgrainsError, GrainError
 from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.logger import get_logger
 from dbgrains.management.client.shared_response import SharedResponse
-from dbgrains.reminders.slot import REMINDERS
+from dbgrains.reminders.slot import REMINDERS, RUN_JOBS
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.util.tasks import TaskSet
@@ -33,7 +35,12 @@ from dbgrains.workflows.runs.run_grain import run_class
 from dbgrains.workflows.starting import start_run
 
 if TYPE_CHECKING:
+    from dbgrains.actor.process import Headers
     from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.core.grains.method import CallMessage, GrainMethod
+    from dbgrains.model.identity import ClusterIdentity
+    from dbgrains.reminders.messages import CallReminded
+    from dbgrains.reminders.rules import Expiry
 
 CHECK_S: Final = IDLE_S / 3
 LEAVING_CHECK_S: Final = 0.05
@@ -60,9 +67,9 @@ class Workflows:
         if not cluster.is_client:
             REMINDERS.require(cluster)
         register_messages(cluster)
-        cluster._hooks.start_run = partial(start_run, cluster)
-        cluster._hooks.start_run_of_job = partial(start_run_of_job, cluster)
-        cluster._hooks.delete_expired_run = partial(delete_expired_run, cluster)
+        access = _RunAccess(cluster)
+        RUN_STARTER.fill(cluster, access)
+        RUN_JOBS.fill(cluster, access)
         self.hosts = dict(_hosts_in(cluster, self._limits))
         runs = [
             run_class(name).kind(partial(run_class(name), host), idle_timeout_s=IDLE_S)
@@ -111,6 +118,24 @@ class Workflows:
             self._limits.has_waiting_grain = False
 
 
+class _RunAccess:
+    """Implements `RunStarter` and `RunJobs`."""
+
+    def __init__(self, cluster: CoreCluster) -> None:
+        self._cluster = cluster
+
+    async def start_run(
+        self, identity: str, message: CallMessage, *, key: str, timeout_s: float, headers: Headers | None
+    ) -> str:
+        return await start_run(self._cluster, identity, message, key=key, timeout_s=timeout_s, headers=headers)
+
+    async def start_run_of_job(self, request: CallReminded, workflow: GrainMethod) -> None:
+        await start_run_of_job(self._cluster, request, workflow)
+
+    async def delete_expired_run(self, run: ClusterIdentity, expiry: Expiry) -> bool:
+        return await delete_expired_run(self._cluster, run, expiry)
+
+
 async def _count(cluster: CoreCluster, workflow: str) -> dict[str, Counts]:
     """The cluster's runs of a workflow. The first workflow also reports those that have no host."""
     unhosted = await unhosted_workflows(cluster, workflow) if workflow_names(cluster)[:1] == [workflow] else {}
@@ -119,9 +144,9 @@ async def _count(cluster: CoreCluster, workflow: str) -> dict[str, Counts]:
 
 def _write_watch(cluster: CoreCluster, workflow: str) -> WriteWatch | None:
     """None on a production member, which must not pay for a profile function."""
-    system = cluster.system
-    if system._is_development or isinstance(declared_state_store(cluster), MemoryStateStore):
-        return WriteWatch(system.summary, workflow, is_development=system._is_development)
+    is_development = internals(cluster).is_development
+    if is_development or isinstance(declared_state_store(cluster), MemoryStateStore):
+        return WriteWatch(cluster.system.summary, workflow, is_development=is_development)
     return None
 
 

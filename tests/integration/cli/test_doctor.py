@@ -11,6 +11,7 @@ import pytest
 from dbgrains import Cluster, Grain, PartitionIdentityLookup, RedisProvider, RemoteConfig
 from dbgrains.cli.doctor.members import examine_members
 from dbgrains.cli.observer import Address
+from dbgrains.core.cluster.internals import internals
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 
 
@@ -36,7 +37,7 @@ def member_on(server: RedisServer, **remote: Any) -> Cluster:
 async def test_dead_member_is_reported_as_dead(server: RedisServer):
     member = member_on(server)
     await member.start_member()
-    await member._abandon()
+    await internals(member).abandon()
 
     [found] = await examine_members(Address(cluster="shop", redis_url=server.url))
 

@@ -12,6 +12,7 @@ import pytest
 from dbgrains import Cluster, ClusterIdentity, ClusterKind, Props
 from dbgrains.config import TopicsConfig
 from dbgrains.core.activation.activation import GrainCell
+from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import RequestError, StorageUnavailableError
 from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.pubsub.publishing.publisher import WaitFor
@@ -251,7 +252,7 @@ async def test_vanished_client_backlog_is_reported(guarantee: Guarantee):
 
         cluster.clients.remove(client)
         cluster._parts[client].cut_off()
-        await client._abandon()
+        await internals(client).abandon()
         result = await publisher.publish("news", Chat("missed"), wait_for="delivered", timeout=30.0)
 
         assert result.failed == 1

@@ -12,6 +12,7 @@ import pytest
 from dbgrains import Cluster, ClusterIdentity, ClusterKind, ClusterState, Props
 from dbgrains.actor.messages import Started, Stopping
 from dbgrains.config import BatchingProducerConfig, ClusterConfig, RemoteConfig, TopicsConfig
+from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import Outcome, RequestError, StorageUnavailableError
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.management.client.inspector import Inspector
@@ -438,7 +439,7 @@ async def test_vanished_client_is_unsubscribed():
 
         cluster.clients.remove(client)
         cluster._parts[client].cut_off()
-        await client._abandon()
+        await internals(client).abandon()
 
         async def gone() -> bool:
             return (await publisher.publish("news", Chat("y"))).subscribers == 0

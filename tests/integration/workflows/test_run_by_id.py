@@ -17,6 +17,7 @@ from dbgrains import (
     workflow,
 )
 from dbgrains.asgi import http_status
+from dbgrains.core.cluster.internals import internals
 from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.workflows.operations.history import read_history
 from tests.support.waiting import until
@@ -67,12 +68,12 @@ def test_malformed_id_is_a_bad_request(run_id):
 async def test_made_up_workflow_defines_no_class(send, request):
     run_id = f"order.{request.node.callspec.id}_by_eve/17/a"
     async with Cluster("shop", kinds=[Order]) as cluster:
-        known = set(cluster._contracts.by_kind)
+        known = set(internals(cluster).contracts.by_kind)
 
         with pytest.raises(NoMemberForKindError, match="_by_eve"):
             await send(cluster.workflow(run_id))
 
-        assert set(cluster._contracts.by_kind) == known
+        assert set(internals(cluster).contracts.by_kind) == known
 
 
 async def test_id_never_reaches_an_ordinary_grain(redis_url):

@@ -9,7 +9,7 @@ import pytest
 
 from dbgrains import Reminders, StorageUnavailableError, WorkflowRun
 from dbgrains.pubsub.message_log import MemoryMessageLog
-from dbgrains.pubsub.publishing.stored_publish import publish_stored
+from dbgrains.pubsub.publishing.stored_publish import StoredPublisher
 from dbgrains.state.receipts.keyed_call import KeyReceipt
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
@@ -53,8 +53,8 @@ async def do_nothing(*_, **__):
     pass
 
 
-async def publish_without_a_key(*arguments, **options):
-    await publish_stored(*arguments, **options | {"headers": {}, "search_s": None})
+async def publish_without_a_key(*arguments, publish=StoredPublisher.publish, **options):
+    await publish(*arguments, **options | {"headers": {}, "search_s": None})
 
 
 ABLATIONS = {
@@ -70,8 +70,12 @@ ABLATIONS = {
     ),
     "compensation": ("WorkflowRun.cancel", WorkflowRun.terminate, {"saga neither completed nor compensated"}),
     "signals": ("WorkflowRun.signal", do_nothing, {"saga not finished"}),
-    "publish jobs": ("pubsub.topics.publish_stored", do_nothing, {"missing in the ledger"}),
-    "deduplication of publishes": ("pubsub.topics.publish_stored", publish_without_a_key, {"surplus in the ledger"}),
+    "publish jobs": ("pubsub.topics.StoredPublisher.publish", do_nothing, {"missing in the ledger"}),
+    "deduplication of publishes": (
+        "pubsub.topics.StoredPublisher.publish",
+        publish_without_a_key,
+        {"surplus in the ledger"},
+    ),
     "deduplication of messages": (
         "state.receipts.message_dedup.MessageReceipt.find",
         do_nothing,

@@ -37,6 +37,7 @@ from dbgrains import (
     StorageUnavailableError,
 )
 from dbgrains.asgi import cluster_lifespan, grain, health_app, http_headers, http_status, shutdown
+from dbgrains.core.cluster.internals import internals
 from tests.support.waiting import until
 from tests.unit.asgi.tally import Tally, TallyActor, TallyClient
 
@@ -280,7 +281,7 @@ class TestLameDuck:
     async def test_operator_stops_server_before_cluster(self, heard: list[int]):
         cluster = new_cluster()
         async with running(application(cluster, lame_duck_s=0.1)):
-            cluster._lifecycle.leave_by_command("an operator asked for it")
+            internals(cluster).lifecycle.leave_by_command("an operator asked for it")
             await until(lambda: heard == [signal.SIGTERM])
 
             assert cluster.state is ClusterState.RUNNING
@@ -292,7 +293,7 @@ class TestLameDuck:
         config = ClusterConfig(shutdown_timeout_s=0.1)
         cluster = Cluster(name="web", lookup=SingleNodeIdentityLookup(), config=config)
         async with running(application(cluster)):
-            cluster._lifecycle.leave_by_command("an operator asked for it")
+            internals(cluster).lifecycle.leave_by_command("an operator asked for it")
 
             await until(lambda: cluster.state is ClusterState.STOPPED)
         assert heard == [signal.SIGTERM]

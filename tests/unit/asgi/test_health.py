@@ -10,6 +10,7 @@ import pytest
 
 from dbgrains import Cluster, ClusterConfig, SingleNodeIdentityLookup
 from dbgrains.asgi import health_app
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import LeaveHandler
 
 OK = {"loop": "ok", "cluster": "ok"}
@@ -90,8 +91,8 @@ async def test_self_stopped_cluster_is_not_alive(probed: ProbedMember):
 
 async def test_member_removed_by_operator_is_not_alive(probed: ProbedMember):
     await probed.cluster.start_member()
-    probed.cluster._lifecycle.leave_handler = LeaveHandler(begin=lambda: None, within_s=60.0)
-    probed.cluster._lifecycle.leave_by_command("an operator asked for it")
+    internals(probed.cluster).lifecycle.leave_handler = LeaveHandler(begin=lambda: None, within_s=60.0)
+    internals(probed.cluster).lifecycle.leave_by_command("an operator asked for it")
     await probed.cluster.shutdown()
 
     assert await probed.probe("livez") == (503, {"loop": "ok", "cluster": "it has left, an operator asked for it"})

@@ -16,6 +16,7 @@ from pydantic import SecretStr
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.grain import Grain
 from dbgrains.compat.atomic import atomic
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.grain import oneway, reentrant
 from dbgrains.errors import (
     ClusterNotRunningError,
@@ -455,7 +456,7 @@ async def test_results_are_deleted_after_job(workers: Cluster, monkeypatch: pyte
     await worker.begin("twice")
     await workers.reminders.pass_time(SECOND)
 
-    [record] = workers._own_states._records.values()
+    [record] = internals(workers).own_states._records.values()
     await until(lambda: not any(name.startswith(job_journal.PREFIX) for name in record.values))
     assert await worker.found() == [4, 4]
 
@@ -469,7 +470,7 @@ async def test_failed_jobs_do_not_block_pruning(workers: Cluster, monkeypatch: p
     await worker.begin("twice")
     await workers.reminders.pass_time(SECOND)
 
-    [record] = workers._own_states._records.values()
+    [record] = internals(workers).own_states._records.values()
     await until(lambda: len([name for name in record.values if name.startswith(job_journal.PREFIX)]) == 1)
     assert await worker.found() == [4, 4]
 

@@ -12,6 +12,7 @@ from uuid import UUID, uuid4
 import pytest
 
 from dbgrains import Outcome, StorageUnavailableError
+from dbgrains.core.cluster.internals import internals
 from dbgrains.management.client.reminders import describe_waiting_jobs
 from tests.unit.jobs.flow import DAY, HOUR, SEEN, Flow, approval, fail_once, in_task_group, see
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 @pytest.fixture
 def before_write(driver, monkeypatch):
     """Maps a journal key to a coroutine function that runs before its first write."""
-    hooks, store = {}, type(driver.cluster._own_states)
+    hooks, store = {}, type(internals(driver.cluster).own_states)
     write = store.write
 
     async def hooked(self, activation, version, changes):

@@ -21,6 +21,7 @@ from dbgrains import (
     atomic,
     transaction,
 )
+from dbgrains.core.cluster.internals import internals
 from dbgrains.jobs.steps import replay
 from dbgrains.reminders.messages import REMINDERS_ID, RetryReminder
 from dbgrains.serialization.exceptions.recorder import NESTED_MAX
@@ -170,7 +171,7 @@ async def test_changed_step_function_is_reported(driver, caplog):
 
 
 async def test_transaction_step_commits_with_result(driver, monkeypatch):
-    states, writes = driver.cluster._own_states, []
+    states, writes = internals(driver.cluster).own_states, []
     write = type(states).write
 
     async def recording(self, activation, version, changes):

@@ -7,6 +7,7 @@ import pytest
 
 from dbgrains import Cluster, ClusterConfig, ClusterState, Grain, State
 from dbgrains.asgi import cluster_lifespan
+from dbgrains.core.cluster.internals import internals
 from dbgrains.run import serve
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.util import signals
@@ -39,7 +40,7 @@ def store():
 def cluster(store):
     before = signal.getsignal(signal.SIGTERM)
     cluster = Cluster("site", kinds=[Page], config=ClusterConfig(shutdown_timeout_s=60))
-    cluster._own_states = store
+    internals(cluster).own_states = store
     yield cluster
     signal.signal(signal.SIGTERM, before)
 

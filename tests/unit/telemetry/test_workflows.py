@@ -7,6 +7,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.sdk.trace.sampling import ParentBasedTraceIdRatio
 
 from dbgrains import Cluster, Grain, workflow
+from dbgrains.core.cluster.internals import internals
 from dbgrains.telemetry.metrics import read
 from dbgrains.telemetry.request_context import RequestContext, current_request, request_values
 from dbgrains.telemetry.tracing import Tracing
@@ -30,7 +31,7 @@ async def test_replay_stays_in_one_trace(monkeypatch):
     cluster, spans = traced()
     async with cluster:
         run = await run_in(cluster, "waiting")
-        await until(lambda: not cluster._hosted_kinds["order.fulfil"].active, 60)
+        await until(lambda: not internals(cluster).hosted_kinds["order.fulfil"].active, 60)
         await run.signal("approval", "ada")
         await run.result()
 

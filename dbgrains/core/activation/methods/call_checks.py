@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager, aclosing, nullcontext
 from typing import Final, TypeVar
 
 from dbgrains.core.grains.context import GrainBase
+from dbgrains.core.grains.host import HostCluster
 
 T = TypeVar("T")
 
@@ -40,7 +41,8 @@ class CallChecks:
         states = grain.__dbgrains_states__
         check = None if states is None else states.check_call(grain, attribute)
         self._counts[key] += 1
-        if check is None or (self._counts[key] >= FIRST_CALLS and not grain.context.system._is_development):
+        cluster: HostCluster = grain.context.system.cluster
+        if check is None or (self._counts[key] >= FIRST_CALLS and not cluster._internals.is_development):
             self.finished.add(key)
         return nullcontext() if check is None else check
 

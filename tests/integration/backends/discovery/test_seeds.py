@@ -23,6 +23,7 @@ from dbgrains import (
 from dbgrains.backends.discovery import seeds
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.remote.events import EndpointRejected
 from dbgrains.remote.transport.dialing import Address
@@ -105,7 +106,7 @@ async def test_departed_members_can_reuse_address(machines: Machines):
 
     await three.shutdown()
     await until(lambda: agree(one, two, members=2))
-    await two._abandon()
+    await internals(two).abandon()
     await until(lambda: agree(one, members=1))
     again = await machines.start(1, 0, 1, 2)
 

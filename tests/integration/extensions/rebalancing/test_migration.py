@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from dbgrains import Cluster, Grain
+from dbgrains.core.cluster.internals import internals
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.support.waiting import until
 
@@ -56,10 +57,10 @@ async def test_senderless_message_is_not_lost():
     async with cluster_of(2, kinds=[Slow]) as cluster:
         await cluster.members[0].grain(Slow, "a").place()
         before = cluster.owner_of("a", "slow")
-        cell = before._hosted_kinds["slow"].active["a"]
+        cell = internals(before).hosted_kinds["slow"].active["a"]
 
         hand_over(cluster, "a")
         cell.post_user("a message")
 
-        await until(lambda: "a" in before._hosted_kinds["slow"].active)
+        await until(lambda: "a" in internals(before).hosted_kinds["slow"].active)
         assert not before.system.dead_letters.count

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from dbgrains import ConsistentHashIdentityLookup, HandshakeError, LeaseConfig, PartitionIdentityLookup, SeedProvider
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.testing.simulation.checkers import one_at_a_time
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation, simulated_config
@@ -224,7 +225,7 @@ def test_incompatible_seed_with_database_starts_then_stops(members: str, startin
         assert sim.now - began < 1
         await sim.until(lambda: misfit.cluster.state is ClusterState.STOPPED, 10)
 
-        assert "quarantine" in misfit.cluster._lifecycle.stop_description
+        assert "quarantine" in internals(misfit.cluster).lifecycle.stop_description
         assert [one.id for one in others if one.is_running] == ids
 
     with quiet():

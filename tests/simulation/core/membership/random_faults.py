@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from dbgrains.core.cluster.internals import internals
 from dbgrains.testing.simulation.checkers import Checker
 from dbgrains.testing.simulation.history import History, Violation
 from dbgrains.testing.simulation.simulation import Simulation
@@ -53,7 +54,7 @@ def with_the_list_in_redis(seed: int) -> Storm:
 
 def none_was_lost(sim: Simulation) -> Checker:
     """No process had to rejoin."""
-    again = [member.id for member in sim.members if member.cluster._lifecycle._losses]
+    again = [member.id for member in sim.members if internals(member.cluster).lifecycle._losses]
 
     def check(history: History) -> Iterable[Violation]:
         if again:

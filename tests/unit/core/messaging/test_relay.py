@@ -12,6 +12,7 @@ from dbgrains import ClusterConfig, ClusterKind, Props, idempotent
 from dbgrains import Grain as TypedGrain
 from dbgrains.actor.future import Future
 from dbgrains.api.cluster import Cluster
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.core.messaging.relay import relay_name
 from dbgrains.errors import MessageError, NotHereError, Outcome, RequestError, UnknownMessageTypeError
@@ -66,9 +67,9 @@ async def test_partitioned_grain_is_called_via_relay(lookup: type[IdentityLookup
         site.cut(caller, home)
 
         assert await caller.request("1", "near", Add(1), 5.0, idempotency_key="first") == 2
-        hits = caller._pid_cache_statistics.hits
+        hits = internals(caller).pid_cache_statistics.hits
         assert await caller.request("1", "near", Add(1), 5.0) == 3
-        assert caller._pid_cache_statistics.hits == hits + 1  # the route is cached
+        assert internals(caller).pid_cache_statistics.hits == hits + 1  # the route is cached
 
         site.heal(caller, home)
         relay = next(member for member in cluster.members if member not in (caller, home))

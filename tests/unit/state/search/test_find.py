@@ -14,6 +14,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterStateError, ConfigError, DbgrainsError, DbIdentityLookup, Grain, State, SyncCluster
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.core.cluster.internals import internals
 from dbgrains.interfaces.state_index import IndexedStore, PagedIndexStore
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.state.search import finder
@@ -144,7 +145,7 @@ class ChatInMillis(Grain, kind="chat", listed=True):
 
 def member_on(store: MemoryStateStore, cls: type[Grain]) -> Cluster:
     cluster = Cluster("chats", kinds=[cls])
-    cluster._own_states = store
+    internals(cluster).own_states = store
     return cluster
 
 

@@ -28,6 +28,7 @@ from dbgrains import (
     SyncCluster,
 )
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.core.cluster.internals import internals
 from dbgrains.interfaces.state_index import END_OF_VALUE
 from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
@@ -348,10 +349,10 @@ async def test_unexpected_error_leaves_build_incomplete(monkeypatch: pytest.Monk
 
     async with Cluster("orders", lookup=SingleNodeIdentityLookup(), kinds=[EarlierOrder]) as cluster:
         await cluster.grain(EarlierOrder, "a").fill("paid", None)
-        store = cluster._own_states
+        store = internals(cluster).own_states
     monkeypatch.setattr(MemoryStateStore, "add_to_indexes", fail)
     later = Cluster("orders", lookup=SingleNodeIdentityLookup(), kinds=[Order])
-    later._own_states = store
+    internals(later).own_states = store
     async with later:
         progress = await add_to_indexes(later, AddToIndexes("order"))
         await until(lambda: not progress.is_running)

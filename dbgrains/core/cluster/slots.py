@@ -1,0 +1,53 @@
+"""What jobs, topics and workflows offer to the layers that cannot import them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Protocol
+
+from dbgrains.core.cluster.extensions import Slot
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from dbgrains.actor.process import Headers
+    from dbgrains.core.activation.turns.turn import Turn
+    from dbgrains.core.grains.context import GrainBase
+    from dbgrains.core.grains.method import CallMessage
+
+
+class JobTracker(Protocol):
+    def run_attempt(self, grain: GrainBase, turn: Turn, attempt: Callable[[], Awaitable[object]]) -> Awaitable[object]:
+        """Run one attempt of a job, in the job's turn."""
+        ...
+
+    async def ended_jobs(self, headers: Sequence[str]) -> set[str]:
+        """Take values of `PUBLISHER_HEADER`, and return those whose jobs are no longer stored."""
+        ...
+
+
+class JobPublisher(Protocol):
+    """Runs the jobs that `outbox.publish` has stored."""
+
+    async def publish(
+        self, topic: str, stored: bytes, *, headers: Headers, timeout_s: float, search_s: float | None
+    ) -> None:
+        """Publish a stored message, unless an attempt in the last `search_s` has done so. None in the first attempt."""
+
+    def is_persistent(self, topic: str) -> bool:
+        """Such a topic deduplicates the attempts of a job."""
+        ...
+
+
+class RunStarter(Protocol):
+    """For reminders and JSON calls, which have no grain reference."""
+
+    async def start_run(
+        self, identity: str, message: CallMessage, *, key: str, timeout_s: float, headers: Headers | None
+    ) -> str:
+        """Start the run with this key unless it exists, and return its id. `message` calls a workflow's method."""
+        ...
+
+
+JOB_TRACKER: Final[Slot[JobTracker]] = Slot("reminders")
+JOB_PUBLISHER: Final[Slot[JobPublisher]] = Slot("topics")
+RUN_STARTER: Final[Slot[RunStarter]] = Slot("workflows", "add a class with a @workflow method to its kinds")
