@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import string
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
 
 from dbgrains.asgi.event_stream import EventStream
@@ -24,12 +24,12 @@ _UNESCAPED: Final = string.punctuation.replace("%", "")
 log = get_logger(__name__)
 
 
-async def stream_event(method: JsonMethod, item: Any) -> bytes:
+async def stream_event(method: JsonMethod, item: object) -> bytes:
     """Encode an item of a grain's stream. The method's annotation determines which fields are hidden."""
     return _data_line(await write_response(method, item))
 
 
-async def value_event(value: Any) -> bytes:
+async def value_event(value: object) -> bytes:
     return _data_line(to_json(value))
 
 

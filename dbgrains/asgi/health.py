@@ -168,7 +168,7 @@ def _reached_members(cluster: Cluster) -> str:
     return f"it has reached none of the {len(others)} other members since it joined"
 
 
-async def _respond(scope: Scope, send: Send, status: HTTPStatus, body: Mapping[str, Any]) -> None:
+async def _respond(scope: Scope, send: Send, status: HTTPStatus, body: Mapping[str, object]) -> None:
     headers = [(b"content-type", b"application/json")]
     if status is HTTPStatus.METHOD_NOT_ALLOWED:
         headers.append((b"allow", b"GET, HEAD"))

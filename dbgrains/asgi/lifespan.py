@@ -42,7 +42,7 @@ def cluster_lifespan(cluster: Cluster | Callable[[], Cluster], *, lame_duck_s: f
         check_positive("lame_duck_s", delay_s, maximum=3600)
 
     @asynccontextmanager
-    async def lifespan(_: Any) -> AsyncIterator[Mapping[str, Any]]:
+    async def lifespan(_: object) -> AsyncIterator[Mapping[str, Any]]:
         made = cluster if isinstance(cluster, Cluster) else cluster()
         if not isinstance(made, Cluster):
             raise ConfigError(f"cluster_lifespan: its function returned {described(made)}; expected a Cluster")

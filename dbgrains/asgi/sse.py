@@ -82,13 +82,13 @@ def sse_response(
 
 
 def _item_events(
-    items: AsyncIterator[Any], closing: OneTimeEvent, fields: dict[str, Callable[[Any], object] | None]
+    items: AsyncIterator[object], closing: OneTimeEvent, fields: dict[str, Callable[[Any], object] | None]
 ) -> EventStream:
     data_of = value_event
     if isinstance(items, StreamReader):
         data_of = partial(stream_event, _json_method(items.for_web().method))
 
-    async def event_of(item: Any) -> bytes:
+    async def event_of(item: object) -> bytes:
         lines = [field_line(name, value_of(item)) for name, value_of in fields.items() if value_of is not None]
         return b"".join(lines) + await data_of(item)
 

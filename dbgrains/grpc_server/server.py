@@ -72,7 +72,7 @@ class GrpcServer:
         config: GrpcServerConfig | None = None,
         *,
         authenticate: Authenticate | None = None,
-        interceptors: Sequence[Any] = (),
+        interceptors: Sequence[object] = (),
     ) -> None:
         self.config = (
             GrpcServerConfig() if config is None else check_settings("GrpcServer: config", config, GrpcServerConfig)

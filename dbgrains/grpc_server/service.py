@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from importlib import import_module
 from typing import Any, Final, NamedTuple
 
+from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
@@ -56,12 +57,12 @@ def services_of(given: Iterable[object]) -> tuple[ServedService, ...]:
     return services
 
 
-def descriptions(files: Iterable[Any]) -> DescriptorPool:
+def descriptions(files: Iterable[FileDescriptor]) -> DescriptorPool:
     """Return a descriptor pool with only these files and their imports."""
     pool = DescriptorPool()
     added: set[str] = set()
 
-    def add(file: Any) -> None:
+    def add(file: FileDescriptor) -> None:
         if file.name not in added:
             added.add(file.name)
             for imported in file.dependencies:
@@ -73,7 +74,7 @@ def descriptions(files: Iterable[Any]) -> DescriptorPool:
     return pool
 
 
-def _actor_of(given: Any) -> type[ServiceActor]:
+def _actor_of(given: object) -> type[ServiceActor]:
     if isinstance(given, type) and issubclass(given, ServiceActor) and hasattr(given, "CONTRACT"):
         return given
     if isinstance(given, type) and issubclass(given, ServiceBase) and hasattr(given, "_actor"):

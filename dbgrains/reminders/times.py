@@ -20,7 +20,7 @@ TIMESTAMP_MIN: Final = 1_000_000_000
 """The smallest number that counts as a Unix timestamp: the year 2001, or a delay of 31 years."""
 
 
-def checked_period(every: Any, what: str) -> int:
+def checked_period(every: object, what: str) -> int:
     if as_timedelta(every, what, "every") < PERIOD_MIN:
         raise ConfigError(
             f"{what}: every is {every}; expected at least {PERIOD_MIN}. For shorter intervals, use self.context.timers"
@@ -51,7 +51,7 @@ def checked_timeout_us(timeout: float | timedelta, what: str, name: str = "timeo
     return round(duration.total_seconds() * SECOND_US)
 
 
-def checked_timestamp(name: str, moment: Any, zone: str | None, what: str) -> int:
+def checked_timestamp(name: str, moment: object, zone: str | None, what: str) -> int:
     """Microseconds since 1970. A naive datetime is interpreted in `zone`."""
     if not isinstance(moment, datetime):
         raise ConfigError(f"{what}: {name} is {moment!r:.80}; expected a datetime with a time zone")

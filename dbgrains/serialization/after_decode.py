@@ -45,7 +45,7 @@ class _Pass:
     def applies_to(self, node: Node) -> bool:
         raise NotImplementedError
 
-    def step_for(self, node: Any) -> Step:
+    def step_for(self, node: object) -> Step:
         """The step for a node to which the pass applies. It runs after the steps for the node's parts."""
         raise NotImplementedError
 
@@ -77,7 +77,7 @@ class _Pass:
         if isinstance(node, Union):
             by_member: dict[Node | None, Step | None] = dict(zip(node.members, steps, strict=True))
 
-            def visit_member(value: Any) -> Any:
+            def visit_member(value: object) -> Any:
                 step = by_member.get(node.member_of(value))
                 return step(value) if step else value
 
@@ -111,7 +111,7 @@ def _visit_items(value: Any, steps: list[Step | None], path: str = "[{}]", creat
     return rebuild(items)
 
 
-def _visit_entries(value: Any, key_step: Step | None, item_step: Step | None) -> Any:
+def _visit_entries(value: Any, key_step: Step | None, item_step: Step | None) -> object:
     keys, items = value.keys(), value.values()
     new_keys = _visit_items(keys, [key_step] * len(value), path="[...]", create=list)
     new_items = _visit_items(items, [item_step] * len(value), path="[...]", create=list)
@@ -123,7 +123,7 @@ def _visit_entries(value: Any, key_step: Step | None, item_step: Step | None) ->
 def _visit_fields(node: Record, steps: list[tuple[str, Step]]) -> Step:
     get: Any = dict.get if node.is_dict else getattr
 
-    def visit(value: Any) -> Any:
+    def visit(value: object) -> Any:
         for name, step in steps:
             try:
                 old = get(value, name, ABSENT)
@@ -139,7 +139,7 @@ def _visit_fields(node: Record, steps: list[tuple[str, Step]]) -> Step:
     return visit
 
 
-def with_field(value: Any, name: str, part: Any) -> Any:
+def with_field(value: object, name: str, part: object) -> Any:
     """Set a field, even of a frozen object. Returns the object, or a copy of a NamedTuple."""
     if isinstance(value, tuple):
         return value._replace(**{name: part})  # type: ignore[attr-defined]
@@ -170,7 +170,7 @@ class _Constraints(_Pass):
     def step_for(self, node: Any) -> Step:
         validate = _validator(node.inner.annotation, [one for one in node.metadata if _is_constraint(one)])
 
-        def check(value: Any) -> Any:
+        def check(value: object) -> Any:
             try:
                 return validate(value)
             except (ValueError, TypeError) as error:  # TypeError if the value cannot be compared with a limit
@@ -207,7 +207,7 @@ class _Enforce(_Constraints):
 class _Warn(_Constraints):
     """Logs the first violation, and changes no value."""
 
-    def __init__(self, owner: Any) -> None:
+    def __init__(self, owner: object) -> None:
         super().__init__()
         self._owner = owner
 
@@ -235,7 +235,7 @@ def _is_constraint(metadata: Any) -> bool:
     )
 
 
-def _validator(annotation: Any, constraints: list[Any]) -> Any:
+def _validator(annotation: object, constraints: list[Any]) -> Any:
     try:
         from pydantic.errors import PydanticSchemaGenerationError
     except ImportError:
@@ -248,7 +248,7 @@ def _validator(annotation: Any, constraints: list[Any]) -> Any:
         raise UncheckedConstraintError(f"{constraints} cannot be checked: {summary_of(error)}") from error
 
 
-def _outermost(annotation: Any) -> Any:
+def _outermost(annotation: object) -> object:
     """`annotation` without its type arguments and inner constraints, which have their own steps."""
     annotation = hints.meaning(annotation)
     origin = typing.get_origin(annotation)
@@ -311,7 +311,7 @@ class _FillDefaults(_Pass):
         return fill
 
 
-def _class_defaults(cls: Any) -> dict[str, Any]:
+def _class_defaults(cls: type) -> dict[str, Any]:
     if not dataclasses.is_dataclass(cls) or not cls.__dictoffset__:  # type: ignore[union-attr]
         return {}
     defaults = {field.name: field.default for field in dataclasses.fields(cls)}

@@ -21,12 +21,12 @@ def is_typed_dict(cls: Any) -> bool:
     return isinstance(cls, type) and issubclass(cls, dict) and hasattr(cls, "__total__")
 
 
-def is_alias(annotation: Any) -> bool:
+def is_alias(annotation: object) -> bool:
     """True for the alias of a `type` statement, or a `TypeAliasType` from `typing_extensions`."""
     return type(annotation).__name__ == "TypeAliasType"
 
 
-def name_of(annotation: Any) -> str:
+def name_of(annotation: object) -> str:
     """The name of a class, or any other annotation as a string."""
     return annotation.__qualname__ if isinstance(annotation, type) else str(annotation)
 
@@ -80,7 +80,7 @@ def filled(annotation: Any, given: Mapping[Any, Any]) -> Any:
     return with_parts(annotation, lambda part: filled(part, given))
 
 
-def with_parts(annotation: Any, change: Callable[[Any], Any]) -> Any:
+def with_parts(annotation: object, change: Callable[[Any], Any]) -> Any:
     """Apply `change` to each type argument of `annotation`."""
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin in (None, typing.Literal, Callable):
@@ -110,12 +110,12 @@ def named_by(annotation: Any) -> Any:
     return origin.__value__[arguments]  # `*Ts` and `**P` do not pair up with single arguments, so `typing` does it
 
 
-def meaning(annotation: Any) -> Any:
+def meaning(annotation: object) -> Any:
     """Unwrap NewTypes, aliases and qualifiers."""
     return annotation if (named := named_by(annotation)) is None else meaning(named)
 
 
-def has_names(annotation: Any) -> bool:
+def has_names(annotation: object) -> bool:
     """True if `annotation` has forward references, as in `list["Item"]`."""
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is typing.Literal:
@@ -125,7 +125,7 @@ def has_names(annotation: Any) -> bool:
     return isinstance(annotation, str | typing.ForwardRef) or any(map(has_names, arguments))
 
 
-def arguments_of(annotation: Any) -> tuple[Any, ...]:
+def arguments_of(annotation: object) -> tuple[Any, ...]:
     """The type arguments of a collection, or of its base class, as in `class Tags(list[str])`."""
     bases = (base for cls in getattr(annotation, "__mro__", ()) for base in vars(cls).get("__orig_bases__", ()))
     return typing.get_args(annotation) or next(filter(None, map(typing.get_args, bases)), ())

@@ -43,12 +43,14 @@ class Collection(NamedTuple):
     key: Any = Any
 
 
-def has_parts(annotation: Any) -> bool:
+def has_parts(annotation: object) -> bool:
     """True if large values of this type are decoded in parts."""
     return _collection(annotation) is not None or (isinstance(annotation, type) and bool(_collections_of(annotation)))
 
 
-async def decode_in_parts(annotation: Any, payload: memoryview, decoder_of: DecoderOf, levels: int = LEVELS_MAX) -> Any:
+async def decode_in_parts(
+    annotation: object, payload: memoryview, decoder_of: DecoderOf, levels: int = LEVELS_MAX
+) -> Any:
     """Decode a value. It may fail for a valid value, so after an error the caller must decode the value whole."""
     if len(payload) > PART_BYTES and levels:
         if annotation is Any and (header := header_of(payload)) is not None:
@@ -63,8 +65,8 @@ async def decode_in_parts(annotation: Any, payload: memoryview, decoder_of: Deco
 
 
 async def _decode_collection(
-    annotation: Any, collection: Collection, payload: memoryview, decoder_of: DecoderOf, levels: int
-) -> Any:
+    annotation: object, collection: Collection, payload: memoryview, decoder_of: DecoderOf, levels: int
+) -> object:
     """Decode runs of small entries together, and each large entry in parts of its own.
 
     A msgpack array or map is a header with a count, followed by the entries. So a run of entries can be decoded alone
@@ -102,7 +104,7 @@ def _split_entry(entry: memoryview, key_type: Any, decoder_of: DecoderOf) -> tup
     return key, entry[len(packed_key) :]
 
 
-async def _decode_object(cls: Any, payload: memoryview, decoder_of: DecoderOf, levels: int) -> Any:
+async def _decode_object(cls: type, payload: memoryview, decoder_of: DecoderOf, levels: int) -> object:
     """Decode a dataclass or Struct with its large collections emptied, then decode and assign each of them."""
     collections = _collections_of(cls)
     values = msgspec.msgpack.decode(payload, type=dict[str, msgspec.Raw])
@@ -126,7 +128,7 @@ def _size(value: msgspec.Raw) -> int:
     return memoryview(value).nbytes
 
 
-def _collection(annotation: Any) -> Collection | None:
+def _collection(annotation: object) -> Collection | None:
     """The parts of a collection's type; None for other types."""
     if annotation in (list, tuple, dict):
         return Collection(annotation, Any)
@@ -174,7 +176,7 @@ def _has_setter(cls: type, attribute: str) -> bool:
     return hasattr(found, "__set__") and not inspect.ismemberdescriptor(found)
 
 
-def _without_none(annotation: Any) -> Any:
+def _without_none(annotation: object) -> object:
     if typing.get_origin(annotation) in (typing.Union, types.UnionType):
         others = [one for one in typing.get_args(annotation) if one is not types.NoneType]
         return others[0] if len(others) == 1 else annotation

@@ -59,7 +59,7 @@ class TwoForms:
 
     __slots__ = ("plain", "shown")
 
-    def __init__(self, plain: Any, shown: Any) -> None:
+    def __init__(self, plain: object, shown: object) -> None:
         self.plain, self.shown = plain, shown
 
 
@@ -97,7 +97,7 @@ def _plain_time(value: Any) -> Any:
     return plain if plain.total_seconds() == seconds else datetime.timedelta(seconds=seconds)
 
 
-def with_offset(value: Any) -> Any:
+def with_offset(value: object) -> Any:
     """Write a datetime so that it keeps its offset. Other values are unchanged."""
     if isinstance(value, datetime.datetime):
         offset = None if value.tzinfo is datetime.UTC else value.utcoffset()
@@ -108,12 +108,12 @@ def with_offset(value: Any) -> Any:
     return value
 
 
-def exact(value: Any, hook: Callable[[Any], Any]) -> Any:
+def exact(value: object, hook: Callable[[Any], Any]) -> Any:
     """`value` as plain values, with extensions for those that msgpack rejects."""
     return _extended(msgspec.to_builtins(value, builtin_types=_NATIVE, enc_hook=hook))
 
 
-def _extended(plain: Any) -> Any:
+def _extended(plain: Any) -> object:
     cls = plain.__class__
     if cls is dict:
         if any(_extended(key).__class__ is Ext for key in plain):
@@ -128,7 +128,7 @@ def _extended(plain: Any) -> Any:
     return plain
 
 
-def packed(plain: Any, hook: Callable[[Any], Any]) -> bytes:
+def packed(plain: object, hook: Callable[[Any], Any]) -> bytes:
     """Encode any plain form as msgpack."""
     try:
         return msgspec.msgpack.encode(plain, enc_hook=hook)
@@ -136,7 +136,7 @@ def packed(plain: Any, hook: Callable[[Any], Any]) -> bytes:
         return msgspec.msgpack.encode(exact(plain, hook))
 
 
-def as_json(plain: Any, hook: Callable[[Any], Any]) -> bytes:
+def as_json(plain: object, hook: Callable[[Any], Any]) -> bytes:
     """Encode the plain form of a model as JSON. Unlike msgspec, this preserves large ints, infinity and NaN."""
     plain = msgspec.to_builtins(plain, builtin_types=(bytes, bytearray), enc_hook=hook)
     return json.dumps(plain, separators=(",", ":"), default=lambda data: bytes(data).decode()).encode()
@@ -159,7 +159,7 @@ def read_extension(code: int, data: memoryview) -> Any:
 unpacked: Final = msgspec.msgpack.Decoder(ext_hook=read_extension).decode
 
 
-def as_shown(decode: Callable[..., Any], *arguments: Any) -> Any:
+def as_shown(decode: Callable[..., object], *arguments: Any) -> Any:
     """Return `decode(*arguments)`, with every value in its form for web clients."""
     token = FOR_WEB.set(True)
     try:

@@ -36,7 +36,7 @@ def is_grain_class(cls: Any) -> bool:
     return isinstance(cls, type) and any(hasattr(base, "__dbgrains_grain__") for base in cls.__bases__)
 
 
-def in_name_of(caller: Any, decode: Callable[..., Any], *arguments: Any) -> Any:
+def in_name_of(caller: object, decode: Callable[..., object], *arguments: Any) -> Any:
     """Return `decode(*arguments)`. `caller.grain` creates the grain references in the value."""
     token = _CALLER.set(caller)
     try:
@@ -45,7 +45,7 @@ def in_name_of(caller: Any, decode: Callable[..., Any], *arguments: Any) -> Any:
         _CALLER.reset(token)
 
 
-def reference(cls: Any, plain: Any) -> Any:
+def reference(cls: Any, plain: object) -> Any:
     """Decode a reference to a grain of class `cls`."""
     try:
         kind, identity = msgspec.convert(plain, tuple[str, str])
@@ -59,11 +59,11 @@ def reference(cls: Any, plain: Any) -> Any:
     return caller.grain(of_kind, identity)
 
 
-def reference_in_model(cls: Any) -> Any:
+def reference_in_model(cls: type) -> Any:
     """The schema with which pydantic reads a field that is annotated with the grain class `cls`."""
     from pydantic_core import core_schema
 
-    def read(value: Any) -> Any:
+    def read(value: object) -> Any:
         identity = getattr(value, "cluster_identity", None)  # the references of a `SyncCluster` are not instances
         is_reference = isinstance(identity, ClusterIdentity) and _class_of_kind(cls, identity.kind) is not None
         return value if is_reference or isinstance(value, cls) else reference(cls, value)
@@ -71,7 +71,7 @@ def reference_in_model(cls: Any) -> Any:
     return core_schema.no_info_plain_validator_function(read)
 
 
-def _class_of_kind(cls: Any, kind: str) -> Any:
+def _class_of_kind(cls: Any, kind: str) -> object:
     if cls.contract().kind == kind:
         return cls
     return next(filter(None, (_class_of_kind(derived, kind) for derived in cls.__subclasses__())), None)

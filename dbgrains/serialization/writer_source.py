@@ -63,7 +63,7 @@ class WriterSource:
         return write
 
 
-def put(plain: Any, keys: tuple[str | int, ...], value: Any) -> None:
+def put(plain: Any, keys: tuple[str | int, ...], value: object) -> None:
     """Set `plain[keys[0]][keys[1]]...`. Copies the containers on the path, because they may belong to the sender."""
     key = keys[0]
     if isinstance(key, int):

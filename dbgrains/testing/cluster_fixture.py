@@ -302,7 +302,7 @@ class UnpluggableStorage:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._storage, name)
 
-    def _wrap_method(self, name: str) -> Any:
+    def _wrap_method(self, name: str) -> object:
         method = getattr(self._storage, name)
         if name in ("start", "stop") or not inspect.iscoroutinefunction(method):
             return method

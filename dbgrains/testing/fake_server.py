@@ -7,6 +7,7 @@ import ssl
 from typing import Any, Final, Literal, Self, TypeAlias
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from dbgrains.interfaces.plugins import ClusterProvider
 
@@ -59,7 +60,7 @@ class FakeServer:
             await runner.cleanup()
 
     @web.middleware
-    async def _misbehave(self, request: web.Request, handler: Any) -> web.StreamResponse:
+    async def _misbehave(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         if self.trouble == "silent":
             await asyncio.sleep(SILENCE_S)
         if self.trouble == "proxy":

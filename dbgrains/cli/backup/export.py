@@ -19,6 +19,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from dbgrains.api.cluster import Cluster
 from dbgrains.backends.postgres.small_grains import SmallGrain
 from dbgrains.cli.backup.databases import ExportBackend
 from dbgrains.cli.backup.file_format import ExportedGrain, ExportedReminder, ExportWriter, read_export
@@ -70,7 +71,12 @@ class Exported:
 
 
 async def export_grains(
-    backend: ExportBackend, writer: ExportWriter, kind: str, *, program: Any = None, on_progress: Callable[[int], None]
+    backend: ExportBackend,
+    writer: ExportWriter,
+    kind: str,
+    *,
+    program: Cluster | None = None,
+    on_progress: Callable[[int], None],
 ) -> Exported:
     """Export the grains of `kind` ('' for all kinds) that are not in the file yet. All kinds include the topics.
 
@@ -101,7 +107,9 @@ class _NotRead(Enum):
     """The grain has several parts, or changed during the read."""
 
 
-async def _read_batch(backend: ExportBackend, names: Sequence[str], program: Any) -> list[ExportedGrain | _NotRead]:
+async def _read_batch(
+    backend: ExportBackend, names: Sequence[str], program: Cluster | None
+) -> list[ExportedGrain | _NotRead]:
     small = await backend.small_grains(names)
     reads = (
         _as_one_part(name, small[name], program) if name in small else _read_small(backend, name, program)
@@ -110,7 +118,7 @@ async def _read_batch(backend: ExportBackend, names: Sequence[str], program: Any
     return await asyncio.gather(*reads)
 
 
-async def _as_one_part(name: str, grain: SmallGrain, program: Any) -> ExportedGrain | _NotRead:
+async def _as_one_part(name: str, grain: SmallGrain, program: Cluster | None) -> ExportedGrain | _NotRead:
     if not (grain.version or grain.reminders):
         return _NotRead.NO_DATA
     if len(grain.reminders) > REMINDERS_PER_PART or IMPORTED in grain.values:  # `_parts` checks for a partial import
@@ -127,7 +135,7 @@ async def _as_one_part(name: str, grain: SmallGrain, program: Any) -> ExportedGr
     )
 
 
-async def _read_small(backend: ExportBackend, name: str, program: Any) -> ExportedGrain | _NotRead:
+async def _read_small(backend: ExportBackend, name: str, program: Cluster | None) -> ExportedGrain | _NotRead:
     """Read a grain that has one part."""
     try:
         async for part in _parts(backend, name, program):
@@ -137,7 +145,7 @@ async def _read_small(backend: ExportBackend, name: str, program: Any) -> Export
     return _NotRead.NO_DATA
 
 
-async def _try_streaming(backend: ExportBackend, name: str, program: Any, writer: ExportWriter) -> bool:
+async def _try_streaming(backend: ExportBackend, name: str, program: Cluster | None, writer: ExportWriter) -> bool:
     """Stream the parts of a grain to the file. False if it changed during every attempt."""
     for attempt in range(ATTEMPTS + 1):
         begin = writer.checkpoint()
@@ -157,7 +165,7 @@ class _ChangedError(Exception):
 
 
 async def _parts(
-    backend: ExportBackend, name: str, program: Any, skipped: Collection[str] = ()
+    backend: ExportBackend, name: str, program: Cluster | None, skipped: Collection[str] = ()
 ) -> AsyncIterator[ExportedGrain]:
     """Yield the parts of a grain, if it has stored data. All parts but the last have `more` set."""
     identity = from_key_form(name)
@@ -214,7 +222,7 @@ def _by_due(reminders: Iterable[StoredReminder]) -> list[StoredReminder]:
     return sorted(reminders, key=lambda one: (one.due_us, one.name))
 
 
-async def _readable(identity: ClusterIdentity, program: Any) -> dict[str, Any]:
+async def _readable(identity: ClusterIdentity, program: Cluster) -> dict[str, Any]:
     """A grain's state as JSON, if the application has its class."""
     kind = program.kinds.get(identity.kind)
     cls = None if kind is None else kind.class_with_states

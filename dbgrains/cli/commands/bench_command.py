@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack
 from time import perf_counter
-from typing import Annotated, Any, Final
+from typing import Annotated, Final, TypedDict
 
 import typer
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
@@ -40,6 +40,14 @@ PAUSE_S: Final = 0.05
 Call = Callable[[str], Awaitable[object]]
 
 
+class Measurement(TypedDict):
+    name: str
+    value: float
+    unit: str
+    p50_ms: float
+    p99_ms: float
+
+
 def bench(
     seconds: Annotated[float, typer.Option(min=0.2, max=600, help="Duration of each measurement.")] = 2.0,
     redis: Annotated[str | None, typer.Option(help="Use this Redis URL instead of an embedded server.")] = None,
@@ -57,7 +65,7 @@ def bench(
     console().print(shown)
 
 
-async def _measured(seconds: float, databases: Databases, *, quiet: bool) -> list[dict[str, Any]]:
+async def _measured(seconds: float, databases: Databases, *, quiet: bool) -> list[Measurement]:
     progress = Progress(
         TextColumn("{task.description}"), BarColumn(), TimeElapsedColumn(),
         console=console(stderr=True), disable=quiet, transient=True,
@@ -67,7 +75,7 @@ async def _measured(seconds: float, databases: Databases, *, quiet: bool) -> lis
         return await measure(seconds, databases, lambda what: progress.update(bar, advance=1, description=what))
 
 
-async def measure(seconds: float, databases: Databases, step: Callable[[str], None]) -> list[dict[str, Any]]:
+async def measure(seconds: float, databases: Databases, step: Callable[[str], None]) -> list[Measurement]:
     """Benchmark database round trips, activations, calls and state writes, in that order."""
     async with AsyncExitStack() as stack:
         name = f"bench-{uuid.uuid4().hex[:8]}"
@@ -110,7 +118,7 @@ async def _ready(cluster: Cluster) -> None:
         await _retry(_reads(cluster), "first", error)
 
 
-async def _time_redis(url: str, name: str, seconds: float) -> dict[str, Any]:
+async def _time_redis(url: str, name: str, seconds: float) -> Measurement:
     redis = client_for(parse_deployment(url), timeout_s=REQUEST_TIMEOUT_S, needed="+get", connections=1)
     redis.start()
     try:
@@ -120,7 +128,7 @@ async def _time_redis(url: str, name: str, seconds: float) -> dict[str, Any]:
         await redis.stop()
 
 
-async def _time_postgres(url: str, seconds: float) -> dict[str, Any]:
+async def _time_postgres(url: str, seconds: float) -> Measurement:
     pool = postgres_pool(url)
     try:
         async with pool.connection() as connection:
@@ -143,7 +151,7 @@ def _saves(cluster: Cluster) -> Call:
     return save
 
 
-async def timed(name: str, call: Call, grains: list[str], callers: int, seconds: float | None) -> dict[str, Any]:
+async def timed(name: str, call: Call, grains: list[str], callers: int, seconds: float | None) -> Measurement:
     """Call for `seconds`, or each grain once if `seconds` is None. Every caller calls at least once.
 
     Failed calls are retried even if they may have run: a brief stall of the machine can break connections and expire

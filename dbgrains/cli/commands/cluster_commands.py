@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from typing import Annotated, Any
+from typing import Annotated, TypedDict
 
 import msgspec
 import typer
@@ -42,6 +42,36 @@ from dbgrains.model.topology import Member
 SHOWN: int = 100
 
 
+class _MemberRow(TypedDict):
+    id: str
+    address: str
+    kinds: list[str]
+    labels: dict[str, str]
+    state: str | None
+    up_s: float | None
+    activations: dict[str, int]
+    differences: list[str]
+    error: str | None
+
+
+class _Location(TypedDict):
+    kind: str
+    identity: str
+    member: str | None
+    address: str | None
+    token: int | None
+    lease_is_running: bool
+    lease_age_s: float | None
+    active: bool
+    may_act_s: float | None
+
+
+class _Listing(TypedDict):
+    counts: dict[str, int]
+    activations: list[dict[str, object]]
+    errors: dict[str, str]
+
+
 @inspects_cluster()
 def members(address: Address, as_json: AsJson = False) -> None:
     """List the members with their state, uptime and active grains.
@@ -67,7 +97,7 @@ def members(address: Address, as_json: AsJson = False) -> None:
     sys.exit(EXIT_GOOD if found and all(one["error"] is None for one in found) else EXIT_PROBLEM_FOUND)
 
 
-def _member_table(cluster: str, found: list[dict[str, Any]]) -> FittingTable:
+def _member_table(cluster: str, found: list[_MemberRow]) -> FittingTable:
     shown = table(
         f"{counted(len(found), 'member')} of {cluster}", "member", "?address", "state", "?>uptime", ">grains", "kinds"
     )
@@ -75,14 +105,14 @@ def _member_table(cluster: str, found: list[dict[str, Any]]) -> FittingTable:
         hosted = {kind: count for kind, count in sorted(one["activations"].items()) if not is_system_kind(kind)}
         kinds = ", ".join(f"{kind} {count:,}" if count else kind for kind, count in hosted.items())
         up = "" if one["up_s"] is None else duration(one["up_s"])
-        state = one["state"] if one["error"] is None else f"no response: {one['error']}"
+        state = str(one["state"]) if one["error"] is None else f"no response: {one['error']}"
         grains = f"{sum(hosted.values()):,}" if one["error"] is None else ""
         registered = ", ".join(kind for kind in one["kinds"] if not is_system_kind(kind))
         shown.add_row(short_id(one["id"]), one["address"], state, up, grains, kinds or registered)
     return shown
 
 
-def _differences(members: list[dict[str, Any]]) -> list[str]:
+def _differences(members: list[_MemberRow]) -> list[str]:
     """List each version difference once. During an upgrade, every pair of an old and a new member reports it."""
     pairs: dict[str, list[str]] = {}
     for one in members:
@@ -141,20 +171,20 @@ def activations(
             "member",
         )
         for row in rows:
-            shown.add_row(f"{row['kind']}/{row['identity']}", str(row["token"]), short_id(row["member"]))
+            shown.add_row(f"{row['kind']}/{row['identity']}", str(row["token"]), short_id(str(row["member"])))
         console().print(shown)
         for name, text in found["errors"].items():
             say(f"{name} does not respond: {text}", stderr=True)
     sys.exit(EXIT_PROBLEM_FOUND if found["errors"] else EXIT_GOOD)
 
 
-async def _members(address: Address) -> list[dict[str, Any]]:
+async def _members(address: Address) -> list[_MemberRow]:
     async with observing(address) as observer:
         return list(await asyncio.gather(*(_described(observer, member) for member in observer.members)))
 
 
-async def _described(observer: Observer, member: Member) -> dict[str, Any]:
-    row: dict[str, Any] = {
+async def _described(observer: Observer, member: Member) -> _MemberRow:
+    row: _MemberRow = {
         "id": member.id,
         "address": member.address,
         "kinds": sorted(member.kinds),
@@ -177,7 +207,7 @@ async def _described(observer: Observer, member: Member) -> dict[str, Any]:
     }
 
 
-async def _where(address: Address, kind: str, identity: str) -> dict[str, Any]:
+async def _where(address: Address, kind: str, identity: str) -> _Location:
     async with observing(address) as observer:
         found = await observer.ask_any(FindIdentity(kind, identity), IdentityFound)
         if not found.member_id:
@@ -198,7 +228,7 @@ async def _where(address: Address, kind: str, identity: str) -> dict[str, Any]:
     }
 
 
-def _state_of(found: dict[str, Any]) -> str:
+def _state_of(found: _Location) -> str:
     if not found["active"]:
         return (
             "It is not active: its member is activating or deactivating it, or has just crashed."
@@ -212,8 +242,8 @@ def _state_of(found: dict[str, Any]) -> str:
     return f"It is active. Without a renewal, its lease is valid for another {found['may_act_s']:.1f} s."
 
 
-async def _activations(address: Address, kind: str, name: str, limit: int) -> dict[str, Any]:
-    rows: list[dict[str, Any]] = []
+async def _activations(address: Address, kind: str, name: str, limit: int) -> _Listing:
+    rows: list[dict[str, object]] = []
     counts: dict[str, int] = {}
     errors: dict[str, str] = {}
     async with observing(address) as observer:
@@ -232,8 +262,8 @@ async def _activations(address: Address, kind: str, name: str, limit: int) -> di
     return {"counts": counts, "activations": rows, "errors": errors}
 
 
-async def _listed(observer: Observer, member: Member, kind: str, limit: int) -> list[dict[str, Any]]:
-    rows: list[dict[str, Any]] = []
+async def _listed(observer: Observer, member: Member, kind: str, limit: int) -> list[dict[str, object]]:
+    rows: list[dict[str, object]] = []
     more = True
     while more and (limit == 0 or len(rows) < limit):
         size = ROWS_MAX if limit == 0 else min(ROWS_MAX, limit - len(rows))

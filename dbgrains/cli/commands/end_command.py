@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from typing import Any
 
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, GrainName, grain_named, inspects_cluster, who_asks
@@ -30,7 +29,7 @@ def end(identity: GrainName, address: Address, as_json: AsJson = False) -> None:
     sys.exit(EXIT_PROBLEM_FOUND if found["member"] is None else EXIT_GOOD)
 
 
-async def _end(address: Address, kind: str, identity: str) -> dict[str, Any]:
+async def _end(address: Address, kind: str, identity: str) -> dict[str, object]:
     async with observing(address) as observer:
         found = await observer.ask_any(FindIdentity(kind, identity), IdentityFound)
         owner = next((member for member in observer.members if member.id == found.member_id), None)

@@ -217,7 +217,7 @@ def _warn_one_database(done: str, address: Address, postgres: str) -> None:
         say(f"Only {used} was {done}. If the service stores data in {other}, use {helps}.", stderr=True)
 
 
-def _reminders_of(program: Any) -> ListedReminders | None:
+def _reminders_of(program: Cluster) -> ListedReminders | None:
     try:
         store: Any = program.reminders.store
     except ConfigError:

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Final, Literal
 from urllib.parse import unquote
 
 import typer
@@ -213,7 +213,7 @@ def _state(row: ReminderRow) -> str:
     return f"retrying: {row.error}" if row.error else ""
 
 
-def _as_json(row: ReminderRow) -> dict[str, Any]:
+def _as_json(row: ReminderRow) -> dict[str, object]:
     return {
         "kind": row.kind,
         "identity": row.identity,

@@ -198,7 +198,7 @@ class _Copier:
             vars(BaseException)["__cause__"].__set__(error, self._restore(details.cause, error))
         return error
 
-    def _restore(self, value: Any, owner: BaseException | None) -> Any:
+    def _restore(self, value: object, owner: BaseException | None) -> Any:
         """Undo the conversion of a recorded value."""
         if isinstance(value, Ext):
             return self._restore_extension(value.code, bytes(value.data), owner)

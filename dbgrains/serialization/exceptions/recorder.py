@@ -141,7 +141,7 @@ class _Recorder:
                     found[name] = converted
         return found
 
-    def _convert(self, value: Any, owner: BaseException | None, text: str | None) -> Any:
+    def _convert(self, value: Any, owner: BaseException | None, text: str | None) -> object:
         """Replace exceptions with extension types, and escape strings. Raises TypeError for anything else not plain.
 
         With the exception's `text`, the result prints like `value`: tuples stay tuples, and objects get placeholders.

@@ -218,7 +218,7 @@ async def snapshot_of(scene: ProviderScene, left: str) -> Any:
     return picture
 
 
-async def restore(scene: ProviderScene, picture: Any) -> None:
+async def restore(scene: ProviderScene, picture: object) -> None:
     """Roll the registry back to a snapshot from `snapshot_of`."""
     assert isinstance(scene.factory, LossyFactory)
     await scene.factory.restore(scene.cluster, picture)

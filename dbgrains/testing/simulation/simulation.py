@@ -362,7 +362,9 @@ class SimulatedClient(_Participant):
         identity = identity_text(identity)
         return await self.process.run(self._call(identity, kind, message, in_seconds(timeout), operation))
 
-    async def _call(self, identity: str, kind: str, message: object, timeout: float | None, operation: Any) -> Any:
+    async def _call(
+        self, identity: str, kind: str, message: object, timeout: float | None, operation: object
+    ) -> object:
         timeout_s = self.cluster.config.request_timeout_s if timeout is None else timeout
         call = self.sim.history.begin(self.name, kind, identity, message if operation is None else operation, timeout_s)
         try:

@@ -180,7 +180,7 @@ class ClientConnection(_StreamEnd):
 class ServerConnection(_StreamEnd):
     """The accepting end. It does not use `context` after `close`."""
 
-    def __init__(self, context: aio.ServicerContext[Any, Any]) -> None:
+    def __init__(self, context: aio.ServicerContext[bytes, bytes]) -> None:
         super().__init__(context, context.peer() or "unknown", names_of_peer(context))
 
     async def close(self, reason: str = "") -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any
 
 import grpc
 import grpc.aio as aio
@@ -18,7 +17,7 @@ class HealthService:
     def __init__(self, health: Health) -> None:
         self._health = health
 
-    def handler(self) -> grpc.GenericRpcHandler[Any, Any]:
+    def handler(self) -> grpc.GenericRpcHandler[HealthQuery, HealthAnswer]:
         check = grpc.unary_unary_rpc_method_handler(
             self._check, HealthQuery.FromString, HealthAnswer.SerializeToString
         )  # fmt: skip
@@ -27,13 +26,15 @@ class HealthService:
         )  # fmt: skip
         return grpc.method_handlers_generic_handler("grpc.health.v1.Health", {"Check": check, "Watch": watch})
 
-    async def _check(self, query: HealthQuery, context: aio.ServicerContext[Any, Any]) -> HealthAnswer:
+    async def _check(self, query: HealthQuery, context: aio.ServicerContext[HealthQuery, HealthAnswer]) -> HealthAnswer:
         status = self._health.status(query.service)
         if status == SERVICE_UNKNOWN:
             await context.abort(grpc.StatusCode.NOT_FOUND, f"no service {query.service!r}")
         return HealthAnswer(status=status)
 
-    async def _watch(self, query: HealthQuery, context: aio.ServicerContext[Any, Any]) -> AsyncIterator[HealthAnswer]:
+    async def _watch(
+        self, query: HealthQuery, context: aio.ServicerContext[HealthQuery, HealthAnswer]
+    ) -> AsyncIterator[HealthAnswer]:
         status = self._health.status(query.service)
         while True:
             yield HealthAnswer(status=status)

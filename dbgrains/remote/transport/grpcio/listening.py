@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import grpc
 import grpc.aio as aio
@@ -53,7 +53,7 @@ async def listen(
     return renewed, shared
 
 
-def names_of_peer(context: aio.ServicerContext[Any, Any]) -> tuple[str, ...]:
+def names_of_peer(context: aio.ServicerContext[bytes, bytes]) -> tuple[str, ...]:
     """The names in the peer's certificate. Call this first: querying the context after the peer has disconnected
     crashes the process.
     """

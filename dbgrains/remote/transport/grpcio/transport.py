@@ -103,7 +103,7 @@ class _LinkService:
             SERVICE, {METHOD: grpc.stream_stream_rpc_method_handler(self._open)}
         )
 
-    async def _open(self, _: object, context: aio.ServicerContext[Any, Any]) -> None:
+    async def _open(self, _: object, context: aio.ServicerContext[bytes, bytes]) -> None:
         # gRPC cancels this handler when the stream breaks, but `accept` must see a broken stream, not a cancellation.
         # So it runs in its own task. The handler must outlive that task: gRPC frees the context when the handler
         # returns, and any later use crashes the process.
@@ -147,7 +147,7 @@ def _milliseconds(seconds: float) -> int:
     return max(1, round(min(seconds * 1000, _INT_MAX)))
 
 
-def _shared_options(config: RemoteConfig) -> list[tuple[str, Any]]:
+def _shared_options(config: RemoteConfig) -> list[tuple[str, int | str]]:
     # gRPC cannot tell a paused process from a dead host, so both get the longer timeout, that of a paused process.
     timeout_ms = _milliseconds(max(config.keepalive_timeout_s, config.standstill_s - config.keepalive_interval_s))
     frame_bytes = min(largest_frame(config), _INT_MAX)
@@ -164,7 +164,7 @@ def _shared_options(config: RemoteConfig) -> list[tuple[str, Any]]:
     ]
 
 
-def _server_options(config: RemoteConfig, *, shared: bool) -> list[tuple[str, Any]]:
+def _server_options(config: RemoteConfig, *, shared: bool) -> list[tuple[str, int | str]]:
     return [
         *_shared_options(config),
         ("grpc.so_reuseport", int(shared)),  # on by default, which lets two members bind one port
@@ -175,7 +175,7 @@ def _server_options(config: RemoteConfig, *, shared: bool) -> list[tuple[str, An
     ]
 
 
-def _channel_options(config: RemoteConfig) -> list[tuple[str, Any]]:
+def _channel_options(config: RemoteConfig) -> list[tuple[str, int | str]]:
     options = [
         *_shared_options(config),
         ("grpc.use_local_subchannel_pool", 1),  # one TCP connection per channel
