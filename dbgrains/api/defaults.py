@@ -24,13 +24,14 @@ from dbgrains.extensions.json_api.host_service import HostService
 from dbgrains.extensions.rebalancing.always_running import AlwaysRunning
 from dbgrains.extensions.rebalancing.balancer import Balancer
 from dbgrains.extensions.versioning.plugin import Versioning
-from dbgrains.interfaces.capabilities import capabilities_of, storage_of
+from dbgrains.interfaces.capabilities import capabilities_of, capability, storage_of
 from dbgrains.interfaces.plugins import ClusterProvider, ExtensionOf, IdentityLookup
 from dbgrains.jobs.extension import Reminders
 from dbgrains.logger import get_logger
 from dbgrains.management.member.databases import install_database_health
 from dbgrains.management.member.operator import install_operator_service
 from dbgrains.pubsub.topics import Topics
+from dbgrains.reminders.store import CreatesReminderStore
 from dbgrains.state.loss_check import LossCheck
 from dbgrains.state.search.find import install_search
 
@@ -147,7 +148,7 @@ def complete(
             provider = shared(RedisProvider(redis), background=False)
         return (lookup, provider, [*extensions, *added])
     if lookup is not None:
-        if not has_reminders and capabilities_of(storage_of(lookup)).creates_reminder_store:
+        if not has_reminders and capability(storage_of(lookup), CreatesReminderStore) is not None:
             added.append(Reminders())
         return (lookup, provider, [*extensions, *added])
     if provider is not None:

@@ -1,8 +1,11 @@
 """Capabilities: the optional methods and attributes that a backend has.
 
 A backend is a store, an identity storage, a lookup or a provider. Custom ones have no base class, and may have been
-written for any release, so everything beyond their first protocol is optional. To add an optional method, declare it in
-`Capabilities`, check it with `capabilities_of`, and list the feature that needs it in `docs/design/backends.md`.
+written for any release, so everything beyond their first protocol is optional. To add an optional method:
+
+1. Declare it in a protocol, and call it on the result of `capability`. A plain flag is a field of `Capabilities`.
+2. Assign the built-in backends to that protocol in `tests/typing/backends.py`, so that renaming the method fails there.
+3. List the feature that needs it in `docs/design/backends.md`.
 
 Do not check a store with `isinstance` and a runtime protocol. That is slow, and from Python 3.12 on it misses the
 methods that a wrapper forwards with `__getattr__`.
@@ -11,18 +14,20 @@ methods that a wrapper forwards with `__getattr__`.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Awaitable, Callable, Sequence
-from functools import cached_property, partial
-from typing import Any, Final, Literal, TypeAlias, TypeVar
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import cache, cached_property, partial
+from inspect import get_annotations
+from types import FunctionType
+from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar, cast, overload
 
 from dbgrains.config.durability import Durability
 
 T = TypeVar("T")
 
 
-def _has(*names: str) -> cached_property[bool]:
-    """Declare a capability that is true if the backend has all of these methods or attributes."""
-    return cached_property(lambda record: all(record._read(name, None) is not None for name in names))
+def _has(name: str) -> cached_property[bool]:
+    """Declare a capability that is true if the backend has this attribute."""
+    return cached_property(lambda record: record._read(name, None) is not None)
 
 
 def _value_of(name: str, default: T) -> cached_property[T]:
@@ -31,37 +36,21 @@ def _value_of(name: str, default: T) -> cached_property[T]:
 
 
 class Capabilities:
-    """The optional features of one backend. Get it from `capabilities_of`.
+    """The optional attributes of one backend. Get it from `capabilities_of`.
 
     Each field is read once, on its first use. Reading all of them when the cluster is constructed would be too early
     for a wrapper that creates its inner store in `start`.
     """
 
-    # State stores, and identity storages that hold state. `state_store` and `state_index` specify the methods.
-    stores_state = _has("open", "write", "read", "scan", "count")
-    reads_inactive_grains = _has("look")
-    samples_grains = _has("sample_grains")
-    writes_reminders = _has("keeps")
-    shares_transactions = _has("begin")
+    # State stores, and identity storages that hold state
     forgets_grains = _value_of("forgets_grains", default=False)
     forgets_inactive_grains = _value_of("_forgets_inactive_grains", default=False)  # see `past_activation`
     drops_ranges = _value_of("drops_ranges", default=False)
-    has_indexes = _has("find", "keep_indexes", "not_indexed", "add_to_indexes", "complete")
-    tracks_index_versions = _has("keep_indexes")
-    finds_descending = _has("find_descending")
-    counts_index_entries = _has("count_entries")
 
     # Identity storages
-    creates_reminder_store = _has("reminder_store")
-    writes_replicated = _has("write_replicated")
     counts_operations = _has("operations")
 
     # Reminder stores
-    deduplicates_jobs = _has("add")
-    reads_jobs_in_bulk = _has("_get_many")
-    lists_grains = _has("grains")
-    passes_time = _has("pass_time")
-    counts_idle_time = _has("_idle_us")
     requests_max: cached_property[int | None] = _value_of("requests_max", default=None)
 
     # Subscriber stores
@@ -71,9 +60,6 @@ class Capabilities:
     allows_rebalancing = _value_of("_allows_rebalancing", default=False)
     stores_no_records = _value_of("_stores_no_records", default=False)  # even if it has a `storage`
     has_registry = _has("registry")
-    checks_permissions = _has("check_rights")
-    renews_on_request = _has("_renew_now")
-    releases_on_leave = _has("_release_on_leave")
 
     # The database behind any backend
     durability: cached_property[Durability | None] = _value_of("durability", default=None)
@@ -82,8 +68,9 @@ class Capabilities:
 
     def __init__(self, get_backend: Callable[[], object]) -> None:
         self._get_backend = get_backend
+        self._implements: dict[object, bool] = {}
 
-    def _read(self, name: str, default: object) -> Any:
+    def _read(self, name: str, default: T) -> T:
         return getattr(self._get_backend(), name, default)
 
 
@@ -103,6 +90,37 @@ def capabilities_of(backend: object) -> Capabilities:
     return _RECORDS[key]
 
 
+def capability(backend: object, protocol: Callable[..., T], *, if_has: Callable[..., object] | None = None) -> T | None:
+    """Return `backend` as a `protocol`, or None if it lacks a member that this protocol adds to its bases.
+
+    With `if_has`, only that method of the protocol is required. The answer is cached like a field of `Capabilities`.
+    Compare it with None, because a backend may be falsy. `protocol` is a class, but mypy rejects it for `type[T]`.
+    """
+    known, key = capabilities_of(backend)._implements, if_has or protocol
+    if key not in known:
+        names = _members_of(protocol) if if_has is None else [if_has.__name__]
+        known[key] = all(getattr(backend, name, None) is not None for name in names)
+    return cast("T", backend) if known[key] else None
+
+
+@cache
+def _members_of(protocol: Callable[..., object]) -> Sequence[str]:
+    methods = [name for name, member in vars(protocol).items() if isinstance(member, FunctionType | property)]
+    return [name for name in (*methods, *get_annotations(protocol)) if not name.startswith("__")]
+
+
+class RenewsOnRequest(Protocol):
+    """See `renew_leases_of`."""
+
+    def _renew_now(self) -> None: ...
+
+
+class ReleasesOnLeave(Protocol):
+    """See `release_on_leave_of`."""
+
+    async def _release_on_leave(self, kind: str, grants: Sequence[tuple[str, int]]) -> None: ...
+
+
 # The following attributes of a lookup can change while it runs, so they are not part of the record.
 
 
@@ -119,28 +137,33 @@ def trouble_of(lookup: object) -> str:
 LookupGauge: TypeAlias = Literal["latency_s", "lease_left_s", "shard_states"]
 
 
-def gauge_of(lookup: object, name: LookupGauge) -> Any:
+@overload
+def gauge_of(lookup: object, name: Literal["latency_s", "lease_left_s"]) -> float | None: ...
+@overload
+def gauge_of(lookup: object, name: Literal["shard_states"]) -> Mapping[str, int] | None: ...
+def gauge_of(lookup: object, name: LookupGauge) -> object:
     """The current value of a measurement that `DbIdentityLookup` has. None for a lookup without it."""
     return getattr(lookup, name, None)
 
 
-def renew_leases_of(lookup: Any) -> None:
+def renew_leases_of(lookup: object) -> None:
     """Ask `DbIdentityLookup` to renew its leases immediately. Any other lease is renewed at its usual interval."""
-    if capabilities_of(lookup).renews_on_request:
-        lookup._renew_now()
+    if (renewing := capability(lookup, RenewsOnRequest)) is not None:
+        renewing._renew_now()
 
 
-def release_on_leave_of(lookup: Any) -> Callable[[str, Sequence[tuple[str, int]]], Awaitable[None]] | None:
+def release_on_leave_of(lookup: object) -> Callable[[str, Sequence[tuple[str, int]]], Awaitable[None]] | None:
     """The method with which a built-in lookup takes back many grants of a leaving member, or None.
 
     It gets a kind, and pairs of identity and token. The grants must be free by the time that the lookup has stopped.
     """
-    return lookup._release_on_leave if capabilities_of(lookup).releases_on_leave else None
+    releasing = capability(lookup, ReleasesOnLeave)
+    return None if releasing is None else releasing._release_on_leave
 
 
 def renewal_latency_of(lookup: object, provider: object) -> float | None:
     """The duration of the last lease renewal. If the lookup has no leases, the member's registration is its lease."""
-    latency_s: float | None = gauge_of(lookup, "latency_s")
+    latency_s = gauge_of(lookup, "latency_s")
     if latency_s is None:
         latency_s = getattr(provider, "_renewal_latency_s", None)  # a custom provider has none
     return latency_s

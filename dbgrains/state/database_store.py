@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
 from dbgrains.config.durability import Durability
 from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.errors import ConfigError
-from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.capabilities import capabilities_of, capability
 from dbgrains.interfaces.past_activation import PastActivation
 from dbgrains.interfaces.state_index import Index, IndexWrite
 from dbgrains.interfaces.state_store import (
@@ -19,6 +19,7 @@ from dbgrains.interfaces.state_store import (
     FencedContext,
     KeepsReminders,
     KeyRange,
+    SamplesGrains,
     SaveCode,
     SaveReply,
     StoredValues,
@@ -35,12 +36,14 @@ SHARD_PAGE: Final = 8
 _ReadShard: TypeAlias = Callable[[int, Index, KeyRange, int], Awaitable[Sequence[bytes] | None]]
 
 
-class _Replicated(Protocol):
-    """A storage that can wait until a replica has a write."""
+class ReplicatedStorage(Protocol):
+    """A ValueStorage that can wait until a replica has a write."""
 
     async def write_replicated(
         self, shard: int, key: str, member: str, token: int, version: int, write: Write
     ) -> SaveReply: ...
+
+    async def wait_for_replica(self, shard: int) -> None: ...
 
 
 class DatabaseStateStore:
@@ -49,12 +52,12 @@ class DatabaseStateStore:
     def __init__(self, storage: ValueStorage, durability: Durability = "primary") -> None:
         self._storage = storage
         self._capabilities = capabilities_of(storage)
-        self._replicated: _Replicated | None = None
+        self._replicated: ReplicatedStorage | None = None
         self.durability: Durability = "replicated" if self._capabilities.durability == "replicated" else durability
         if durability == "replicated":
-            if not self._capabilities.writes_replicated:
+            self._replicated = capability(storage, ReplicatedStorage, if_has=ReplicatedStorage.write_replicated)
+            if self._replicated is None:
                 raise ConfigError(f"durability='replicated': {storage!r} has no replicas; expected 'primary'")
-            self._replicated = cast("_Replicated", storage)
 
     @property
     def forgets_grains(self) -> bool:
@@ -73,7 +76,7 @@ class DatabaseStateStore:
 
     async def wait_for_replica(self, activation: FencedContext) -> None:
         """Wait until a replica has the grain's stored state. Only for a storage with `durability="replicated"`."""
-        await cast("Any", self._storage).wait_for_replica(_shard_and_key(self._storage, activation)[0])
+        await cast("ReplicatedStorage", self._storage).wait_for_replica(_shard_and_key(self._storage, activation)[0])
 
     async def look(self, identity: FencedContext) -> StoredValues:
         # `open` does not write here: fencing uses the activation records.
@@ -89,10 +92,12 @@ class DatabaseStateStore:
         return reply
 
     async def sample_grains(self) -> Sequence[str]:
-        return await cast("Any", self._storage).sample_grains() if self._capabilities.samples_grains else ()
+        sampling = capability(self._storage, SamplesGrains)
+        return () if sampling is None else await sampling.sample_grains()
 
     def keeps(self, reminders: Any) -> bool:
-        return self._capabilities.writes_reminders and cast("KeepsReminders", self._storage).keeps(reminders)
+        keeping = capability(self._storage, KeepsReminders)
+        return keeping is not None and keeping.keeps(reminders)
 
     async def read(self, activation: FencedContext, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         return await self._storage.read(*_shard_and_key(self._storage, activation), name, keys)

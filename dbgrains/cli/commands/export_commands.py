@@ -32,7 +32,7 @@ from dbgrains.cli.observer import CLUSTER_VARIABLE, DEFAULT_REDIS_URL, Address
 from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, counted, say, show_json
 from dbgrains.errors import ConfigError
-from dbgrains.interfaces.capabilities import capabilities_of, storage_of
+from dbgrains.interfaces.capabilities import capability, storage_of
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.memory import MemoryReminderStore
 
@@ -219,14 +219,13 @@ def _warn_one_database(done: str, address: Address, postgres: str) -> None:
 
 def _reminders_of(program: Cluster) -> ListedReminders | None:
     try:
-        store: Any = program.reminders.store
+        store = program.reminders.store
     except ConfigError:
         return None  # fall back to the reminders stored with the state
     if isinstance(store, MemoryReminderStore):
         return None  # in-memory reminders cannot be exported
-    if not capabilities_of(store).lists_grains:
+    if (found := capability(store, ListedReminders)) is None:
         raise ConfigError(f"{store!r} cannot list the grains that have reminders; expected a method `grains`")
-    found: ListedReminders = store
     return found
 
 

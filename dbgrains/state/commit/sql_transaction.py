@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING
 
 from dbgrains.actor.propagation import around_step
 from dbgrains.core.activation.turns.effects import Operation
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.errors import ConfigError
-from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.capabilities import capability
 from dbgrains.interfaces.state_store import SaveCode, StateTransaction, TransactionalStore
 from dbgrains.state.commit import write_lock
 
@@ -27,13 +27,13 @@ class SqlTransaction:
 
     def __init__(self, writer: StateWriter, *, is_locked: bool) -> None:
         """`is_locked`: the caller holds the write lock throughout. Otherwise this object takes and releases it."""
-        if not capabilities_of(writer.store).shares_transactions:
+        if (store := capability(writer.store, TransactionalStore)) is None:
             raise ConfigError(
                 f"state of {writer.what}: tx.connection() needs a state store that shares its transactions, and "
                 f"{writer.store!r} has no method `begin`. Use postgres= or a PostgresStateStore"
             )
         self._writer = writer
-        self._store = cast("TransactionalStore", writer.store)
+        self._store = store
         self._manages_lock = not is_locked
 
     async def begin(self, corrections: int | None) -> None:

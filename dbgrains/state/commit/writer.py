@@ -35,10 +35,11 @@ from dbgrains.errors import (
     StateLostError,
     StorageUnavailableError,
 )
-from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.capabilities import capabilities_of, capability
 from dbgrains.interfaces.state_index import IndexWrite, no_index_changes
 from dbgrains.interfaces.state_store import (
     ReadableStore,
+    ReplicatedStore,
     SaveCode,
     SaveReply,
     StateStore,
@@ -411,8 +412,8 @@ class StateWriter:
                 self._end(SaveReply(SaveCode.CONFLICT, version=found))
 
     async def _read(self) -> StoredValues:
-        if capabilities_of(self.store).reads_inactive_grains:
-            return await cast("ReadableStore", self.store).look(self.context)
+        if (readable := capability(self.store, ReadableStore)) is not None:
+            return await readable.look(self.context)
         return await self.store.open(self.context)
 
     async def confirm_replicated(self) -> None:
@@ -422,7 +423,7 @@ class StateWriter:
         original on the primary only, where a failover would lose it.
         """
         if capabilities_of(self.store).durability == "replicated":
-            await cast("Any", self.store).wait_for_replica(self.context)
+            await cast("ReplicatedStore", self.store).wait_for_replica(self.context)
 
     def handle_rejection(self, reply: SaveReply) -> StateError | ReminderOutdatedError:
         """Handle a rejected write, and return its error. Only an outdated reminder lets the activation continue."""

@@ -15,20 +15,22 @@ import weakref
 from collections.abc import Sequence
 from functools import reduce
 from operator import and_
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.config import described_type
 from dbgrains.errors import ClusterStateError, ConfigError
-from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.capabilities import capability
 from dbgrains.interfaces.state_index import (
     LISTED,
     FindGrains,
     FoundGrains,
     Index,
+    IndexedStore,
     IndexProgress,
+    PagedIndexStore,
     joined,
 )
-from dbgrains.interfaces.state_store import KeyRange
+from dbgrains.interfaces.state_store import KeyRange, StateStore
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import encoded
 from dbgrains.state.search.index import UPGRADES_MARK, ClassIndexes, Condition
@@ -75,7 +77,7 @@ def search_for(cls: type, indexes: ClassIndexes, kind: str, conditions: Sequence
 class Finder:
     """Searches for the grains of one cluster."""
 
-    def __init__(self, cluster: CoreCluster, store: Any) -> None:
+    def __init__(self, cluster: CoreCluster, store: StateStore) -> None:
         self._cluster: CoreCluster = weakref.proxy(cluster)  # the cluster owns this object
         self._store = store
         self._builds: dict[tuple[str, tuple[str, ...]], IndexBuild] = {}
@@ -125,21 +127,30 @@ class Finder:
         """Start a build, or return the latest one if it is running or started less than `interval_s` ago."""
         build, now = self._builds.get((kind, names)), asyncio.get_running_loop().time()
         if build is None or (not build.progress.is_running and now >= build.started_at + interval_s):
-            build = self._builds[kind, names] = IndexBuild(self._cluster, self._store, kind, indexes, names)
+            build = self._builds[kind, names] = IndexBuild(
+                self._cluster, self._indexed_store(kind), kind, indexes, names
+            )
             self._tasks.spawn(build.run(), "dbgrains index build")
         return build
 
+    def _indexed_store(self, kind: str) -> IndexedStore:
+        if (store := capability(self._store, IndexedStore)) is None:
+            raise ConfigError(f"grains of kind {kind!r}: {self._store!r} has no indexes")
+        return store
+
+    def _paged_store(self, kind: str) -> PagedIndexStore:
+        if (store := capability(self._store, PagedIndexStore)) is None:
+            raise ConfigError(
+                f"grains of kind {kind!r}: descending=True and count() need the methods find_descending and "
+                f"count_entries, which {self._store!r} lacks. See PagedIndexStore in dbgrains/interfaces/state_index.py"
+            )
+        return store
+
     def _check_supported(self, indexes: ClassIndexes, search: FindGrains) -> None:
         what = f"grains of kind {search.kind!r}"
-        capabilities = capabilities_of(self._store)
-        if not capabilities.has_indexes:
-            raise ConfigError(f"{what}: {self._store!r} has no indexes")
-        is_paged_store = capabilities.finds_descending and capabilities.counts_index_entries
-        if (search.descending or search.counts) and not is_paged_store:
-            raise ConfigError(
-                f"{what}: descending=True and count() need the methods find_descending and count_entries, which "
-                f"{self._store!r} lacks. See PagedIndexStore in dbgrains/interfaces/state_index.py"
-            )
+        self._indexed_store(search.kind)
+        if search.descending or search.counts:
+            self._paged_store(search.kind)
         if indexes.base_versions.get(search.name) != search.version:
             raise ClusterStateError(
                 f"{what}: member {self._cluster.member_id} has a version of their class without this index"
@@ -171,14 +182,14 @@ class Finder:
 
     async def _is_complete(self, index: Index) -> bool:
         """True if the store has recorded a finished build of `index` in its version."""
-        return await self._store.find(index, KeyRange(index.beginning, index.end), 1) is not None
+        return await self._indexed_store(index.kind).find(index, KeyRange(index.beginning, index.end), 1) is not None
 
     async def _read(self, search: FindGrains) -> FoundGrains | None:
         """The result of a search; None unless the index is complete in the version that the search names."""
-        index, entries = search.index, KeyRange(search.first, search.until)
+        kind, index, entries = search.kind, search.index, KeyRange(search.first, search.until)
         if search.counts:
-            total = await self._store.count_entries(index, entries)
+            total = await self._paged_store(kind).count_entries(index, entries)
             return None if total is None else FoundGrains([], total)
-        read = self._store.find_descending if search.descending else self._store.find
+        read = self._paged_store(kind).find_descending if search.descending else self._indexed_store(kind).find
         found = await read(index, entries, search.count)
         return None if found is None else FoundGrains(list(found))

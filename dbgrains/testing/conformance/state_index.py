@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable
-from typing import cast
 
 import pytest
 
-from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.capabilities import capabilities_of, capability
 from dbgrains.interfaces.state_index import Index, IndexedStore, IndexWrite, PagedIndexStore, entry_of, identity_in
 from dbgrains.interfaces.state_store import FencedContext, KeyRange, SaveCode, StateStore, Write
 from dbgrains.model.identity import ClusterIdentity, key_form
@@ -41,8 +40,9 @@ def indexed(versions: str = BOTH, **values: bytes | None) -> Write:
 
 
 def _with_indexes(store: StateStore) -> IndexedStore:
-    assert capabilities_of(store).has_indexes, f"{store!r} lacks a method of IndexedStore"
-    return cast("IndexedStore", store)
+    found = capability(store, IndexedStore)
+    assert found is not None, f"{store!r} lacks a method of IndexedStore"
+    return found
 
 
 async def looked_at(store: IndexedStore, versions: str = BOTH) -> tuple[int, list[str]]:
@@ -147,9 +147,8 @@ class IndexedStoreSuite:
         assert await store.find(BY_B, all_of(BY_B), 10) == []
 
     async def test_a_range_is_read_in_descending_order_and_counted(self, activate: Activate) -> None:
-        store = cast("PagedIndexStore", await self.open_store(activate))
-        capabilities = capabilities_of(store)
-        if not (capabilities.finds_descending and capabilities.counts_index_entries):
+        store = capability(await self.open_store(activate), PagedIndexStore)
+        if store is None:
             pytest.skip("it lacks the optional methods of PagedIndexStore")
         entries = []
         for number in range(30):

@@ -7,11 +7,10 @@ Each test uses a new identity.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import cast
 
 import pytest
 
-from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.capabilities import capabilities_of, capability
 from dbgrains.interfaces.past_activation import PastActivation
 from dbgrains.interfaces.state_store import (
     PAGE_BYTES,
@@ -78,9 +77,8 @@ class StateStoreSuite:
 
     async def test_to_look_at_a_record_takes_it_from_nobody(self, activate: Activate) -> None:
         activation, store = await activate()
-        if not capabilities_of(store).reads_inactive_grains:
+        if (readable := capability(store, ReadableStore)) is None:
             pytest.skip("only activations can read it")
-        readable = cast("ReadableStore", store)
         empty = await readable.look(activation)
         await store.open(activation)
         write = Write({"a": b"1", UNNAMED: b"2"})

@@ -10,7 +10,8 @@ from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.search import Page
 from dbgrains.errors import ClusterStateError, DbgrainsError, GrainError, StorageUnavailableError
 from dbgrains.extensions.json_api.host_service import HOST_SERVICE, HostService
-from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.capabilities import capability
+from dbgrains.interfaces.state_store import ReadableStore
 from dbgrains.logger import get_logger
 from dbgrains.management.member.operator import NAME_LENGTH_MAX
 from dbgrains.reminders.schedule import from_us, to_us
@@ -89,7 +90,7 @@ class RunService:
         # The cursors of a sorted listing start with `CURSOR_MARK`. The mark alone stands for the first page.
         after = request.after or CURSOR_MARK
         is_first_page = after == CURSOR_MARK
-        can_sort = capabilities_of(declared_state_store(cluster)).reads_inactive_grains
+        can_sort = capability(declared_state_store(cluster), ReadableStore) is not None
         # A cursor without the mark continues an unsorted listing.
         if request.latest_first and can_sort and after.startswith(CURSOR_MARK):
             try:

@@ -13,7 +13,8 @@ from dbgrains.core.cluster.slots import RUN_STARTER
 from dbgrains.core.grains.contract import WorkflowDeclaration
 from dbgrains.core.grains.kind import ClusterKind, GrainKind
 from dbgrains.errors import ActivationFailedError, DbgrainsError, GrainError
-from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.capabilities import capability
+from dbgrains.interfaces.state_index import PagedIndexStore
 from dbgrains.logger import get_logger
 from dbgrains.management.client.shared_response import SharedResponse
 from dbgrains.reminders.slot import REMINDERS, RUN_JOBS
@@ -199,6 +200,8 @@ async def _resume_interrupted_runs(cluster: CoreCluster, workflow: str) -> None:
 
     Otherwise each crash would interrupt other runs, and none would show `WorkflowLimits` that the crashes repeat.
     """
-    oldest_first = capabilities_of(declared_state_store(cluster)).finds_descending  # new runs displace the latest ones
+    oldest_first = (
+        capability(declared_state_store(cluster), PagedIndexStore, if_has=PagedIndexStore.find_descending) is not None
+    )  # new runs displace the latest ones
     page = await find_runs(cluster, workflow, state="running", descending=oldest_first).page(RESUMED_FIRST)
     await asyncio.gather(*(run._grain.resume_if_interrupted() for run in page.items), return_exceptions=True)
