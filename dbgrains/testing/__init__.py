@@ -24,7 +24,7 @@ from importlib import import_module
 
 from dbgrains.util.lazy_exports import exports_in_stub
 
-_MODULES = exports_in_stub(__file__)
+_MODULES = exports_in_stub(__name__)
 
 __all__ = list(_MODULES)
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
+from importlib.resources import files
 
 
-def exports_in_stub(init_file: str) -> dict[str, str]:
+def exports_in_stub(package: str) -> dict[str, str]:
     """The module of each name, from the lines `from MODULE import NAME as NAME` in the package's `__init__.pyi`."""
-    stub = Path(init_file).with_suffix(".pyi").read_text(encoding="utf-8")
+    stub = (files(package) / "__init__.pyi").read_text(encoding="utf-8")
     return {name: module for module, name in re.findall(r"^from (\S+) import (\w+) as", stub, re.MULTILINE)}

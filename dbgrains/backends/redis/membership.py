@@ -29,7 +29,6 @@ import asyncio
 import math
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from pathlib import Path
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -39,7 +38,7 @@ from dbgrains.backends.discovery.kv_rules import UNREAD_TTLS, MemberData, Standi
 from dbgrains.backends.discovery.refresh_loop import RefreshLoop, log_fields
 from dbgrains.backends.redis.client.client import ClientFactory, ScriptClient
 from dbgrains.backends.redis.client.opening import RedisAccess
-from dbgrains.backends.redis.client.script import load_scripts
+from dbgrains.backends.redis.client.script import packaged_scripts
 from dbgrains.backends.redis.client.url import (
     Deployment,
     Password,
@@ -65,7 +64,7 @@ from dbgrains.remote.verified_peers import Renewal
 _UNNUMBERED: Final = 0
 """Reported instead of a list's number if other processes may not see the same members under that number."""
 
-_SCRIPTS: Final = load_scripts(Path(__file__).parent / "lua" / "membership")
+_SCRIPTS: Final = packaged_scripts("membership")
 
 log = get_logger(__name__)
 

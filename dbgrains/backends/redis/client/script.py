@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import hashlib
+import posixpath
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from fnmatch import fnmatch
 from functools import cache
-from pathlib import Path
+from importlib.resources import files
+from importlib.resources.abc import Traversable
+from pathlib import PurePosixPath
 from types import MappingProxyType
 from typing import Final
 
@@ -31,8 +35,13 @@ class Script:
         return f"Script({self.name!r})"
 
 
-def load_scripts(folder: Path) -> Mapping[str, Script]:
-    """Load the scripts in a directory, keyed by file name without suffix. Files named `_*.lua` are only included.
+def packaged_scripts(name: str) -> Mapping[str, Script]:
+    """The scripts in `lua/NAME` of the Redis backend."""
+    return load_scripts(files("dbgrains.backends.redis"), f"lua/{name}")
+
+
+def load_scripts(root: Traversable, folder: str = "") -> Mapping[str, Script]:
+    """Load the scripts in `root/folder`, keyed by file name without suffix. Files named `_*.lua` are only included.
 
     A comment line that starts with `@` is a directive:
 
@@ -40,12 +49,14 @@ def load_scripts(folder: Path) -> Mapping[str, Script]:
         -- @reads_only            sets `Script.reads_only`
         -- @empties_keys_from 3   the script may delete and then reuse KEYS[3] and later keys: `Script.empties_from`
     """
-    return MappingProxyType({path.stem: _load_script(path) for path in sorted(folder.glob("[!_]*.lua"))})
+    names = sorted(file.name for file in (root / folder).iterdir() if fnmatch(file.name, "[!_]*.lua"))
+    scripts = (_load_script(root, PurePosixPath(folder, name)) for name in names)
+    return MappingProxyType({script.name: script for script in scripts})
 
 
-def _load_script(path: Path) -> Script:
+def _load_script(root: Traversable, path: PurePosixPath) -> Script:
     """Read a script and apply its directives. Raises ValueError for an unknown one, so that no typo disables it."""
-    text = _read(path)
+    text = _read(root, path)
     reads_only, empties_from = False, 0
     for directive in _DIRECTIVE.findall(text):
         match directive.split():
@@ -96,7 +107,8 @@ def _sha(text: str) -> str:
     return hashlib.sha1(text.encode(), usedforsecurity=False).hexdigest()
 
 
-def _read(path: Path) -> str:
+def _read(root: Traversable, path: PurePosixPath) -> str:
     """The text of a script, with the files that it includes."""
-    text = path.read_text(encoding="utf-8").strip()
-    return _INCLUDE.sub(lambda found: _read(path.parent / found[1]), text)
+    file = root / posixpath.normpath(path)  # a zip file does not resolve `..`
+    text = file.read_text(encoding="utf-8").strip()
+    return _INCLUDE.sub(lambda found: _read(root, path.parent / found[1]), text)
