@@ -13,7 +13,6 @@ from contextlib import suppress
 from contextvars import Context
 from inspect import isawaitable
 from multiprocessing.util import Finalize, is_exiting
-from traceback import walk_stack
 from typing import Any, TypeVar
 
 from dbgrains.api.cluster import Cluster
@@ -21,6 +20,7 @@ from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, 
 from dbgrains.logger import get_logger
 from dbgrains.pubsub.topics import Topics
 from dbgrains.util.event_loop import loop_factory
+from dbgrains.util.stacks import ThreadStack
 from dbgrains.util.tasks import new_task
 from dbgrains.util.thread_call import ThreadCall
 
@@ -70,8 +70,8 @@ def is_process_exiting() -> bool:
     destructor = getattr(sys.modules.get("celery.concurrency.prefork"), "process_destructor", None)
     if destructor is None:
         return is_exiting()
-    main = sys._current_frames().get(threading.main_thread().ident or 0)  # the caller may be another thread
-    return is_exiting() or any(frame.f_code is destructor.__code__ for frame, _ in walk_stack(main))
+    main = ThreadStack(threading.main_thread().ident)  # the caller may be another thread
+    return is_exiting() or main.is_in(destructor)
 
 
 class ClusterThread:

@@ -14,11 +14,9 @@ import os
 import signal
 import sys
 import threading
-import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import replace
-from types import FrameType
 from typing import Any, Final, NoReturn
 
 from dbgrains.api.cluster import Cluster
@@ -32,6 +30,7 @@ from dbgrains.logger import get_logger
 from dbgrains.util.event_loop import loop_factory
 from dbgrains.util.failure_text import failure_fields, summary_of
 from dbgrains.util.signals import FirstHandler
+from dbgrains.util.stacks import ThreadStack
 from dbgrains.util.tasks import new_task
 from dbgrains.util.transient import is_transient
 
@@ -150,17 +149,16 @@ async def _busy_threads(cluster: Cluster) -> list[str]:
     done, _ = await asyncio.wait((ending,), timeout=_remaining_s(cluster))
     if done:
         return []
-    frames = sys._current_frames()
     return [
-        f"{thread.name}: {_format_stack(frames[thread.ident])}"
+        f"{thread.name}: {_format_stack(stack)}"
         for thread in threads
-        if not thread.daemon and thread.ident in frames
+        if not thread.daemon and (stack := ThreadStack(thread.ident))
     ]
 
 
-def _format_stack(frame: FrameType) -> str:
+def _format_stack(stack: ThreadStack) -> str:
     """Format the innermost frames of a thread, most recent first."""
-    calls = traceback.extract_stack(frame, limit=FRAMES_MAX)
+    calls = stack.summary(FRAMES_MAX)
     return ", called by ".join(f"{call.name} ({call.filename}:{call.lineno})" for call in reversed(calls))
 
 

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import dis
 import inspect
 from dataclasses import MISSING
 from functools import lru_cache
-from itertools import pairwise
 from types import FunctionType
 from typing import Self, overload
 
 from dbgrains.core.activation.grain_timers import GrainTimers
 from dbgrains.core.grains.context import GrainBase
-from dbgrains.util.introspection import annotations_of
+from dbgrains.util.introspection import annotations_of, assigns_to_self
 
 
 class TimersAttribute:
@@ -46,11 +44,6 @@ def restore_timers_of_mixin(cls: type) -> None:
 
 @lru_cache(maxsize=1024)
 def _assigns_timers(cls: type) -> bool:
-    """True if a method has `self.timers = ...`. Only Python 3.13 and later list that in `__static_attributes__`."""
+    """True if a method has `self.timers = ...`."""
     methods = (inspect.unwrap(one) for base in cls.__mro__ for one in vars(base).values() if type(one) is FunctionType)
-    return any(
-        store.opname == "STORE_ATTR" and store.argval == "timers" and load.argrepr.endswith("self")
-        for method in methods
-        if inspect.isfunction(method) and "timers" in method.__code__.co_names
-        for load, store in pairwise(dis.get_instructions(method))
-    )
+    return any(inspect.isfunction(method) and assigns_to_self(method, "timers") for method in methods)

@@ -30,6 +30,7 @@ from dbgrains.serialization.plain import packed
 from dbgrains.serialization.pydantic_api import EXTRA, FIELDS_SET, decorated, is_field_info, is_model, is_secret
 from dbgrains.serialization.references import CheckedReference
 from dbgrains.serialization.tree import dump
+from dbgrains.util.introspection import uses_only_literals
 
 NORMALIZED_BYTES_MAX: Final = 64 * 1024
 """Larger arguments are compared byte by byte, because normalizing them would take too long."""
@@ -207,8 +208,7 @@ def _with_constant_default(field: _Field) -> _Field:
     """
     factory = field.factory
     if isinstance(factory, FunctionType):
-        code = factory.__code__
-        is_constant = not (code.co_names or code.co_freevars or code.co_argcount)
+        is_constant = uses_only_literals(factory)
     else:
         is_constant = (get_origin(factory) or factory) in _CONSTANT_FACTORIES
     return _Field(field.name, factory()) if is_constant else field

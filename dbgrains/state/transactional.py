@@ -24,6 +24,7 @@ from dbgrains.state.declaration import attach_loader
 from dbgrains.state.receipts.exactly_once import in_block
 from dbgrains.state.session import session_of
 from dbgrains.state.transaction import Transaction
+from dbgrains.util.introspection import original_name
 
 _Method: TypeAlias = Callable[..., Awaitable[object]]
 
@@ -74,7 +75,7 @@ def _needs_transaction(method: object) -> bool:
 def _warn_of_retries(cls: type, name: str, method: object) -> None:
     """Report a retry decorator, which the transaction cannot get below. Only its name or its module reveals it."""
     while inspect.isfunction(method) and (wrapped := getattr(method, "__wrapped__", None)) is not None:
-        if _RETRIES.search(f"{method.__globals__.get('__name__')} {method.__code__.co_qualname}"):
+        if _RETRIES.search(original_name(method)):
             mistakes.log_mistake(mistakes.RETRY_IN_TRANSACTION, cls, name)
             return
         method = wrapped

@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Any, Final
 
 from dbgrains.config.durations import in_seconds
+from dbgrains.util.introspection import source_text
 
 WAIT_S: Final = 10.0
 POLL_S: Final = 0.005
@@ -42,6 +43,6 @@ async def until(condition: Callable[[], Any | Awaitable[Any]], timeout: float | 
 def _source_of(condition: Callable[[], object]) -> str:
     """Return the condition's source code, for the failure message."""
     try:
-        return " ".join(inspect.getsource(condition).split())
+        return " ".join(source_text(condition).split())
     except (OSError, TypeError):
         return repr(condition)

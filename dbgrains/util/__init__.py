@@ -5,6 +5,6 @@ asyncio            tasks, thread_call, daemon_threads, own_loop, event_loop, per
 errors and logs    failure, failure_text, bugs, log_summary, visible_text
 databases          full_database, refused_login
 processes          signals, pid1, web_worker, request_scope, process_memory
-Python             introspection, lazy_exports
+Python             introspection, stacks, tracebacks, lazy_exports
 older releases     old_members, search_restart
 """

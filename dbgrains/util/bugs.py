@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Hashable
-from traceback import walk_tb
 from typing import Final
 
 from dbgrains.errors import (
@@ -15,6 +14,7 @@ from dbgrains.errors import (
     StorageUnavailableError,
     WrongLoopError,
 )
+from dbgrains.util.tracebacks import application_lines
 
 REPORT_INTERVAL_S: Final = 3600.0
 """A bug that persists is reported again after this time, so that an error tracker shows it as unresolved."""
@@ -55,8 +55,4 @@ def _fingerprint(error: BaseException) -> object:
     """The type and the application's lines. The message varies with the data, and our frames with the call path."""
     if isinstance(error, BaseExceptionGroup):
         return frozenset(map(_fingerprint, error.exceptions))
-    return type(error), frozenset(
-        (frame.f_code.co_filename, line)
-        for frame, line in walk_tb(error.__traceback__)
-        if not str(frame.f_globals.get("__name__")).startswith("dbgrains.")
-    )
+    return type(error), application_lines(error)

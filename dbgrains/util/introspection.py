@@ -1,4 +1,4 @@
-"""Read the annotations and signatures of user code in the same way on every supported Python version.
+"""Read the annotations, signatures and code of user functions in the same way on every supported Python version.
 
 Python 3.14 evaluates annotations when they are first read (PEP 649). That has two consequences:
 
@@ -9,11 +9,15 @@ Python 3.14 evaluates annotations when they are first read (PEP 649). That has t
 
 from __future__ import annotations
 
+import dis
 import inspect
 import sys
+import textwrap
 import typing
 from collections.abc import Callable, Mapping
-from types import CellType, FunctionType, SimpleNamespace
+from contextlib import suppress
+from itertools import pairwise
+from types import CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 if sys.version_info >= (3, 14):
@@ -63,3 +67,69 @@ def resolve(annotation: Any, owner: Any, names: Mapping[str, Any] | None = None)
     holder = type("holder", (), {"__annotations__": {"it": annotation}, "__module__": owner.__module__})
     scope = {one.__name__: one for one in getattr(owner, "__type_params__", ())} | dict(names or {})
     return typing.get_type_hints(holder, getattr(owner, "__globals__", None), scope, include_extras=True)["it"]
+
+
+# --- code and closures --------------------------------------------------------------------------------------
+
+
+def source_text(function: Callable[..., object]) -> str:
+    """The function's source, without its indentation. Raises OSError or TypeError if it has none."""
+    return textwrap.dedent(inspect.getsource(function))
+
+
+def captured_values(function: Callable[..., object]) -> dict[str, object]:
+    """The variables of enclosing functions that `function` uses, except those that have no value yet."""
+    values = {}
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):
+            values[name] = cell.cell_contents
+    return values
+
+
+def objects_named_by(function: Callable[..., object]) -> list[object]:
+    """The objects that a function refers to: globals, closure variables, and attributes of modules."""
+    plain = inspect.unwrap(function)
+    if not isinstance(plain, FunctionType):
+        return []
+    try:
+        names = inspect.getclosurevars(plain)
+    except ValueError:  # a closure variable is not assigned yet
+        return []
+    found = [*names.nonlocals.values(), *names.globals.values()]
+    modules = [one for one in found if isinstance(one, ModuleType)]
+    return found + [vars(module)[name] for module in modules for name in names.unbound if name in vars(module)]
+
+
+def uses_only_literals(function: FunctionType) -> bool:
+    """True for the like of `lambda: ["en"]`, which has no parameters and refers to no names."""
+    code = function.__code__
+    return not (code.co_names or code.co_freevars or code.co_argcount)
+
+
+def assigns_to_self(method: FunctionType, attribute: str) -> bool:
+    """True if it has `self.ATTRIBUTE = ...`. Only Python 3.13 and later list that in `__static_attributes__`."""
+    return attribute in method.__code__.co_names and any(
+        store.opname == "STORE_ATTR" and store.argval == attribute and load.argrepr.endswith("self")
+        for load, store in pairwise(dis.get_instructions(method))
+    )
+
+
+def original_name(function: FunctionType) -> str:
+    """The module and qualified name of a function's `def`, which `functools.wraps` does not replace."""
+    return f"{function.__globals__.get('__name__')} {function.__code__.co_qualname}"
+
+
+def is_generated(method: FunctionType) -> bool:
+    """True if it was compiled from a string and renamed afterwards, as `@dataclass` does."""
+    return method.__code__.co_filename == "<string>" and method.__code__.co_qualname != method.__qualname__
+
+
+def positional_count(function: Callable[..., object]) -> int:
+    """The number of its own positional parameters, whatever `__signature__` or `__wrapped__` claim."""
+    return function.__code__.co_argcount
+
+
+def code_of(defined: object) -> CodeType | None:
+    """The code of a function below its decorators. None for any other object."""
+    code = getattr(inspect.unwrap(defined) if callable(defined) else defined, "__code__", None)
+    return code if isinstance(code, CodeType) else None

@@ -7,10 +7,10 @@ The frameworks have no common flag for this, but their handlers are on the stack
 from __future__ import annotations
 
 import decimal
-import sys
 from contextvars import Context, copy_context
-from traceback import walk_stack
 from typing import Final
+
+from dbgrains.util.stacks import is_called_from
 
 _HANDLERS: Final = frozenset(
     {
@@ -23,8 +23,7 @@ _HANDLERS: Final = frozenset(
 
 
 def is_in_request() -> bool:
-    frames = walk_stack(sys._getframe())
-    return any((frame.f_globals.get("__name__"), frame.f_code.co_name) in _HANDLERS for frame, _ in frames)
+    return is_called_from(_HANDLERS)
 
 
 def lasting_context() -> Context:

@@ -8,10 +8,11 @@ already read the search never restarts it. A polling loop looks like that helper
 
 from __future__ import annotations
 
+import sys
 import warnings
 from functools import lru_cache
 from itertools import islice
-from types import CodeType, FrameType
+from types import CodeType
 
 from dbgrains.logger import get_logger
 
@@ -28,8 +29,9 @@ class SearchRestart:
     def record_anext(self) -> None:
         self._reads += 1
 
-    def begin_loop(self, frame: FrameType, *, is_finished: bool) -> bool:
-        """Record the loop that begins in `frame`. Returns True if the search must restart for it."""
+    def begin_loop(self, *, is_finished: bool) -> bool:
+        """Record the loop that has called `__aiter__`. Returns True if the search must restart for it."""
+        frame = sys._getframe(2)
         loop = frame.f_code, frame.f_lasti  # the code and instruction offset identify the `async for` statement
         was_read_in_one_loop = is_finished and self._reads == 1
         if not was_read_in_one_loop:  # continue where the last read has stopped

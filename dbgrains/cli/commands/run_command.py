@@ -14,7 +14,6 @@ import traceback
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing, nullcontext, suppress
 from pathlib import Path
-from types import TracebackType
 from typing import Annotated, Final
 from urllib.parse import urlsplit
 
@@ -42,6 +41,7 @@ from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.lookups.process_lock import PROCESSES_MAX
 from dbgrains.testing.redis_server import EmbeddedRedis, Options, RedisServerError
+from dbgrains.util.tracebacks import traceback_after
 from dbgrains.util.transient import is_transient
 
 WORKER_VARIABLE: Final = "DBGRAINS_WORKER"
@@ -121,15 +121,8 @@ def _load(program: str) -> Cluster:
     except DbgrainsError:
         raise
     except Exception as error:  # noqa: BLE001  raised by the program: shown without our own frames
-        traceback.print_exception(type(error), error, _frames_of_program(error.__traceback__))
+        traceback.print_exception(type(error), error, traceback_after(error, _NOT_OF_PROGRAM))
         sys.exit(EXIT_STOPPED)
-
-
-def _frames_of_program(frames: TracebackType | None) -> TracebackType | None:
-    """Skip the CLI and importlib frames that precede the application's first frame."""
-    while frames is not None and frames.tb_frame.f_globals.get("__name__", "").partition(".")[0] in _NOT_OF_PROGRAM:
-        frames = frames.tb_next
-    return frames
 
 
 def _run_worker(program: str, *, is_dev: bool) -> int:

@@ -10,14 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from types import FrameType
-from typing import TYPE_CHECKING, ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final, TypeGuard
 
 from dbgrains.config import LeaseConfig
 from dbgrains.core.activation.activation import GrainCell
@@ -29,6 +26,7 @@ from dbgrains.errors import ConfigError
 from dbgrains.logger import Logger, get_logger
 from dbgrains.util import pid1
 from dbgrains.util.clock import SHORTEST_TIMER_S
+from dbgrains.util.stacks import ThreadStack
 from dbgrains.version import __version__
 
 if TYPE_CHECKING:
@@ -258,25 +256,27 @@ class Watchdog:
 
         This is a separate function so that the watchdog thread does not keep that turn's frames alive.
         """
-        frame = sys._current_frames().get(self._loop_thread)
-        if frame is None:
+        frames = ThreadStack(self._loop_thread)
+        if not frames:
             return
-        kind, identity = _turn_of(frame)
-        stack = "".join(traceback.format_stack(frame)[-FRAMES_MAX:])
+        kind, identity = _turn_of(frames)
+        stack = "".join(frames.summary().format()[-FRAMES_MAX:])
         if alive_at == self._loop_alive_at:  # the loop did not resume while the stack was read
             self._captured_stall = (alive_at, kind, identity, stack)
             for_s = round(time.monotonic() - alive_at, 2)
             log.error("event loop stalled", **self._names, for_s=for_s, kind=kind, identity=identity, stack=stack)
 
 
-def _turn_of(frame: FrameType | None) -> tuple[str, str]:
-    """Avoids `isinstance`, which would evaluate a lazy proxy such as `request.user` in this thread."""
-    while frame is not None:
-        for value in list(frame.f_locals.values()):
-            if issubclass(type(value), GrainCell) and hasattr(value, "identity"):  # not a cell that is being created
-                return value.kind, value.identity
-        frame = frame.f_back
+def _turn_of(stack: ThreadStack) -> tuple[str, str]:
+    for value in stack.local_values():
+        if _is_cell(value) and hasattr(value, "identity"):  # not a cell that is being created
+            return value.kind, value.identity
     return "", ""
+
+
+def _is_cell(value: object) -> TypeGuard[GrainCell]:
+    """Avoids `isinstance`, which would evaluate a lazy proxy such as `request.user` in this thread."""
+    return issubclass(type(value), GrainCell)
 
 
 class HardFence:

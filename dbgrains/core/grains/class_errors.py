@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 import warnings
 from pathlib import Path
-from types import CodeType
 from typing import Any, NoReturn
 
 from dbgrains.errors import ConfigError
+from dbgrains.util.introspection import code_of
 
 
 def reject(cls: type, name: str, defined: Any, why: str) -> NoReturn:
@@ -19,7 +18,7 @@ def reject(cls: type, name: str, defined: Any, why: str) -> NoReturn:
 def warn(cls: type, name: str, defined: Any, why: str) -> None:
     """Warn about the attribute `name`, at the line that defines it."""
     text = f"{cls.__qualname__}.{name}: {why}"
-    code = _code_of(defined)
+    code = code_of(defined)
     if code is None:
         warnings.warn(text, stacklevel=2)
     else:
@@ -28,12 +27,7 @@ def warn(cls: type, name: str, defined: Any, why: str) -> None:
 
 def source_of(defined: Any) -> str:
     """The file and line of a function, or the module of a class. Empty if unknown."""
-    code = _code_of(defined)
+    code = code_of(defined)
     if code is not None:
         return f"{Path(code.co_filename).name}:{code.co_firstlineno}"
     return str(defined.__module__) if isinstance(defined, type) else ""
-
-
-def _code_of(defined: Any) -> CodeType | None:
-    code = getattr(inspect.unwrap(defined) if callable(defined) else defined, "__code__", None)
-    return code if isinstance(code, CodeType) else None

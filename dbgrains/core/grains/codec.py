@@ -42,7 +42,7 @@ from dbgrains.serialization.references import NO_CALLER, in_name_of
 from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_digest
 from dbgrains.serialization.tree import dump
 from dbgrains.util.failure_text import summary_of
-from dbgrains.util.introspection import type_hints
+from dbgrains.util.introspection import positional_count, type_hints
 
 BARE: Final = frozenset(
     {int, str, bytes, bool, float, decimal.Decimal, uuid.UUID, datetime.date, datetime.timedelta}
@@ -290,7 +290,7 @@ def with_own_defaults(function: Callable[..., Any]) -> Callable[..., Any]:
     defaults: tuple[Any, ...] = getattr(unwrapped, "__defaults__", None) or ()
     if not any(map(_is_mutable, defaults)):
         return function
-    required_count = unwrapped.__code__.co_argcount - len(defaults)
+    required_count = positional_count(unwrapped) - len(defaults)
 
     def call(*args: Any) -> Any:
         optional_given = max(0, len(args) - required_count)

@@ -11,6 +11,7 @@ from functools import partialmethod
 from types import FunctionType
 
 from dbgrains.core.grains.reference import GrainReference
+from dbgrains.util.introspection import is_generated
 
 
 def equals_references(cls: type[object]) -> bool:
@@ -38,8 +39,5 @@ def _compare(grain: object, compare_fields: Callable[[object, object], bool], ot
 
 
 def _has_generated_eq(cls: type[object]) -> bool:
-    """`@dataclass` compiles its methods from a string, and renames them afterwards."""
     compare: object = cls.__eq__
-    if not (is_dataclass(cls) and isinstance(compare, FunctionType)):
-        return False
-    return compare.__code__.co_filename == "<string>" and compare.__code__.co_qualname != compare.__qualname__
+    return is_dataclass(cls) and isinstance(compare, FunctionType) and is_generated(compare)

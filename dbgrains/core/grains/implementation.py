@@ -9,13 +9,12 @@ import inspect
 from collections.abc import Callable, Iterator
 from difflib import get_close_matches
 from functools import partial
-from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.core.grains.class_errors import source_of
 from dbgrains.errors import ConfigError
 from dbgrains.util.can_wait import function_behind
-from dbgrains.util.introspection import signature
+from dbgrains.util.introspection import objects_named_by, signature
 
 if TYPE_CHECKING:
     from dbgrains.core.grains.context import GrainBase
@@ -89,22 +88,8 @@ def _classes_of(factory: Any, base: type[GrainBase]) -> Iterator[type[GrainBase]
         found: list[Any] = [factory]
     else:
         function = function_behind(factory) if callable(factory) else None
-        found = [] if function is None else [named for named in _named_by(function) if named is not base]
+        found = [] if function is None else [named for named in objects_named_by(function) if named is not base]
         found = [named for named in found if isinstance(named, type) and not named.__subclasses__()]
     for cls in found:
         if issubclass(cls, base):
             yield cls
-
-
-def _named_by(function: Callable[..., Any]) -> list[Any]:
-    """The objects that a function refers to: globals, closure variables, and attributes of modules."""
-    plain = inspect.unwrap(function)
-    if not isinstance(plain, FunctionType):
-        return []
-    try:
-        names = inspect.getclosurevars(plain)
-    except ValueError:  # a closure variable is not assigned yet
-        return []
-    found = [*names.nonlocals.values(), *names.globals.values()]
-    modules = [one for one in found if isinstance(one, ModuleType)]
-    return found + [vars(module)[name] for module in modules for name in names.unbound if name in vars(module)]

@@ -6,7 +6,6 @@ A search is a range of index entries. A cursor is the last entry of a page, so t
 
 from __future__ import annotations
 
-import sys
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -66,7 +65,7 @@ class Search(AsyncIterator[G]):
         self._restart = SearchRestart()
 
     def __aiter__(self) -> AsyncIterator[G]:
-        if self._restart.begin_loop(sys._getframe(1), is_finished=self._reader._is_exhausted):
+        if self._restart.begin_loop(is_finished=self._reader._is_exhausted):
             self._reader = self._new_reader()
         return self._reader
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import re
-import sys
 import warnings
 from collections import deque
-from types import FrameType
 from typing import Final
 
 from dbgrains.util.introspection import annotations_of
+from dbgrains.util.stacks import class_statement
 
 _MUTABLE: Final = (list, dict, set, bytearray, deque)
 
@@ -24,8 +23,8 @@ def warn_of_shared_attributes(cls: type) -> None:
             f"{cls.__qualname__}.{name}: all grains of this class in a process share this {kind.__name__}. To give "
             "each grain its own, declare a `State`, or assign it in `__init__`. To share it, annotate it as `ClassVar`"
         )
-        frame = _defining_frame()
-        warnings.warn_explicit(text, UserWarning, frame.f_code.co_filename, frame.f_lineno, cls.__module__)
+        where = class_statement()
+        warnings.warn_explicit(text, UserWarning, where.file, where.line, cls.__module__)
 
 
 def _is_shared_on_purpose(cls: type, name: str) -> bool:
@@ -35,11 +34,3 @@ def _is_shared_on_purpose(cls: type, name: str) -> bool:
     # Annotations are compared as strings, because they may have names that are not defined yet.
     annotations = (str(annotations_of(base).get(name)) for base in cls.__mro__)
     return any(re.search(r"\b(ClassVar|Final)\b", annotation) for annotation in annotations)
-
-
-def _defining_frame() -> FrameType:
-    """The frame of the `class` statement, below the hooks of base classes and metaclasses."""
-    frame = sys._getframe(2)
-    while frame.f_back is not None and frame.f_code.co_name in ("__init_subclass__", "__new__"):
-        frame = frame.f_back
-    return frame

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import linecache
 import sysconfig
-from collections.abc import Iterator
 from heapq import nsmallest
 from itertools import chain, islice
 from pathlib import Path
-from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.cells.status import ENDED, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
@@ -34,6 +32,7 @@ from dbgrains.management.member.messages import (
 )
 from dbgrains.model.identity import from_key_form
 from dbgrains.util.failure_text import text_of
+from dbgrains.util.stacks import await_stack
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -213,28 +212,11 @@ def _waiting_row(item: Queued, method: str, now: float) -> WaitingRow:
 
 def _stack_of(awaited: Any) -> list[FrameRow]:
     """The frames of a suspended coroutine, innermost last, without the frames that dbgrains wraps around each turn."""
-    frames = [(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_qualname) for frame in _frames_of(awaited)]
-    while frames and frames[0][0].startswith(_PACKAGE):
+    frames = list(await_stack(awaited))
+    while frames and frames[0].file.startswith(_PACKAGE):
         del frames[0]
     return [
         FrameRow(file, line, function, linecache.getline(file, line).strip()[:CODE_MAX], file.startswith(_LIBRARIES))
         for file, line, function in frames[-FRAMES_MAX:]
         if not file.startswith(GENERATED_FILE)
     ]
-
-
-def _frames_of(awaited: Any) -> Iterator[FrameType]:
-    """Follow a chain of awaits through coroutines (`cr_`), generators (`gi_`) and async generators (`ag_`)."""
-    while awaited is not None:
-        frame = _first_attribute(awaited, "cr_frame", "gi_frame", "ag_frame")
-        if frame is None:
-            return
-        yield frame
-        awaited = _first_attribute(awaited, "cr_await", "gi_yieldfrom", "ag_await")
-
-
-def _first_attribute(target: object, *names: str) -> Any:
-    for name in names:
-        if value := getattr(target, name, None):
-            return value
-    return None

@@ -10,13 +10,13 @@ from __future__ import annotations
 import ast
 import inspect
 import re
-import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from types import FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 
+from dbgrains.util.introspection import captured_values, source_text
 from dbgrains.workflows.functions import WorkflowFunctions
 
 UNKNOWN: Final = object()
@@ -53,11 +53,8 @@ class _Source:
     """One function, with the values of the names that are the same in each of its calls."""
 
     def __init__(self, function: Callable[..., Any], owner: type) -> None:
-        self._nodes = list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function)))))
-        self._names = dict(function.__globals__)
-        for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            with suppress(ValueError):  # the cell is empty
-                self._names[name] = cell.cell_contents
+        self._nodes = list(ast.walk(ast.parse(source_text(function))))
+        self._names = function.__globals__ | captured_values(function)
         self._locals = {node.arg for node in self._nodes if isinstance(node, ast.arg)}
         self._locals |= {node.id for node in self._nodes if isinstance(node, ast.Name) and type(node.ctx) is ast.Store}
         self._locals.discard("self")

@@ -8,15 +8,23 @@ from __future__ import annotations
 
 import asyncio
 import dis
+import gc
 import sys
-from collections.abc import Collection
-from types import CodeType, FrameType, FunctionType
+from collections.abc import Callable, Collection, Iterable, Iterator
+from itertools import islice
+from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, FunctionType, GeneratorType
 from typing import Any, Final, cast
+
+from dbgrains.util.stacks import module_of
 
 Future = asyncio.Future[object]
 
 running_loop: Final = asyncio._get_running_loop
 set_running_loop: Final = asyncio._set_running_loop
+
+_LIBRARIES: Final = ("asyncio.", "contextlib", "dbgrains.workflows.")
+
+_END_OF_SLEEP: Final[object] = vars(asyncio.futures)["_set_result_unless_cancelled"]
 
 
 # --- frames and bytecode ------------------------------------------------------------------------------------
@@ -37,6 +45,24 @@ def task_frames() -> list[FrameType]:
     return frames
 
 
+def application_function() -> str | None:
+    """The name of the innermost function of the running task that belongs to the application."""
+    for frame in task_frames():
+        is_named = not frame.f_code.co_name.startswith("<")  # from Python 3.12, a comprehension has no frame
+        if is_named and not module_of(frame).startswith(_LIBRARIES):
+            return frame.f_code.co_name
+    return None
+
+
+def is_coroutine_of(coroutine: object, function: Callable[..., object]) -> bool:
+    return isinstance(coroutine, CoroutineType) and coroutine.cr_code is function.__code__
+
+
+def is_unfinished(generator: object) -> bool:
+    """True for an async generator that has neither ended nor been closed."""
+    return isinstance(generator, AsyncGeneratorType) and generator.ag_frame is not None
+
+
 def exception_handlers(code: CodeType) -> dict[int, int]:
     """The exception table: from the offset of an instruction to the offset of its handler."""
     table = vars(dis.Bytecode(code))["exception_entries"]
@@ -48,6 +74,11 @@ def exception_handlers(code: CodeType) -> dict[int, int]:
 
 def run_callback(handle: asyncio.Handle) -> None:
     handle._run()
+
+
+def is_end_of_sleep(callback: object) -> bool:
+    """True for the callback of the timer that `asyncio.sleep` sets."""
+    return callback is _END_OF_SLEEP
 
 
 def awaited_by(task: asyncio.Task[Any]) -> Future | None:
@@ -122,3 +153,39 @@ def has_wait_for_expired(frame: FrameType) -> bool:
 
 def awaited_by_wait_for(frame: FrameType) -> Future:
     return cast("Future", frame.f_locals["fut"])
+
+
+# --- suspended coroutines -----------------------------------------------------------------------------------
+
+_SET_ITERATOR: Final = type(iter(set[object]()))
+_ADAPTERS: Final = (enumerate, filter, islice, GeneratorType)
+_ADAPTERS_MAX: Final = 4
+"""How deeply nested adapters are searched."""
+
+
+def await_chain(awaitable: object) -> Iterator[CoroutineType[Any, Any, Any]]:
+    """A suspended coroutine, the one that it awaits, and so on."""
+    while isinstance(awaitable, CoroutineType):
+        yield awaitable
+        awaitable = awaitable.cr_await
+
+
+def is_in_unordered_loop(coroutine: object) -> bool:
+    """True if this suspended coroutine, or one that it awaits, iterates over a set whose order is not repeatable.
+
+    The iterator of a `for` has no name, but it is among the objects that its coroutine refers to.
+    """
+    holders: Iterable[object] = await_chain(coroutine)
+    for _ in range(_ADAPTERS_MAX):
+        held = gc.get_referents(*holders)
+        iterators = [one for one in held if type(one) is _SET_ITERATOR]
+        if iterators and any(map(_is_unordered, gc.get_referents(*iterators))):
+            return True
+        if not (holders := [one for one in held if type(one) in _ADAPTERS]):
+            break
+    return False
+
+
+def _is_unordered(items: set[object]) -> bool:
+    """Numbers and a workflow's tasks have the same hashes in every process. One item stands for all."""
+    return len(items) > 1 and not isinstance(next(iter(items)), int | float | asyncio.Task)

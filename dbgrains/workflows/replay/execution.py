@@ -14,7 +14,6 @@ from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from hashlib import sha256
-from types import AsyncGeneratorType
 from typing import Any, Final, NoReturn
 
 from msgspec.structs import replace
@@ -40,7 +39,8 @@ from dbgrains.workflows.records import (
 from dbgrains.workflows.replay import cpython
 from dbgrains.workflows.replay.attempt import Action, Attempt
 from dbgrains.workflows.replay.claims import ENCLOSING, Claim, Claims
-from dbgrains.workflows.replay.findings import Finding, Findings, is_in_unordered_loop
+from dbgrains.workflows.replay.cpython import is_in_unordered_loop, is_unfinished
+from dbgrains.workflows.replay.findings import Finding, Findings
 from dbgrains.workflows.replay.journal_usage import WARNING_FULLNESS, JournalUsage
 from dbgrains.workflows.replay.loop import WorkflowLoop
 from dbgrains.workflows.replay.matching import MismatchError, StepMatcher, check_compensation, check_same
@@ -391,7 +391,7 @@ class Execution:
     async def _close_generators(self) -> None:
         while self.loop.generators:
             generator, context = self.loop.generators.popleft()
-            if isinstance(generator, AsyncGeneratorType) and generator.ag_frame is not None:
+            if is_unfinished(generator):
                 await asyncio.wait((self.loop.spawn(generator.aclose(), context=context),))
                 await self._end_other_tasks()
 

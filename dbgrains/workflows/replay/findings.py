@@ -2,14 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import gc
-from collections.abc import Iterable
-from itertools import islice
-from types import GeneratorType
 from typing import Final, Literal, NamedTuple, TypeAlias
-
-from dbgrains.workflows.replay.unwinding import await_chain
 
 FindingKind: TypeAlias = Literal[
     "changed_arguments",
@@ -52,11 +45,6 @@ _MESSAGES: Final[dict[FindingKind, str]] = {
     ),
 }
 
-_SET_ITERATOR: Final = type(iter(set[object]()))
-_ADAPTERS: Final = (enumerate, filter, islice, GeneratorType)
-_ADAPTERS_MAX: Final = 4
-"""How deeply nested adapters are searched."""
-
 
 class Finding(NamedTuple):
     kind: FindingKind
@@ -84,24 +72,3 @@ class Findings:
         """The findings that no earlier call has returned."""
         new, self._taken = self.all[self._taken :], len(self.all)
         return new
-
-
-def is_in_unordered_loop(coroutine: object) -> bool:
-    """True if this suspended coroutine, or one that it awaits, iterates over a set whose order is not repeatable.
-
-    The iterator of a `for` has no name, but it is among the objects that its coroutine refers to.
-    """
-    holders: Iterable[object] = await_chain(coroutine)
-    for _ in range(_ADAPTERS_MAX):
-        held = gc.get_referents(*holders)
-        iterators = [one for one in held if type(one) is _SET_ITERATOR]
-        if iterators and any(map(_is_unordered, gc.get_referents(*iterators))):
-            return True
-        if not (holders := [one for one in held if type(one) in _ADAPTERS]):
-            break
-    return False
-
-
-def _is_unordered(items: set[object]) -> bool:
-    """Numbers and a workflow's tasks have the same hashes in every process. One item stands for all."""
-    return len(items) > 1 and not isinstance(next(iter(items)), int | float | asyncio.Task)

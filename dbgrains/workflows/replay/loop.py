@@ -11,7 +11,8 @@ import gc
 import itertools
 import sys
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Coroutine
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from contextvars import Context, copy_context
 from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar, cast
@@ -80,6 +81,8 @@ class WorkflowLoop(_EventLoop):
         """Callbacks that wait until no task can run, such as deferred cancellations."""
 
         self._timers = Timers()
+        self._timer_kind: str | None = None
+        """Set within `timer_kind`."""
         self._timers_to_replay: deque[Fired] | None = None
         """The recorded timers that have yet to fire. None while the clock fires timers."""
         self._fired: list[Fired] = []
@@ -100,6 +103,15 @@ class WorkflowLoop(_EventLoop):
     def set_timers(self, recorded: list[Fired] | None, fired: list[Fired]) -> None:
         """Make `run` fire exactly the `recorded` timers, or else the due ones, which it appends to `fired`."""
         self._timers_to_replay, self._fired = None if recorded is None else deque(recorded), fired
+
+    @contextmanager
+    def timer_kind(self, kind: str) -> Iterator[None]:
+        """Record the timers that the block sets as this kind, for which asyncio has no argument. It must not await."""
+        self._timer_kind = kind
+        try:
+            yield
+        finally:
+            self._timer_kind = None
 
     def spawn(self, work: Coroutine[Any, Any, Any], **options: Any) -> WorkflowTask:
         """Create a task, and hold it in `tasks` until it ends."""
@@ -221,7 +233,8 @@ class WorkflowLoop(_EventLoop):
         handle = asyncio.TimerHandle(when, self._watched(callback), args, self._as_asyncio, context)
         due_us = round(max(0, min(when * SECOND_US, NEVER_US)))  # `when` may be infinite
         next(self._numbers)  # as in 0.4.0: the numbers of later tasks decide their order in sets
-        self._timers.add(handle, due_us)
+        kind = self._timer_kind or ("sleep" if cpython.is_end_of_sleep(callback) else "timeout")
+        self._timers.add(handle, due_us, kind)
         return handle
 
     def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> WorkflowTask:

@@ -24,7 +24,7 @@ from dbgrains.workflows.replay import cpython, legacy_cleanup
 from dbgrains.workflows.replay.cleanup import cleanup_depth
 from dbgrains.workflows.replay.cpython import Future
 from dbgrains.workflows.replay.shields import CleanupTimeout, Shield, TaskShields
-from dbgrains.workflows.replay.timers import place_of_caller
+from dbgrains.workflows.replay.timers import calling_function
 
 if TYPE_CHECKING:
     from dbgrains.workflows.replay.loop import WorkflowLoop
@@ -59,7 +59,7 @@ class WorkflowTask(asyncio.Task[Any]):
         if isinstance(creator, WorkflowTask) and (here := creator.shield()).is_in_cleanup:
             inherited, self._inherited_error = here, creator.handled_error()
         self.shields: TaskShields = TaskShields(inherited)
-        _, self.created_in = place_of_caller()  # a function's name, by which a replay recognizes this task's timers
+        self.created_in = calling_function()  # a function's name, by which a replay recognizes this task's timers
 
         # `Task.__init__` adds the task to a global WeakSet. Every run numbers its tasks from 0, so the numbers would
         # collide there and slow it down. That set gets a unique hash instead, which its weak reference caches.

@@ -18,21 +18,19 @@ from dbgrains.workflows.records import Fired
 from dbgrains.workflows.replay import cpython
 from dbgrains.workflows.replay.matching import MismatchError
 
-_LIBRARIES: Final = ("asyncio.", "contextlib", "dbgrains.workflows.")
-_KINDS: Final = {"sleep": "sleep", "_back_off": "backoff"}
+BACKOFF: Final = "backoff"
+"""The kind of the timer between two attempts of a step. Journals store kinds, so they must never change."""
 
 
-def place_of_caller() -> tuple[str, str]:
-    """The kind of timer that is being set, and the application's function that sets it or has created its task."""
-    kind = "timeout"
-    for frame in cpython.task_frames():
-        is_named = not frame.f_code.co_name.startswith("<")  # from Python 3.12, a comprehension has no frame
-        if is_named and not frame.f_globals.get("__name__", "").startswith(_LIBRARIES):
-            return kind, frame.f_code.co_name
-        kind = _KINDS.get(frame.f_code.co_name, kind)
-        if frame.f_code.co_qualname == "WorkflowFunctions.wait":
-            kind = f"timeout of {frame.f_locals['name']!r}"
-    return kind, getattr(asyncio.current_task(), "created_in", "")  # a plain `asyncio.Task` lacks it
+def timeout_of_signal(name: str) -> str:
+    """The kind of the timer of a `workflow.wait`."""
+    return f"timeout of {name!r}"
+
+
+def calling_function() -> str:
+    """The name of the application's function that is running, or that has created the current task."""
+    # A plain `asyncio.Task` has no `created_in`.
+    return cpython.application_function() or getattr(asyncio.current_task(), "created_in", "")
 
 
 @dataclass(slots=True, eq=False)
@@ -87,8 +85,8 @@ class Timers:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else None
 
-    def add(self, handle: asyncio.TimerHandle, due_us: int) -> None:
-        timer = self._pending[id(handle)] = _Timer(handle, place_of_caller(), due_us)
+    def add(self, handle: asyncio.TimerHandle, due_us: int, kind: str) -> None:
+        timer = self._pending[id(handle)] = _Timer(handle, (kind, calling_function()), due_us)
         heapq.heappush(self._heap, (due_us, next(self._numbers), timer))
         self._peers[timer.place].add(timer)
 

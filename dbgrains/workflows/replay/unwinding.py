@@ -10,11 +10,12 @@ import asyncio
 import atexit
 import inspect
 import sys
-from collections.abc import Iterator
 from contextvars import Context
 from threading import Lock
 from types import AsyncGeneratorType, CoroutineType
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.workflows.replay.cpython import await_chain
 
 if TYPE_CHECKING:
     from dbgrains.workflows.replay.execution import Execution
@@ -36,13 +37,6 @@ def unwind(loop: WorkflowLoop) -> None:
     if loop.tasks:
         loop.spawn(_discard_tasks(loop))
         loop.run(loop.now_us)
-
-
-def await_chain(awaitable: object) -> Iterator[CoroutineType[Any, Any, Any]]:
-    """A suspended coroutine, the one that it awaits, and so on."""
-    while isinstance(awaitable, CoroutineType):
-        yield awaitable
-        awaitable = awaitable.cr_await
 
 
 async def _discard_tasks(loop: WorkflowLoop) -> None:

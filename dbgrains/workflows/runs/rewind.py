@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from dbgrains.errors import GrainError
 from dbgrains.workflows.records import AttemptEnded, Cancel, Decision, Entry, Timer
 from dbgrains.workflows.replay.execution import Execution
+from dbgrains.workflows.replay.timers import BACKOFF
 from dbgrains.workflows.runs.store import Change, RunStore
 
 
@@ -99,7 +100,7 @@ class Rewind:
     def _decide(self, execution: Execution, entry: Entry) -> Decision:
         decision = self._deliver(execution, entry)
         for fired in (*decision.fired_before, *decision.fired_after):
-            if fired.kind != "backoff":
+            if fired.kind != BACKOFF:
                 self._refuse(f"a {fired.kind} in `{fired.function}` has expired since, so the step would run too late")
         return decision
 

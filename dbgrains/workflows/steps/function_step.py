@@ -27,6 +27,7 @@ from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_di
 from dbgrains.state.encoding.codec import StateCodec
 from dbgrains.util.failure import is_exit_by_signal
 from dbgrains.util.failure_text import Placeholder
+from dbgrains.util.introspection import captured_values
 from dbgrains.util.tasks import is_cancelled
 from dbgrains.workflows.replay.execution import OutsideMethodError
 from dbgrains.workflows.replay.matching import Signature, digest_of
@@ -219,10 +220,7 @@ def _closure_digest(function: object) -> bytes:
     """
     if not isinstance(function, FunctionType) or "<locals>" not in function.__qualname__:
         return b""
-    values = list(function.__defaults__ or ())
-    for cell in function.__closure__ or ():
-        with suppress(ValueError):  # the variable has no value yet
-            values.append(cell.cell_contents)
+    values = [*(function.__defaults__ or ()), *captured_values(function).values()]
     encoded = []
     for value in values:
         with suppress(Exception):  # a subclass or a huge number may have no encoding

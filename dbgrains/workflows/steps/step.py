@@ -20,6 +20,7 @@ from dbgrains.workflows.replay.attempt import Action, keeps_failing
 from dbgrains.workflows.replay.execution import Execution, Request
 from dbgrains.workflows.replay.shields import Shield
 from dbgrains.workflows.replay.task import current_task
+from dbgrains.workflows.replay.timers import BACKOFF
 
 R = TypeVar("R")
 
@@ -119,7 +120,8 @@ class _Step:
     async def _back_off(self, backoff_s: float) -> None:
         """Sleep before the next attempt. A shielded step, such as a refund, defers a cancellation and sleeps on."""
         expired = asyncio.Event()
-        timer = self._execution.loop.call_later(backoff_s, expired.set)
+        with self._execution.loop.timer_kind(BACKOFF):
+            timer = self._execution.loop.call_later(backoff_s, expired.set)
         while not expired.is_set():
             try:
                 await expired.wait()

@@ -22,7 +22,7 @@ from dbgrains.remote.failure import plain_error
 from dbgrains.serialization.exceptions.kept_class import class_record_of, hint_at_keep_class, with_kept_class
 from dbgrains.serialization.web import dump_shown
 from dbgrains.util.failure import is_exit_by_signal, is_failure
-from dbgrains.util.failure_text import group_details, text_of, traceback_of
+from dbgrains.util.failure_text import group_details, message_of, traceback_of
 from dbgrains.util.non_retryable import NON_RETRYABLE_GROUP, is_non_retryable
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ def grain_error(
         if has_caller:
             hint_at_keep_class(error)
     else:
-        type_name, text = type(reported).__name__, text_of(reported)
+        type_name, text = type(reported).__name__, message_of(reported)
         if isinstance(error, asyncio.CancelledError) and not text:
             text = "a task or future that it awaited was cancelled"
         wrapped = GrainError(

@@ -14,7 +14,17 @@ from typing import ClassVar, Final
 import httpx
 import pytest
 
-from dbgrains import Cluster, Grain, GrainError, State, WorkflowBlockedError, WrongLoopError, transaction, workflow
+from dbgrains import (
+    Cluster,
+    DbgrainsError,
+    Grain,
+    GrainError,
+    State,
+    WorkflowBlockedError,
+    WrongLoopError,
+    transaction,
+    workflow,
+)
 
 
 class Account(Grain):
@@ -69,12 +79,53 @@ async def field():
         (lambda field: field.street, AttributeError),
     ],
 )
-async def test_state_field_used_as_its_value(field, use, error):
-    with pytest.raises(error, match=r"did you forget \.value"):
-        use(field)
+async def test_state_field_used_as_its_value(use, error, caplog):
+    class Forgetful(Account):
+        async def misuse(self) -> None:
+            use(self.balance)
+
+    async with Cluster("shop", kinds=[Forgetful]) as cluster:
+        with pytest.raises(GrainError, match=r"did you forget \.value") as raised:
+            await cluster.grain(Forgetful, "ada").misuse()
+
+    assert raised.value.type_name == error.__name__
+    assert "did you forget .value" in caplog.text
+
+
+@pytest.mark.parametrize("method", ["returned", "passed", "saved", "nested"])
+async def test_state_field_that_leaves_its_method(method):
+    class Forgetful(Account):
+        async def returned(self, cents: int = 0) -> int:
+            return self.balance
+
+        async def passed(self) -> None:
+            await self.context.grain(Forgetful, "bob").returned(self.balance)
+
+        async def saved(self) -> None:
+            await self.balance.save(self.balance)
+
+        async def nested(self) -> None:
+            await self.context.grain(Forgetful, "bob").returned()
+
+    async with Cluster("shop", kinds=[Forgetful]) as cluster:
+        with pytest.raises(DbgrainsError) as raised:
+            await getattr(cluster.grain(Forgetful, "ada"), method)()
+
+    assert str(raised.value).count("did you forget .value") == 1
+
+
+async def test_state_field_misused_in_a_hook():
+    class Forgetful(Account):
+        async def on_started(self) -> None:
+            len(self.balance)
+
+    async with Cluster("shop", kinds=[Forgetful]) as cluster:
+        with pytest.raises(DbgrainsError, match=r"did you forget \.value"):
+            await cluster.grain(Forgetful, "ada").read()
 
 
 async def test_state_field_remains_an_ordinary_object(field):
+    assert type(field).__name__.isidentifier()
     assert not hasattr(field, "append")
     assert not isinstance(field, Iterable | Sized)
     assert copy.copy(field).value == 0
