@@ -312,7 +312,7 @@ class _FillDefaults(_Pass):
 
 
 def _class_defaults(cls: type) -> dict[str, Any]:
-    if not dataclasses.is_dataclass(cls) or not cls.__dictoffset__:  # type: ignore[union-attr]
+    if not dataclasses.is_dataclass(cls) or not cls.__dictoffset__:
         return {}
     defaults = {field.name: field.default for field in dataclasses.fields(cls)}
     return {

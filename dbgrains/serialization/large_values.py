@@ -104,7 +104,7 @@ def _split_entry(entry: memoryview, key_type: Any, decoder_of: DecoderOf) -> tup
     return key, entry[len(packed_key) :]
 
 
-async def _decode_object(cls: type, payload: memoryview, decoder_of: DecoderOf, levels: int) -> object:
+async def _decode_object(cls: Any, payload: memoryview, decoder_of: DecoderOf, levels: int) -> object:
     """Decode a dataclass or Struct with its large collections emptied, then decode and assign each of them."""
     collections = _collections_of(cls)
     values = msgspec.msgpack.decode(payload, type=dict[str, msgspec.Raw])

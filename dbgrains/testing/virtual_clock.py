@@ -99,9 +99,7 @@ class RoundLoop(asyncio.BaseEventLoop):
             if not handle._cancelled:
                 handle._run()
 
-    def call_soon(
-        self, callback: Callable[..., object], *args: object, context: Context | None = None
-    ) -> asyncio.Handle:  # type: ignore[override]
+    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> asyncio.Handle:  # type: ignore[override]
         if self._closed:
             raise RuntimeError("Event loop is closed")
         handle = _Handle(callback, args, self, context)
@@ -109,12 +107,12 @@ class RoundLoop(asyncio.BaseEventLoop):
         return handle
 
     def call_later(  # type: ignore[override]
-        self, delay: float, callback: Callable[..., object], *args: object, context: Context | None = None
+        self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(  # type: ignore[override]
-        self, when: float, callback: Callable[..., object], *args: object, context: Context | None = None
+        self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
         if self._closed:
             raise RuntimeError("Event loop is closed")
@@ -125,7 +123,7 @@ class RoundLoop(asyncio.BaseEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: object) -> NoReturn:  # type: ignore[override]
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> NoReturn:  # type: ignore[override]
         raise RuntimeError(f"{func!r} needs a thread; there are none in virtual time")
 
     def close(self) -> None:
@@ -176,7 +174,7 @@ class _Handle(asyncio.Handle):
     __slots__ = ()
 
     def __init__(
-        self, callback: Callable[..., object], args: tuple[object, ...], loop: RoundLoop, context: Context | None
+        self, callback: Callable[..., object], args: tuple[Any, ...], loop: RoundLoop, context: Context | None
     ) -> None:
         self._context = copy_context() if context is None else context
         self._loop = loop
@@ -194,7 +192,7 @@ class _Timer(asyncio.TimerHandle):
         self,
         when: float,
         callback: Callable[..., object],
-        args: tuple[object, ...],
+        args: tuple[Any, ...],
         loop: RoundLoop,
         context: Context | None,
     ) -> None:

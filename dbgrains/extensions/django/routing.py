@@ -34,7 +34,7 @@ def turn_context(cluster: CoreCluster, pool_size: int, single_thread: bool) -> C
     if single_thread:
         executor = thread = _single_thread(os.getpid())
         thread.clusters.add(cluster)
-        cluster._hooks.on_close.append(partial(thread.leave, cluster))
+        cluster._internals.hooks.on_close.append(partial(thread.leave, cluster))
     return _context_with(executor, _executor_of_test())
 
 
