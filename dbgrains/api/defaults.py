@@ -29,7 +29,7 @@ from dbgrains.interfaces.plugins import ClusterProvider, ExtensionOf, IdentityLo
 from dbgrains.jobs.extension import Reminders
 from dbgrains.logger import get_logger
 from dbgrains.management.member.databases import install_database_health
-from dbgrains.management.member.operator import install_operator_service
+from dbgrains.management.member.operator import MetricsReporter, install_operator_service
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.store import CreatesReminderStore
 from dbgrains.state.loss_check import LossCheck
@@ -50,11 +50,11 @@ _RedisStore = TypeVar("_RedisStore", bound=_UsesRedis)
 log = get_logger(__name__)
 
 
-def install_builtins(cluster: CoreCluster) -> None:
+def install_builtins(cluster: CoreCluster, report_metrics: MetricsReporter) -> None:
     """Plug in the capabilities that need no configuration. Call it after the extensions have added their kinds."""
     internals(cluster).hooks.node_plugins += [Versioning, AlwaysRunning, Balancer, LossCheck]
     install_database_health(cluster)
-    install_operator_service(cluster)
+    install_operator_service(cluster, report_metrics)
     host_service = HostService(cluster)
     install_json_calls(cluster, host_service)
     install_search(cluster, host_service)

@@ -16,7 +16,6 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.member.messages import MetricsReport, ReportMetrics
-from dbgrains.management.member.operator import EXTRA_HANDLERS
 from dbgrains.telemetry.prometheus import page
 from dbgrains.util.web_worker import server_id
 
@@ -48,11 +47,8 @@ async def page_of_workers(cluster: Cluster, port: int | None) -> bytes:
     return merge_pages(found for _, found in sorted(pages.items())) + "".join(silent).encode()
 
 
-def _report(asked: ReportMetrics, cluster: Cluster) -> MetricsReport:
+def report_metrics(cluster: Cluster, asked: ReportMetrics) -> MetricsReport:
     return MetricsReport(page(cluster).decode() if _serves(cluster, asked) else "")
-
-
-EXTRA_HANDLERS[ReportMetrics] = _report
 
 
 def _host(address: str) -> str:

@@ -158,6 +158,8 @@ class Lifecycle:
             if was_already_stopping and self.starting.cancelled() and not is_cancelled():
                 # The shutdown has cancelled the start, but our caller was not cancelled and must not think so.
                 await cluster.joined  # raises ClusterNotRunningError
+            if isinstance(error, Exception):
+                log.debug("start failed", cluster=cluster.name, stack="".join(traceback.format_exception(error)))
             _drop_internal_traceback(error)
             raise
 

@@ -43,8 +43,8 @@ _POLL_MIN_S: Final = 0.02
 
 class GrainRequests(Requests, GrainCalls):
     """Sends requests on behalf of one activation (`_cell`). Raises FencedError while it has no valid lease, and
-    `FencedHeaders` repeat that check just before a request leaves. A *turn* is the grain's handling of one message. A
-    request counts as a side effect of its turn, after which a failure of that turn is no longer safe to retry.
+    `FencedHeaders` repeat that check just before a request leaves. A request counts as a side effect of its turn,
+    after which a failure of that turn is no longer safe to retry.
     """
 
     __slots__ = ("_activator", "_cell", "_cluster", "_one_way_calls")

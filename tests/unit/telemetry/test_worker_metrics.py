@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncIterator
 
 import httpx
@@ -11,8 +12,6 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from dbgrains import Cluster, Grain
 from dbgrains.asgi import health_app
-from dbgrains.management.member.messages import ReportMetrics
-from dbgrains.management.member.operator import EXTRA_HANDLERS
 from dbgrains.telemetry import worker_metrics
 from dbgrains.telemetry.call_metrics import CallMetrics
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
@@ -98,9 +97,9 @@ async def test_slow_worker_is_omitted(shop: ClusterFixture, port: int, monkeypat
 
 async def test_unsupported_worker_is_named(shop: ClusterFixture, port: int, monkeypatch: pytest.MonkeyPatch):
     asked, other = shop.members
-    monkeypatch.delitem(EXTRA_HANDLERS, ReportMetrics)
+    monkeypatch.delitem(sys.modules, worker_metrics.__name__)  # as in a process without a metrics page
 
-    page = await page_of(asked, port)
+    page = (await worker_metrics.page_of_workers(asked, port)).decode()
 
     assert list(started(page)) == [asked.member.address]
     assert f"# {other.member.address} is not in here: " in page
