@@ -16,7 +16,7 @@ from dbgrains.config import GossipConfig
 from dbgrains.core.membership import codec as gossip_codec
 from dbgrains.core.membership.gossip_state import Delta, GossipReplica, StateEntry
 from dbgrains.core.membership.heartbeat import ActorStatistics, GossipKeys, MemberHeartbeat
-from dbgrains.core.membership.protocol import GossipReply, GossipRequest
+from dbgrains.core.membership.steps import GossipReply, GossipRequest
 from dbgrains.model.identity import ulid
 from dbgrains.model.topology import Member
 from tests.simulation.support.simulated_members import SimulatedMembers, Traffic

@@ -1,6 +1,7 @@
 """Metrics, tracing and request context.
 
-    metrics          the catalog: each metric's name, description, unit and reader
+    metrics          the catalog: each metric's name, description and unit
+    readers          reads their values from a cluster
     prometheus       exports the metrics as a Prometheus page or collector
     worker_metrics   merges the Prometheus pages of a web server's workers
     opentelemetry    exports the metrics as OpenTelemetry instruments

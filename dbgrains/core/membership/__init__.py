@@ -6,6 +6,7 @@ must rejoin with a new id. Blocking does not move grains. They are reactivated e
 expired (`dbgrains/lookups`).
 
     protocol           the state machine, without I/O. Start here
+    steps              its messages and outputs
     failure_detector   alive, suspect or dead
     gossip_state       the replicated key-value state and its merge
     blocks             the replicated block list

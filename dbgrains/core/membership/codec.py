@@ -25,7 +25,7 @@ from dbgrains.core.membership.gossip_state import (
     StateEntry,
 )
 from dbgrains.core.membership.heartbeat import RELIEF_MAX, ActorStatistics, GossipKeys, MemberHeartbeat, MemberState
-from dbgrains.core.membership.protocol import GossipReply, GossipRequest, ProbeReply, ProbeRequest
+from dbgrains.core.membership.steps import GossipReply, GossipRequest, ProbeReply, ProbeRequest
 from dbgrains.model.contract import Fingerprints
 from dbgrains.model.token_floor import TokenFloors
 from dbgrains.model.topology import Member

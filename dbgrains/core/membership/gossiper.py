@@ -19,7 +19,8 @@ from dbgrains.core.membership import codec as gossip_codec
 from dbgrains.core.membership.failure_detector import Contact
 from dbgrains.core.membership.gossip_state import Update
 from dbgrains.core.membership.heartbeat import MemberHeartbeat, MemberState
-from dbgrains.core.membership.protocol import (
+from dbgrains.core.membership.protocol import Membership
+from dbgrains.core.membership.steps import (
     BlockChanged,
     BlockedByOthers,
     BlocksExpired,
@@ -27,7 +28,6 @@ from dbgrains.core.membership.protocol import (
     Exchange,
     GossipReply,
     GossipRequest,
-    Membership,
     ProbeIndirectly,
     ProbeReply,
     ProbeRequest,

@@ -23,15 +23,29 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
-from typing import Final, TypeAlias
+from typing import Final
 
 from dbgrains.config import ClusterConfig
 from dbgrains.core.membership import blocks as block_entries
 from dbgrains.core.membership import failure_detector
 from dbgrains.core.membership.blocks import BlockEntry, BlockListReplica, Changes
 from dbgrains.core.membership.failure_detector import Contact, ContactHistory, Liveness, LocalHealth, Votes
-from dbgrains.core.membership.gossip_state import Delta, DeltaRequest, Digest, GossipReplica, State, Update
+from dbgrains.core.membership.gossip_state import Delta, GossipReplica, State, Update
 from dbgrains.core.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
+from dbgrains.core.membership.steps import (
+    BlockChanged,
+    BlockedByOthers,
+    BlocksExpired,
+    EntryUpdated,
+    Exchange,
+    GossipReply,
+    GossipRequest,
+    ProbeIndirectly,
+    Push,
+    Step,
+    SuspicionChanged,
+    ViewChanged,
+)
 from dbgrains.model.topology import Member, Topology, by_age, is_older
 
 UNLISTED_MAX: Final = 1_000
@@ -44,120 +58,6 @@ CLIENT_FANOUT: Final = 1
 
 FAILED_REQUESTS_MIN: Final = 2
 """Consecutive failed requests after which a member is reported as unreachable."""
-
-
-@dataclass(frozen=True, slots=True)
-class GossipRequest:
-    """The sender's new entries, and a digest of its state. With neither, the request is a ping."""
-
-    cluster: str
-    sender: str
-    deltas: tuple[Delta, ...] = ()
-    digest: Digest | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class GossipReply:
-    """The entries that the requester lacks, and those that it should push back."""
-
-    deltas: tuple[Delta, ...] = ()
-    wanted: tuple[DeltaRequest, ...] = ()
-    refused: str = ""
-    """The reason for rejecting the request, or an empty string."""
-
-    blocked: bool = False
-    """True if the request was rejected because its sender is blocked."""
-
-
-@dataclass(frozen=True, slots=True)
-class ProbeRequest:
-    """Asks a helper to probe `target`."""
-
-    cluster: str
-    sender: str
-    target: Member
-
-
-@dataclass(frozen=True, slots=True)
-class ProbeReply:
-    contact: Contact
-
-
-@dataclass(frozen=True, slots=True)
-class Exchange:
-    """Send the request, then call `on_reply` or `on_no_reply`."""
-
-    member: Member
-    request: GossipRequest
-    timeout_s: float
-
-
-@dataclass(frozen=True, slots=True)
-class Push:
-    """Send the request and ignore the reply."""
-
-    member: Member
-    request: GossipRequest
-
-
-@dataclass(frozen=True, slots=True)
-class ProbeIndirectly:
-    """Have the helpers probe the target, then call `on_indirect_probes` with their results."""
-
-    target: Member
-    helpers: tuple[Member, ...]
-    timeout_s: float
-
-
-@dataclass(frozen=True, slots=True)
-class EntryUpdated:
-    """A gossip entry has changed, either this member's or another's."""
-
-    update: Update
-
-
-@dataclass(frozen=True, slots=True)
-class ViewChanged:
-    topology: Topology
-
-
-@dataclass(frozen=True, slots=True)
-class SuspicionChanged:
-    member_id: str
-    suspected: bool
-
-
-@dataclass(frozen=True, slots=True)
-class BlockChanged:
-    """A member was blocked or unblocked."""
-
-    member_id: str
-    entry: BlockEntry
-
-
-@dataclass(frozen=True, slots=True)
-class BlocksExpired:
-    member_ids: list[str]
-
-
-@dataclass(frozen=True, slots=True)
-class BlockedByOthers:
-    """This member has been evicted."""
-
-    reason: str
-
-
-Step: TypeAlias = (
-    Exchange
-    | Push
-    | ProbeIndirectly
-    | EntryUpdated
-    | ViewChanged
-    | SuspicionChanged
-    | BlockChanged
-    | BlocksExpired
-    | BlockedByOthers
-)
 
 
 class Role(Enum):

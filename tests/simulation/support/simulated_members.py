@@ -25,13 +25,13 @@ from dbgrains.config import ClusterConfig
 from dbgrains.core.membership import codec as gossip_codec
 from dbgrains.core.membership.failure_detector import Contact
 from dbgrains.core.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
-from dbgrains.core.membership.protocol import (
+from dbgrains.core.membership.protocol import Membership
+from dbgrains.core.membership.steps import (
     BlockChanged,
     BlockedByOthers,
     Exchange,
     GossipReply,
     GossipRequest,
-    Membership,
     ProbeIndirectly,
     Push,
     Step,

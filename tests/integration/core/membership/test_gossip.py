@@ -28,7 +28,7 @@ from dbgrains.core.membership import codec as gossip_codec
 from dbgrains.core.membership.blocks import BlockEntry
 from dbgrains.core.membership.gossip_state import Delta, StateEntry
 from dbgrains.core.membership.gossiper import GOSSIP_ID
-from dbgrains.core.membership.protocol import GossipRequest
+from dbgrains.core.membership.steps import GossipRequest
 from dbgrains.remote.handshake import Lane
 from dbgrains.testing.cluster_fixture import cluster_of
 from dbgrains.wire import gossip_pb2 as wire

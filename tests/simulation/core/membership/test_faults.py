@@ -12,7 +12,7 @@ from dataclasses import replace
 import pytest
 
 from dbgrains.config import ClusterConfig
-from dbgrains.core.membership.protocol import GossipRequest
+from dbgrains.core.membership.steps import GossipRequest
 from dbgrains.model.topology import by_age
 from tests.simulation.support.simulated_members import SimulatedMembers
 from tests.support.parameters import thorough_after_first

@@ -11,14 +11,13 @@ from dbgrains.core.membership.codec import size_of
 from dbgrains.core.membership.failure_detector import SCORE_MAX, Contact
 from dbgrains.core.membership.gossip_state import HASHES_END, Delta, Digest, StateEntry, hash_of
 from dbgrains.core.membership.heartbeat import GossipKeys, MemberHeartbeat, MemberState
-from dbgrains.core.membership.protocol import (
-    UNLISTED_MAX,
+from dbgrains.core.membership.protocol import UNLISTED_MAX, Membership
+from dbgrains.core.membership.steps import (
     BlockChanged,
     BlockedByOthers,
     Exchange,
     GossipReply,
     GossipRequest,
-    Membership,
     ProbeIndirectly,
     Step,
     SuspicionChanged,
