@@ -10,7 +10,8 @@ import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
-from dbgrains.actor.cells.status import RUNNING
+from dbgrains.actor.cells.queries import is_in_turn
+from dbgrains.core.activation.turns.queries import recorded_mailbox_turn
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import ReminderOutdatedError
@@ -136,7 +137,7 @@ class AtomicBlock(Block):
         """
         context = self._session.context
         is_reentrant = self._turn is not None and self._turn.mode is TurnMode.FREE
-        other_turn_is_running = bool(context._status & RUNNING) and context._mailbox_turn is not self._turn
+        other_turn_is_running = is_in_turn(context) and recorded_mailbox_turn(context) is not self._turn
         retry_may_precede_rollback = will_be_retried and is_reentrant and other_turn_is_running  # case 2
         not_rolled_back: list[ValueInMemory[Any]] = [
             value

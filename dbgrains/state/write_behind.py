@@ -15,7 +15,8 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, cast
 
-from dbgrains.actor.cells.status import BLOCKED, ENDED, RUNNING
+from dbgrains.actor.cells.queries import has_begun_to_stop, is_between_turns
+from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.logger import get_logger
 from dbgrains.state.save_schedule import TICK_S, SaveSchedule
@@ -114,11 +115,11 @@ class WriteBehind:
         return max(self._now() - oldest, 0.0)
 
     def has_saved_since(self, cell: GrainCell, asked_at: float) -> bool:
-        session = session_of(cell.actor.grain)
+        session = session_of(grain_in(cell))
         return session is None or self._unmet_deadlines.get(session, self._schedule.deadline_of(session)) > asked_at
 
     def save_soon(self, cell: GrainCell) -> None:
-        session = session_of(cell.actor.grain)
+        session = session_of(grain_in(cell))
         if session is None:
             return
         if session in self._unmet_deadlines:
@@ -211,7 +212,7 @@ class WriteBehind:
 
     def _start(self, session: StateSession) -> None:
         self._unmet_deadlines.setdefault(session, self._schedule.remove(session))
-        is_stopping = session.context._status & ENDED  # its last turn saves
+        is_stopping = has_begun_to_stop(session.context)  # its last turn saves
         if is_stopping or session in self._writes or session in self._waiting_for_turn:
             return
         if session.context.may_act:
@@ -238,9 +239,9 @@ class WriteBehind:
     async def _write(self, session: StateSession, *, holds_mailbox: bool) -> Exception | None:
         """Write a grain's pending values, or arrange that for the end of its turn, which may have changed only some."""
         cell = session.context
-        if not holds_mailbox and session.has_pending_saves and cell._status & (RUNNING | BLOCKED):
+        if not holds_mailbox and session.has_pending_saves and not is_between_turns(cell):
             del self._writes[session]
-            if not cell._status & ENDED:
+            if not has_begun_to_stop(cell):
                 self._waiting_for_turn.add(session)
                 cell.run_next(partial(self._write_after_turn, session))
             return None

@@ -45,7 +45,7 @@ from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, NotHereErr
 
 if TYPE_CHECKING:
     from dbgrains.actor.cells.lifecycle import LifecycleCell
-    from dbgrains.actor.props import Props
+    from dbgrains.actor.props import Actor, Props
     from dbgrains.actor.reply import Continuation
     from dbgrains.actor.system import ActorSystem
 
@@ -92,7 +92,12 @@ class Cell(Process):
     )
 
     def __init__(
-        self, system: ActorSystem, props: Props, id: str = "", parent: Any = None, fence: Fence | None = None
+        self,
+        system: ActorSystem,
+        props: Props,
+        id: str = "",
+        parent: LifecycleCell | None = None,
+        fence: Fence | None = None,
     ) -> None:
         self._system = system
         self._id = id
@@ -145,7 +150,7 @@ class Cell(Process):
     # --- state --------------------------------------------------------------------------------------------
 
     @property
-    def actor(self) -> Any:
+    def actor(self) -> Actor | None:
         """The actor object, or None until it is created."""
         rare = self._rare
         return rare.actor if rare is not None and rare.actor is not None else self._actor
@@ -195,10 +200,6 @@ class Cell(Process):
             or any(continuation.is_dependent for continuation in rare.reentering or ())
             or self.has_pending_replies
         )
-
-    @property
-    def _has_timers(self) -> bool:
-        return self._rare is not None and bool(self._rare.timers)
 
     @property
     def has_pending_replies(self) -> bool:
@@ -253,7 +254,7 @@ class Cell(Process):
         """
         if self._is_fenced():
             return False
-        root = self
+        root: Cell = self
         while root._parent is not None:
             root = root._parent
         return not root._status & STOPPED
@@ -401,7 +402,7 @@ class RareState:
     )
 
     def __init__(self) -> None:
-        self.actor: Any = None
+        self.actor: Actor | None = None
         """The actor object, if `Cell._actor` is its middleware or decorator wrapper."""
         self.system: deque[object] | None = None
         """Queued system messages."""

@@ -24,7 +24,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from dbgrains.actor.cells.status import (
     ALWAYS_BOX,
@@ -293,7 +293,7 @@ class LifecycleCell(TurnCell, Supervising):
             elif isinstance(message, Resume):
                 self._resume()
             elif isinstance(message, Failure):  # of a child, for this actor's own `handle_failure`
-                self._decide(self.actor, message)
+                self._decide(cast("SupervisorStrategy", self.actor), message)
             elif isinstance(message, Escalated):  # a child's failure now counts as this actor's
                 if not self._status & ENDED:
                     self._suspend()

@@ -27,6 +27,7 @@ from dbgrains.actor.mailbox.batching import BatchReply
 from dbgrains.actor.messages import STARTED, Lifecycle
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import FOLLOW_UP, SELF_LOOP, Headers, ReplyTo, Sender
+from dbgrains.core.activation.lifecycle.due_ticks import end_timer_of_tick
 from dbgrains.core.activation.one_way import OnewaySender, OwnLine, is_accepted_oneway
 from dbgrains.core.activation.turns.call_chain import begin_call, call_name, calls_in
 from dbgrains.core.activation.turns.effects import Operation, has_effects, record_effect
@@ -46,7 +47,6 @@ if TYPE_CHECKING:
     from dbgrains.actor.fence import Fence
     from dbgrains.actor.future import Future
     from dbgrains.actor.props import Props
-    from dbgrains.actor.timers import PacedTimer
     from dbgrains.core.activation.hosted_kind import HostedKind
     from dbgrains.core.activation.pending_activation import PendingActivation
     from dbgrains.core.activation.protocols import ActivationClient, ActivationHost
@@ -159,32 +159,15 @@ class GrainCell(ActorCell):
 
         In the Started turn this fails the activation, and callers get `ActivationFailedError`.
         """
-        self._end_timer_of_tick()
+        end_timer_of_tick(self)
         self._activator.starting.cell_deactivates_itself(self)
         self._activator.passivate(self)
         self._activator.stopping.limit_methods(self)
 
     def stop(self, target: PID) -> None:
         if target == self.self:
-            self._end_timer_of_tick()
+            end_timer_of_tick(self)
         super().stop(target)
-
-    def _end_timer_of_tick(self) -> None:
-        """A tick that deactivates its grain is its timer's last. Each late tick would repeat its final work."""
-        timers = None if self._rare is None else self._rare.timers
-        if timers is not None and self._status & RUNNING and self.current_turn() is self._mailbox_turn:
-            timers._end_sender_of(self._headers)
-
-    def _deactivate_deleted(self) -> None:
-        """Deactivate a grain whose data was deleted. Its due ticks are dropped, as they could bring it back."""
-        for timer in self._cancel_paced_timers():
-            timer._drop_queued()
-            timer._drop_owed()
-        self.deactivate()
-
-    def _cancel_paced_timers(self) -> tuple[PacedTimer, ...]:
-        """Cancel the grain's recurring timers to itself, and return those that still have due ticks."""
-        return () if self._rare is None or self._rare.timers is None else self._rare.timers._cancel_paced()
 
     def only_waiting(self) -> AbstractContextManager[None]:
         """Let a leaving member stop other grains while this stopping grain waits in the block. For built-in kinds."""
@@ -371,12 +354,6 @@ class GrainCell(ActorCell):
         """True if any turn of this activation awaits the call with these headers."""
         interleaved = () if self._running_turns is None else self._running_turns.interleaved
         return self.mailbox_waits_for(headers) or any(turn.waits_for(headers) for turn in interleaved)
-
-    def _method_turns(self) -> list[Turn]:
-        """The turns of the running methods and streams, whether they are interleaved or hold the mailbox."""
-        turns = [] if self._running_turns is None else list(self._running_turns.interleaved)
-        turn = self._mailbox_turn
-        return turns if turn is None or turn.mode is None else [*turns, turn]
 
     def mailbox_waits_for(self, headers: Headers, message: object = None) -> bool:
         """True if the turn that holds the mailbox awaits `message`, so that queueing it would deadlock."""

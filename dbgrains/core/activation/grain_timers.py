@@ -15,6 +15,7 @@ from dbgrains.actor.timers import Timer
 from dbgrains.config import described_type
 from dbgrains.config.durations import check_seconds, in_seconds
 from dbgrains.core.activation.hosted_grain import contract_in
+from dbgrains.core.activation.turns.queries import method_turns
 from dbgrains.core.grains.reference import attribute_of
 from dbgrains.errors import ConfigError
 from dbgrains.model.headers import TIMER_HEADER
@@ -122,6 +123,6 @@ class _MethodTimer(Timer):
 
     def _has_unfinished_tick(self) -> bool:
         cell = self._cell
-        running = (turn.headers for turn in cell._method_turns())
+        running = (turn.headers for turn in method_turns(cell))
         queued = (headers for _, _, headers, _ in cell.box or ())
         return self._name in map(timer_of, (cell._headers, *running, *queued))

@@ -32,6 +32,7 @@ from dbgrains.core.activation.methods.streams import stream_message
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
 from dbgrains.core.activation.one_way import OnewayLine, OnewaySender, is_accepted_oneway
 from dbgrains.core.activation.overtaking import STORED_CALL_HEADERS
+from dbgrains.core.activation.turns.queries import has_running_methods, interleaved_turn
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, method_turn
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
@@ -89,14 +90,6 @@ class TypedCell(GrainCell):
         inherited = CURRENT_TURN.get()
         return inherited is None or inherited.cell is not self or inherited.is_over
 
-    @property
-    def _has_running_methods(self) -> bool:
-        """True if a method has started, or has left the mailbox and waits for conflicting turns."""
-        if self._mailbox_turn is not None and self._mailbox_turn.mode is not None:
-            return True
-        turns = self._running_turns
-        return turns is not None and bool(turns.interleaved or turns.waiting_count)
-
     def _receive_middleware(self) -> tuple[ReceiveMiddleware, ...]:
         middleware = super()._receive_middleware()
         return (self._join_turn, *middleware, self._join_turn) if middleware else ()
@@ -107,30 +100,20 @@ class TypedCell(GrainCell):
         return following(context)
 
     @property
-    def _interleaved_turn(self) -> Turn | None:
-        """The running code's turn, if it is interleaved so that the cell's current message may be another caller's."""
-        turn = method_turn(self)
-        if turn is None or turn is self._mailbox_turn:
-            return None
-        # A method that came through the mailbox holds it until it first waits. Until then the message is its own.
-        still_holds_mailbox = turn.caller is not None and turn.caller is self._sender
-        return None if still_holds_mailbox else turn
-
-    @property
     def _caller(self) -> Sender:
         """The sender of the running turn's message. Unlike `sender`, reading it does not defer the response."""
-        turn = self._interleaved_turn
+        turn = interleaved_turn(self)
         return self._sender if turn is None else turn.caller
 
     @property
     def sender(self) -> Sender:
-        if (turn := self._interleaved_turn) is not None:
+        if (turn := interleaved_turn(self)) is not None:
             return self._for_user_code(turn.caller)
         return None if self._is_background_task else super().sender
 
     def respond(self, message: object, headers: Headers | None = None) -> None:
         """Respond to the caller of the running code's own turn. Outside a turn, drop the response with a warning."""
-        if (turn := self._interleaved_turn) is not None:
+        if (turn := interleaved_turn(self)) is not None:
             self._send_response(turn.caller, self._copy_response(message), passed_on(headers))
         elif (self._status & RUNNING or self._sender is not None) and not self._is_background_task:
             super().respond(message, headers)
@@ -143,7 +126,7 @@ class TypedCell(GrainCell):
 
         Only the turn that holds the mailbox may do that. Any other code would forward another caller's message.
         """
-        if (turn := self._interleaved_turn) is not None:
+        if (turn := interleaved_turn(self)) is not None:
             raise ConfigError(
                 f"{turn.method} of {self.describe()} can't forward its call, because it is interleaved. Call "
                 "the other grain, and return its result"
@@ -265,7 +248,7 @@ class TypedCell(GrainCell):
             else:
                 # The headers may show that a running method awaits this call (A calls B, B calls A). Queueing the call
                 # would then deadlock.
-                may_be_awaited = headers is not None and self._status >= MAY_WAIT and self._has_running_methods
+                may_be_awaited = headers is not None and self._status >= MAY_WAIT and has_running_methods(self)
                 if may_be_awaited and try_start_or_reject(self, message, sender, headers):
                     return
         elif isinstance(message, StreamNext | StreamCancel) and not self._is_fenced():
@@ -287,6 +270,7 @@ class TypedCell(GrainCell):
 
     def _restart_turn_with_waiting_actor(self) -> None:
         """Return the current call to the head of the mailbox, because its method could suspend in an inline turn."""
+        assert isinstance(self.actor, GrainActor)
         WaitingGrainActor.replace_inline_actor(self, self.actor)
         sender = self._keep_sender()
         self._sender = None  # so that this turn ends without a response

@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 from dbgrains.actor.process import Headers
 from dbgrains.actor.system import ActorSystem
 from dbgrains.core.activation.turns.call_chain import CALLS_MAX
+from dbgrains.core.activation.turns.queries import concurrent_turns, recorded_mailbox_turn
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, HOOK_TURN, Turn
 from dbgrains.extensions.django.hooks import STEP_TASK
 from dbgrains.extensions.django.pool import Pool
@@ -162,7 +163,7 @@ def _task_of(turn: Turn) -> _Task | None:
 
 
 def _stream_task_of(turn: Turn) -> _Task | None:
-    turns = turn.cell._running_turns
+    turns = concurrent_turns(turn.cell)
     if turns is None or turn in turns.interleaved_methods:
         return None
     return next((stream._task for stream in turns.streams.values() if stream.turn is turn), None)
@@ -176,7 +177,7 @@ def _priority_of(turn: Turn) -> int:
 
 def _inherited_priority_of(turn: Turn) -> int:
     """A turn that blocks a mailbox inherits the priority of the nested calls in it, whose callers may be running."""
-    blocks_mailbox = turn is turn.cell._mailbox_turn or not turn.is_method
+    blocks_mailbox = turn is recorded_mailbox_turn(turn.cell) or not turn.is_method
     queued = (turn.cell.box or ()) if blocks_mailbox else ()
     chains = [headers[CHAIN_HEADER] for _, _, headers, _ in queued if headers and CHAIN_HEADER in headers]
     return max([_priority_of(turn), *map(_priority_of_call, chains)])

@@ -16,7 +16,9 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.actor.cells.queries import has_timers
 from dbgrains.config.cluster import ADAPTIVE_RATE
+from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.membership.heartbeat import MemberState
@@ -266,8 +268,8 @@ class Balancer(NodePlugin):
         may_restart_timers = kind.stays is False  # explicitly declared as movable, unlike with the default, None
         return (
             not cell.has_dependents
-            and (may_restart_timers or not cell._has_timers)
-            and kind.may_move(getattr(cell.actor, "grain", None))
+            and (may_restart_timers or not has_timers(cell))
+            and kind.may_move(grain_in(cell))
             and not any(pins(cell.id) for pins in internals(self._node.cluster).hooks.pinned)
         )
 

@@ -13,11 +13,12 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.actor.cells.status import ENDED, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
+from dbgrains.actor.cells.queries import is_in_turn, mailbox_headers, state_name
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ABANDONED, ReplyTo
 from dbgrains.core.activation.pending_activation import Phase
 from dbgrains.core.activation.turns.call_chain import calls_in
+from dbgrains.core.activation.turns.queries import concurrent_turns, has_interleaved_turns, recorded_mailbox_turn
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.core.grains.reference import GENERATED_FILE
@@ -41,7 +42,6 @@ if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.hosted_kind import HostedKind
     from dbgrains.core.activation.pending_activation import PendingActivation
-    from dbgrains.core.activation.turns.running_turns import RunningTurns
 
 TURNS_MAX: Final = 20
 AWAITED_MAX: Final = 20
@@ -101,7 +101,7 @@ def waiting_count(cell: GrainCell) -> int:
 
 def turn_name(cell: GrainCell) -> str:
     """The name of the running mailbox turn: its method, its hook, or the type of its message."""
-    return cell.name_of(cell._message)
+    return cell.name_of(cell.message)
 
 
 def awaited_by(cell: GrainCell) -> AwaitedRow | None:
@@ -116,41 +116,27 @@ def last_awaited(calls: dict[int, object] | None) -> AwaitedRow | None:
 
 
 def _mailbox_calls(cell: GrainCell) -> dict[int, object] | None:
-    return None if cell._mailbox_turn is None else cell._mailbox_turn.calls
+    turn = recorded_mailbox_turn(cell)
+    return None if turn is None else turn.calls
 
 
 def _state_of(cell: GrainCell, pending: PendingActivation | None) -> str:
-    status = cell._status
-    if status & ENDED:
-        return "stopping"
-    if pending is not None:
+    state = state_name(cell)
+    if pending is not None and state != "stopping":
         return _PHASES[pending.phase]
-    if status & UNSTARTED:
-        return "starting"
-    # Operators see other words than the flags use. PARKED means that the grain has work but no valid lease, and
-    # SUSPENDED that it has failed and waits for its supervisor.
-    if status & PARKED or not cell.may_act:
-        return "suspended"
-    if status & SUSPENDED:
-        return "failed"
-    if status & RUNNING:
-        return "running"
-    if status & SCHEDULED:
-        return "ready"
-    turns: RunningTurns | None = getattr(cell, "_running_turns", None)
-    return "running" if turns is not None and turns.interleaved else "idle"
+    return "running" if state == "idle" and has_interleaved_turns(cell) else state
 
 
 def _turns_of(cell: GrainCell, now: float) -> list[TurnReport]:
     found = []
     workers = cell.system.workers
-    turns: RunningTurns | None = getattr(cell, "_running_turns", None)
-    if cell._status & RUNNING:
+    turns = concurrent_turns(cell)
+    if is_in_turn(cell):
         found.append(
             TurnReport(
                 method=turn_name(cell),
                 runs_for_s=max(0.0, now - cell.last_used),
-                callers=list(calls_in(cell._headers)),
+                callers=list(calls_in(mailbox_headers(cell))),
                 awaits=_awaited(_mailbox_calls(cell)),
                 stack=_stack_of(workers.awaited_by(cell)),
             )

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.management.member.json_form import JsonForm
 from dbgrains.management.member.messages import StateReport, StateRow
 from dbgrains.model.identity import ClusterIdentity
@@ -22,7 +23,7 @@ CHARACTERS_MAX: Final = 60_000
 
 async def report_state(hosted: HostedKind, identity: str, system: ActorSystem) -> StateReport:
     cell = hosted.cell(identity)
-    grain = None if cell is None else getattr(cell.actor, "grain", None)
+    grain = None if cell is None else grain_in(cell)
     cls = hosted.kind.class_with_states if grain is None else type(grain)
     loader = getattr(cls, "__dbgrains_states__", None)
     if loader is None:

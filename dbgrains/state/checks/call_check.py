@@ -8,6 +8,7 @@ from weakref import WeakKeyDictionary
 
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.methods.call_checks import CallChecks
+from dbgrains.core.activation.turns.queries import method_turns
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, method_turn
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.context import GrainBase
@@ -130,7 +131,7 @@ class CallCheck:
         # An open stream does not count, because it would turn the check off for as long as it watches the value.
         contract = self._context.hosted.kind.contract
         streams = () if contract is None else [method.name for method in contract.methods.values() if method.is_stream]
-        others = [turn for turn in self._context._method_turns() if turn is not own and turn.method not in streams]
+        others = [turn for turn in method_turns(self._context) if turn is not own and turn.method not in streams]
         return any(_has_used(turn, value) for turn in others)
 
     def _is_cached(self, held: object) -> bool:

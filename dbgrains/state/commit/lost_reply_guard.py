@@ -26,8 +26,8 @@ from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from dbgrains.actor.cells.status import RUNNING
 from dbgrains.actor.messages import Stopping
+from dbgrains.core.activation.turns.queries import ensure_mailbox_turn
 from dbgrains.core.activation.turns.turn import Turn, method_turn, responsible_turns
 from dbgrains.errors import (
     Outcome,
@@ -92,8 +92,8 @@ class LostReplyGuard:
         """Reject all further saves of the running turn, and of the turn that holds the mailbox."""
         if (turn := self.saving_turn) is not None:
             self._ensure_record(turn).has_stale_read = True
-        if self._context._status & RUNNING:
-            self._ensure_record(self._context._record_mailbox_turn()).has_stale_read = True
+        if (turn := ensure_mailbox_turn(self._context)) is not None:
+            self._ensure_record(turn).has_stale_read = True
 
     def clear_stale_read(self) -> None:
         """Let the running turn save again: it has reloaded the state."""

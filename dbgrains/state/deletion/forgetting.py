@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from dbgrains.core.activation.lifecycle.due_ticks import deactivate_deleted
 from dbgrains.errors import ConfigError, StateFencedError
 from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_index import IndexWrite
@@ -299,7 +300,7 @@ class _Deletion:
             session.enter(Ended(error))
             for value in session.values:
                 value.discard_pending_save()
-        self._context._deactivate_deleted()
+        deactivate_deleted(self._context)
 
     def _warn_if_not_exactly_once(self, transaction: Block) -> None:
         """Warn if a transaction both deletes the grain and sends jobs ("outbox calls"), and may not run exactly once.

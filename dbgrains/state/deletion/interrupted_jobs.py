@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from dbgrains.core.activation.turns.queries import method_turns
 from dbgrains.model.identity import key_form
 from dbgrains.reminders.calls import CallId, calling_outbox, id_of, job_of
 from dbgrains.reminders.slot import REMINDERS
@@ -69,5 +70,5 @@ def _warn_of_dropped_jobs(session: StateSession, jobs: list[CallId]) -> None:
 
 def _running_jobs(session: StateSession) -> set[CallId]:
     """The jobs whose methods the grain is executing right now."""
-    jobs = (job_of(turn.headers) for turn in session.context._method_turns())
+    jobs = (job_of(turn.headers) for turn in method_turns(session.context))
     return {job for job in jobs if job is not None}

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dbgrains.actor.cells.status import KEPT
+from dbgrains.actor.cells.queries import has_kept_sender
 from dbgrains.config import ClusterConfig
 from dbgrains.core.activation.idempotency.decorated_transaction import is_decorated_transaction
 from dbgrains.core.activation.idempotency.deduplication import key_reused
@@ -164,7 +164,7 @@ class KeyReceipt(Receipt):
         if is_on_receive and run is not None:
             if run.has_response:  # the handler has replied explicitly, instead of returning its reply
                 result = run.sent_reply
-            elif result is None and context._status & KEPT:  # it has kept the sender, in order to reply later
+            elif result is None and has_kept_sender(context):  # it will reply later
                 return
         # A commit that times out may still be applied. A duplicate must then get the stored result, not the cached
         # timeout. So from here on, the cache must let a duplicate look the key up in the store.

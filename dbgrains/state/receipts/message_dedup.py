@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.actor.cells.queries import mailbox_sender
 from dbgrains.actor.reply import PassedOnReply
 from dbgrains.core.activation.methods.invoker import GrainActor
 from dbgrains.errors import Outcome, StateError
@@ -193,7 +194,7 @@ class HandledMessages:
 
         A handler ends after its last write, so only the acknowledgement (`ack`) of its message shows how it ended.
         """
-        sender = self._session.context._sender
+        sender = mailbox_sender(self._session.context)
         previous = self._last_acks.pop(name, None)
         if not isinstance(sender, AckSender):  # the message was forwarded
             return None
@@ -289,7 +290,7 @@ class _SkipWarnings:
 
         When two subscribers forward one message to this grain, the second copy looks like a redelivery.
         """
-        was_forwarded = isinstance(self._session.context._sender, PassedOnReply)
+        was_forwarded = isinstance(mailbox_sender(self._session.context), PassedOnReply)
         if was_forwarded and not self._has_warned_of_forwarding:
             self._has_warned_of_forwarding = True
             log.warning(

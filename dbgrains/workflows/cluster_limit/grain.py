@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from dbgrains.api.grain import Grain
+from dbgrains.core.activation.turns.queries import method_turns
 from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.grains.grain import idempotent, internal, reentrant
 from dbgrains.model.identity import LIMIT_KIND, key_form
@@ -217,7 +218,7 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
             # A holder's release calls this method. Without one, keep the state only while the rate depends on it.
             due_us = NEVER_US if usage.has_holders else usage.rate_expires_us
             # `forget` would drop the jobs of other running calls. If there are any, `wake` deletes the limit later.
-            if due_us <= now_us and len(cast("GrainCell", self.context)._method_turns()) == 1:
+            if due_us <= now_us and len(method_turns(cast("GrainCell", self.context))) == 1:
                 await self.forget()
                 return
             due_us = max(due_us, now_us)

@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dbgrains.api.grain import Grain
+from dbgrains.core.activation.lifecycle.due_ticks import deactivate_deleted
 from dbgrains.core.cluster.timeline import Epochs
 from dbgrains.errors import StateFencedError, StorageCorruptError, StorageUnavailableError
 from dbgrains.interfaces.state_index import lacks
@@ -241,7 +242,7 @@ class RunStore:
         await self.session.write(Changes(maps=_CLEARED_MAPS, reminders={RUN_JOB: ReminderWrite()}, forgets=True))
         self.session.enter(Ended(StateFencedError(f"Cannot save run {self.name.id}: it was deleted")))
         self.record = Record()
-        self.session.context._deactivate_deleted()
+        deactivate_deleted(self.session.context)
 
     async def retained(self) -> dict[str, Retained]:
         return {seed: result async for seed, result in (await self._open(StoredRun.retained)).items()}

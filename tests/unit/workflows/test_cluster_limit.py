@@ -11,6 +11,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import ConfigError, GrainError, StorageUnavailableError, workflow
 from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.core.activation.turns.queries import method_turns
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.session import session_of
 from dbgrains.workflows.records import Ending
@@ -82,7 +83,7 @@ def pause_writes(cluster, monkeypatch):
     cell = cluster._hosted["dbgrains.limit"].active["carrier"]
     store = session_of(grain_in(cell)).store
     original = type(store).write
-    paused = SimpleNamespace(writes=[], errors=[], resume=asyncio.Event(), calls=cell._method_turns)
+    paused = SimpleNamespace(writes=[], errors=[], resume=asyncio.Event(), calls=lambda: method_turns(cell))
 
     async def write(self, activation, version, write):
         if activation is not cell:

@@ -25,7 +25,9 @@ from dbgrains.actor.scheduler.budget import Slices
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.delivery import deliver, reject
 from dbgrains.core.activation.grain_timers import timer_of
+from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.lifecycle.deferred_releases import DeferredReleases
+from dbgrains.core.activation.lifecycle.due_ticks import cancel_paced_timers
 from dbgrains.core.activation.lifecycle.last_ticks import LastTicks
 from dbgrains.core.activation.lifecycle.lost_work import LostWork
 from dbgrains.core.activation.lifecycle.waiting_calls import CALLERS_POLL_S, WaitingCalls
@@ -276,7 +278,7 @@ class ActivationStopper:
         ticks = self._last_ticks.get(cell)
         is_first = ticks is None
         if ticks is None:
-            timers = [timer for timer in cell._cancel_paced_timers() if not timer._skips_late]
+            timers = [timer for timer in cancel_paced_timers(cell) if not timer._skips_late]
             if not timers or (pending := self._make_pending(cell)) is None:
                 return False
             if pending.phase is Phase.DRAINING:
@@ -415,7 +417,7 @@ class ActivationStopper:
 
     def _warn_of_skipped_hook(self, cell: GrainCell) -> None:
         """Warn once per kind if a fenced grain has `on_stopping` but no `on_stopped`: it may leak connections."""
-        grain = getattr(cell.actor, "grain", None)
+        grain = grain_in(cell)
         if cell.kind in self._kinds_warned_of_skipped_hook or not isinstance(grain, GrainBase):
             return
         cls = type(grain)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from dbgrains.actor.messages import Stopped
+from dbgrains.core.activation.hosted_grain import grain_in
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
@@ -41,4 +42,4 @@ def _awaits_hook(cell: GrainCell) -> bool:
     """True if an application's grain has an `on_stopping` that has not finished."""
     if not cell._has_stopping_hook or isinstance(cell.message, Stopped):
         return False
-    return not getattr(cell.actor.grain, "_can_skip_stopping", False)
+    return not getattr(grain_in(cell), "_can_skip_stopping", False)

@@ -21,6 +21,7 @@ from dbgrains.actor.mailbox import Queued
 from dbgrains.actor.process import Headers, ReplyTo, Sender, turn_not_reached
 from dbgrains.core.activation.methods.failures import fenced_before_start
 from dbgrains.core.activation.turns.call_chain import calls_made_by, waits_for_any
+from dbgrains.core.activation.turns.queries import has_running_methods, method_turns
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.core.grains.method import CallMessage, GrainMethod
 from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode, admit
@@ -38,7 +39,7 @@ def decide(cell: TypedCell, method: GrainMethod, headers: Headers | None, *, oth
     runs_nothing = cell._mailbox_turn is None and cell._running_turns is None
     if runs_nothing or method.mode is TurnMode.FREE:
         return TurnDecision.START
-    turns = cell._method_turns()
+    turns = method_turns(cell)
     running = {number: turn.mode for number, turn in enumerate(turns) if turn.mode is not None}
     calls = calls_made_by(cell, headers)
     waiting = [number for number, turn in enumerate(turns) if waits_for_any(turn, calls)] if calls else []
@@ -90,7 +91,7 @@ def _may_interleave(cell: TypedCell) -> bool:
     is_idle = status <= MAY_WAIT
     if is_idle or status & (BLOCKED | SYSTEM_TURN) or cell._is_fenced():
         return False
-    return cell._has_running_methods or _is_in_on_receive(cell)
+    return has_running_methods(cell) or _is_in_on_receive(cell)
 
 
 def _is_in_on_receive(cell: TypedCell) -> bool:
@@ -139,5 +140,5 @@ def _start(cell: TypedCell, turn: Turn, message: CallMessage) -> None:
         turn.resume(fenced_before_start(cell), None)
     else:
         turn.caller = cell._fenced_sender(sender)  # checks the lease again when the method replies
-        actor: WaitingGrainActor = cell.actor
+        actor = cast("WaitingGrainActor", cell.actor)  # only its methods interleave
         actor.run_interleaved(cell, turn, message)

@@ -1,6 +1,6 @@
 """Series: runs many topic messages inline, back to back, on one idle subscriber.
 
-This is the batch form of `actor/scheduler/inline.py`, and follows the same rules. The subscriber is marked as running
+This is the batch form of `inline.py`, and follows the same rules. The subscriber is marked as running
 only once for the whole series.
 """
 
@@ -28,9 +28,8 @@ _NEEDS_NEW_CONTEXT: Final = object()
 
 
 class Series(Generic[SenderT]):
-    """Calls an idle actor's handler directly (*inline*, without its mailbox) for one message after another. Each call
-    is a *turn*, and `cell` is the actor's runtime state. The turns share one sender, one `contextvars.Context` and one
-    Task, because entering these costs more than a turn. This is a hot path, so it has no helper methods.
+    """Runs one inline turn after another. They share one sender, one `contextvars.Context` and one Task, because
+    entering these costs more than a turn. This is a hot path, so it has no helper methods.
 
     It can be reused for the next actor while `last_turn_needs_ack` is False.
     """

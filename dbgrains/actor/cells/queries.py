@@ -1,0 +1,63 @@
+"""What other packages may ask about a cell, so that they do not depend on its fields and status bits.
+
+These are functions, because a cell is also its actor's context: a method would be visible to applications.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal
+
+from dbgrains.actor.cells.status import BLOCKED, ENDED, KEPT, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
+
+if TYPE_CHECKING:
+    from dbgrains.actor.cells.cell import Cell
+    from dbgrains.actor.process import Headers, Sender
+
+
+def is_in_turn(cell: Cell) -> bool:
+    """True if a turn holds the mailbox."""
+    return cell._status & RUNNING != 0
+
+
+def is_between_turns(cell: Cell) -> bool:
+    """True if the actor could run a message now. Unlike `is_idle`, some may be queued."""
+    return not cell._status & (RUNNING | BLOCKED)
+
+
+def has_begun_to_stop(cell: Cell) -> bool:
+    return cell._status & ENDED != 0
+
+
+def has_kept_sender(cell: Cell) -> bool:
+    """True if the current turn has taken its sender, in order to reply later."""
+    return cell._status & KEPT != 0
+
+
+def mailbox_sender(cell: Cell) -> Sender:
+    """The sender of the turn that holds the mailbox. Unlike `context.sender`, this does not defer the response."""
+    return cell._sender
+
+
+def mailbox_headers(cell: Cell) -> Headers | None:
+    """The headers of the turn that holds the mailbox, whichever task asks."""
+    return cell._headers
+
+
+def state_name(cell: Cell) -> Literal["stopping", "starting", "suspended", "failed", "running", "ready", "idle"]:
+    """The status in the words that operators see. For them, "suspended" means that there is no valid lease."""
+    status = cell._status
+    if status & ENDED:
+        return "stopping"
+    if status & UNSTARTED:
+        return "starting"
+    if status & PARKED or not cell.may_act:
+        return "suspended"
+    if status & SUSPENDED:
+        return "failed"
+    if status & RUNNING:
+        return "running"
+    return "ready" if status & SCHEDULED else "idle"
+
+
+def has_timers(cell: Cell) -> bool:
+    return cell._rare is not None and bool(cell._rare.timers)
