@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 _RELEASED_NAMES: Final = {
     "dbgrains.actor.cells.lifecycle": "dbgrains.actor.lifecycle",
+    "dbgrains.actor.cells.lifecycle_turns": "dbgrains.actor.lifecycle",
+    "dbgrains.actor.cells.system_messages": "dbgrains.actor.lifecycle",
     "dbgrains.actor.cells.turns": "dbgrains.actor.turns",
     "dbgrains.api.cluster_thread": "dbgrains.sync_cluster",
     "dbgrains.api.database_guard": "dbgrains.database_guard",

@@ -10,6 +10,8 @@ import warnings
 from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
 from operator import attrgetter
+from pkgutil import resolve_name
+from types import MethodType
 from typing import Final, TypeVar
 
 C = TypeVar("C", bound=type)
@@ -24,7 +26,7 @@ class OldMember:
     """
 
     def __init__(self, source: str, *, use: str = "", **keywords: str) -> None:
-        self._read = attrgetter(source)
+        self._source = source
         self._successor = f"`{use}`" if use else "internal"
         self.keywords = keywords
 
@@ -32,12 +34,15 @@ class OldMember:
         self._warning = f"`{cls.__name__}.{name}` is {self._successor} now"
         setattr(cls, name, self)
 
+    def _read(self, instance: object) -> object:
+        return attrgetter(self._source)(instance)
+
     def __get__(self, instance: object, owner: type | None = None) -> object:
         if instance is None:
             return self
         warnings.warn(self._warning, DeprecationWarning, stacklevel=2)
         member = self._read(instance)
-        if not self.keywords:
+        if not self.keywords or not callable(member):
             return member
 
         @wraps(member)
@@ -45,6 +50,20 @@ class OldMember:
             return member(*args, **_renamed(kwargs, self.keywords))
 
         return call
+
+
+class OldProperty(OldMember):
+    """A property that is now an internal function of the object. `source` is `module:name`, within dbgrains."""
+
+    def _read(self, instance: object) -> object:
+        return resolve_name(f"dbgrains.{self._source}")(instance)
+
+
+class OldMethod(OldMember):
+    """Like `OldProperty`, for a method. The function takes the object as its first argument."""
+
+    def _read(self, instance: object) -> object:
+        return MethodType(resolve_name(f"dbgrains.{self._source}"), instance)
 
 
 class OldKeywords:
@@ -74,6 +93,19 @@ def _renamed(arguments: Mapping[str, object], keywords: Mapping[str, str]) -> di
 
 
 OLD_MEMBERS: Final[Mapping[str, Mapping[str, OldMember | OldKeywords]]] = {
+    "ActorCell": {
+        "escalate_failure": OldMember("_supervisor.escalate_failure"),
+        "fail_pill_request": OldMethod("actor.cells.rejection:fail_pill_request"),
+        "has_dependents": OldProperty("actor.cells.queries:has_dependents"),
+        "now": OldMember("system.clock.now", use="system.clock.now"),
+        "random": OldMember("system.random", use="system.random"),
+        "restart_children": OldMember("_supervisor.restart_children"),
+        "resume_children": OldMember("_supervisor.resume_children"),
+        "run_later": OldMethod("actor.cells.urgent:run_later"),
+        "run_next": OldMethod("actor.cells.urgent:run_next"),
+        "stop_children": OldMember("_supervisor.stop_children"),
+        "waits_for_worker": OldProperty("actor.cells.queries:waits_for_worker"),
+    },
     "Cluster": {
         "abandon": OldMember("_internals.abandon"),
         "begin_request": OldMember("_begin_request"),
@@ -97,9 +129,17 @@ OLD_MEMBERS: Final[Mapping[str, Mapping[str, OldMember | OldKeywords]]] = {
         "refuse_requests": OldMember("reject_requests", use="reject_requests", refusal="rejection"),
     },
     "GrainCell": {
+        "accept_buffered": OldMethod("core.activation.one_way:accept_buffered"),
         "change_gate": OldMember("change_fence", use="change_fence", gate="fence"),
         "check_gate": OldMember("check_fence", use="check_fence"),
+        "cycle_error": OldMethod("core.activation.turns.deadlock:deadlock_error"),
         "gate": OldMember("fence", use="fence"),
+        "has_follow_ups": OldProperty("core.activation.lifecycle.pending_work:has_follow_ups"),
+        "has_interleaved_methods": OldProperty("core.activation.lifecycle.pending_work:has_interleaved_methods"),
+        "has_oneway_calls": OldProperty("core.activation.lifecycle.pending_work:has_oneway_calls"),
+        "is_draining_methods": OldProperty("core.activation.lifecycle.pending_work:is_draining_methods"),
+        "mailbox_waits_for": OldMethod("core.activation.turns.deadlock:mailbox_waits_for"),
+        "waits_for": OldMethod("core.activation.turns.deadlock:any_turn_waits_for"),
     },
     "GrainCluster": {
         "request_apart": OldMember("_request_detached"),
@@ -130,7 +170,8 @@ def with_old_members(cls: C) -> C:
     """Add the members that `OLD_MEMBERS` lists under the name of this class."""
     for name, member in OLD_MEMBERS[cls.__name__].items():
         member.install(cls, name)
-    cls.__dir__ = _current_names  # type: ignore[method-assign, assignment]
+    if "__dir__" not in vars(cls):
+        cls.__dir__ = _current_names  # type: ignore[method-assign, assignment]
     return cls
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import json
 import os
@@ -11,7 +12,7 @@ import sys
 
 import pytest
 
-from dbgrains import Cluster, DbIdentityLookup, Grain, Reminders, State, Topics
+from dbgrains import Cluster, DbIdentityLookup, Grain, GrainContext, Reminders, State, Topics
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.state.reader import StateReader
@@ -69,6 +70,7 @@ async def objects():
         await cluster.grain(Note, "a").read()
         context = notes[0].context
         yield {
+            "ActorCell": context,
             "Cluster": cluster,
             "DbIdentityLookup": lookup,
             "Declaration": Note.text,
@@ -123,6 +125,25 @@ async def test_old_members_warn_and_stay_out_of_dir(objects):
 
             assert [warning.filename for warning in warned] == [__file__]
             assert name not in dir(objects[owner])
+
+
+async def test_context_shows_only_its_api(objects):
+    context = objects["GrainCell"]
+
+    assert dir(context) == [name for name in dir(GrainContext) if not name.startswith("_")]
+    assert all(hasattr(type(context), name) for name in dir(context))
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+async def test_members_that_became_functions_work(objects):
+    context, ran = objects["GrainCell"], asyncio.Event()
+
+    context.run_next(callback=ran.set)
+    await ran.wait()
+
+    assert context.has_dependents is False
+    context.set_receive_timeout(60)
+    assert context.has_dependents is True
 
 
 async def test_old_keywords_work(objects):

@@ -7,15 +7,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from contextvars import Context
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dbgrains.actor import sending
+from dbgrains.actor.cells.children import Children, awaits_children
 from dbgrains.actor.cells.lifecycle import LifecycleCell
-from dbgrains.actor.cells.status import APPLIED, ENDED, KEPT, RESPONDED, RUNNING, SHARED, SYSTEM_TURN
-from dbgrains.actor.cells.watching import Watching
-from dbgrains.actor.context import CapturedContext
+from dbgrains.actor.cells.receive_timeout import ReceiveTimer
+from dbgrains.actor.cells.shared_requests import (
+    continue_request,
+    keep_open_for_callback,
+    mark_responded,
+    sender_for_forward,
+    set_current_request_aside,
+    share_request,
+)
+from dbgrains.actor.cells.status import ENDED, KEPT, RESPONDED, RUNNING
+from dbgrains.actor.cells.urgent import reenter_later
+from dbgrains.actor.cells.watching import Watching, key_of
+from dbgrains.actor.context import CapturedContext, Context
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import NO_HEADERS
@@ -24,12 +34,13 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, Sender, passed_on
 from dbgrains.actor.process_registry import check_actor_name
 from dbgrains.actor.props import Props, SpawnCall
-from dbgrains.actor.reply import Continuation, FencedReply, PassedOnReply, SharedRequest
+from dbgrains.actor.reply import Continuation, FencedReply, PassedOnReply
 from dbgrains.actor.scheduler.inline import InlineCaller
 from dbgrains.actor.timers import Timers
 from dbgrains.config.durations import check_seconds
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StoppedError
-from dbgrains.util.tasks import new_task, task_that_cannot_exit
+from dbgrains.util.old_members import with_old_members
+from dbgrains.util.tasks import task_that_cannot_exit
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
@@ -37,16 +48,19 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
+@with_old_members
 class ActorCell(LifecycleCell):
-    """The registry entry, mailbox, scheduler state, lifecycle and context of one actor. A *turn* handles one message,
-    and bits of `_status` record what has happened in it. A `ReplyTo` sender is a caller that awaits a response. It gets
-    `NoReplyError` if the turn ends without one, unless the sender was *kept* (`KEPT`) for a later response.
+    """The cell of an actor, with the API of its context.
 
     A layer that hosts actors itself, as the grain runtime does, overrides `id`, `describe`, `rejection`,
     `_on_cell_stopped` and `_on_failure`, and supplies a `fence`.
     """
 
     __slots__ = ()
+
+    def __dir__(self) -> list[str]:
+        """Debuggers and completion show only the context's API."""
+        return [name for name in dir(Context) if not name.startswith("_")]
 
     # --- this actor
 
@@ -105,7 +119,7 @@ class ActorCell(LifecycleCell):
     def respond(self, message: object, headers: Headers | None = None) -> None:
         sender = self._keep_sender() if isinstance(self._sender, InlineCaller) else self._sender
         if sender is not None and not self._status & RESPONDED:
-            self._mark_responded()
+            mark_responded(self)
             self._send_response(sender, message, passed_on(headers))
 
     def forward(self, target: PID) -> None:
@@ -124,31 +138,18 @@ class ActorCell(LifecycleCell):
             sender = None  # the caller has its response, so `target` gets a plain message
         deadline = None
         if isinstance(sender, ReplyTo):
-            target_sender = self._sender_for_forward(sender, kept_by_handler=kept_by_handler)
+            target_sender = sender_for_forward(self, sender, kept_by_handler=kept_by_handler)
             # If `target` reports "not started", the caller would retry, and this actor would handle the request twice.
             # The wrapper rewrites such errors.
             sender = PassedOnReply.of(self.describe(), target_sender, self._copy_response)
             deadline = getattr(sender.sender, "deadline", None)  # local and remote callers have one
         sending.send(self, self.props.sender_middleware, target, self._message, sender, headers, deadline)
 
-    def _sender_for_forward(self, sender: ReplyTo, *, kept_by_handler: bool) -> ReplyTo:
-        """Return the sender to which the target of `forward` responds. Usually that is `sender` itself.
-
-        A caller that waits for every receiver, as a topic does, gives the target a separate sender. This turn must then
-        still complete its own, or that caller would wait forever. So `KEPT` is cleared, unless the handler has set it.
-        """
-        target_sender = sender.for_next_receiver()
-        if target_sender is not sender:
-            if not kept_by_handler:
-                self._status &= ~KEPT
-            self._shared_request()  # sets `SHARED`, which ends a run of inline topic deliveries (`Series`) here
-        return target_sender
-
     def _forwarded_headers(self) -> Headers | None:
         return self._headers
 
     def capture(self) -> CapturedContext:
-        request = None if self._sender is None else self._shared_request()
+        request = None if self._sender is None else share_request(self)
         return CapturedContext(self._message, self.sender, self._headers, request)
 
     def apply(self, captured: CapturedContext) -> None:
@@ -156,35 +157,14 @@ class ActorCell(LifecycleCell):
 
         For example, an actor captures a request while it is not ready, and applies it in the turn of a `Ready` message.
         """
-        self._set_current_request_aside()
+        set_current_request_aside(self)
         sender = captured.sender
         self._message = captured.message
         self._sender = sender.sender if isinstance(sender, FencedReply) else sender  # the cell checks the fence itself
         self._headers = captured.headers
         if captured.request is not None:
             captured.request.is_kept = False  # it was kept for a later turn, and this is that turn
-        self._continue_request(captured.request)
-
-    def _set_current_request_aside(self) -> None:
-        """Keep the current request open, so that it can still get its response later.
-
-        The caller, `apply`, is about to replace the current message and sender with ones that the actor has captured
-        in an earlier turn. `APPLIED` records that this has happened in the running turn.
-        """
-        sender = self._keep_sender()
-        status = self._status
-        is_in_turn = status & RUNNING  # `apply` may also be called between turns
-        if is_in_turn:
-            # Remember the turn's original caller, so that it gets the error if the turn fails.
-            is_lifecycle_step = status & SYSTEM_TURN  # which has no caller
-            is_already_replaced = status & APPLIED
-            is_original_sender = not (is_lifecycle_step or is_already_replaced)
-            if is_original_sender and isinstance(sender, ReplyTo) and not status & RESPONDED:
-                self._rare_state().replaced_sender = sender
-            self._status |= APPLIED
-        # Several turns may handle one request, as after `capture`. The others must leave it open too.
-        if status & SHARED:
-            self._shared_request().is_kept = True
+        continue_request(self, captured.request)
 
     # --- other actors
 
@@ -269,8 +249,9 @@ class ActorCell(LifecycleCell):
         if type(awaitable) is Future:  # already sent, and not cancelled if this actor stops
             awaitable = awaitable.asyncio_future
         done = task_that_cannot_exit(awaitable)
-        sender, request = self._keep_open_for_callback()
-        self._reenter_later(
+        sender, request = keep_open_for_callback(self)
+        reenter_later(
+            self,
             Continuation(
                 callback,
                 done,
@@ -279,54 +260,8 @@ class ActorCell(LifecycleCell):
                 headers=self._headers,
                 request=request,
                 owns_task=done is not awaitable,
-            )
+            ),
         )
-
-    def _keep_open_for_callback(self) -> tuple[Sender, SharedRequest | None]:
-        """Keep the current request open until one more `reenter_after` callback has run. Returns its sender and state.
-
-        The request counts its pending callbacks. `KEPT` would keep it open even after the last one, so a caller whose
-        callbacks never respond would time out instead of getting `NoReplyError`.
-        """
-        kept_by_handler = self._status & KEPT
-        sender = self._keep_sender()  # also sets `KEPT`, which is undone below
-        if sender is None:
-            return None, None
-        if not kept_by_handler:
-            self._status &= ~KEPT
-        request = self._shared_request()
-        request.continuations += 1
-        return sender, request
-
-    def run_later(self, seconds: float, callback: Callable[[], Awaitable[None]]) -> None:
-        """Run `callback` in its own turn after a delay, unless the actor has stopped by then.
-
-        This is for housekeeping that the grain's next activation repeats, so it does not count for `has_dependents`.
-        """
-        if not self._status & ENDED:
-            done = new_task(asyncio.sleep(seconds), context=Context(), loop=self._system.loop)
-            self._reenter_later(Continuation(lambda _: callback(), done, owns_task=True, is_dependent=False))
-
-    def _reenter_later(self, continuation: Continuation) -> None:
-        rare = self._rare_state()
-        if rare.reentering is None:
-            rare.reentering = {}
-        rare.reentering[continuation] = None
-        continuation.done.add_done_callback(lambda _: self._reenter(continuation))
-
-    def _reenter(self, continuation: Continuation) -> None:
-        if not continuation.done.cancelled():
-            continuation.done.exception()  # retrieve it, so that asyncio does not warn if the callback ignores it
-        rare = self._rare
-        if rare is not None and rare.reentering and continuation in rare.reentering:  # else it was cancelled
-            del rare.reentering[continuation]
-            self._push_urgent(continuation)
-
-    def run_next(self, callback: Callable[[], Awaitable[None]]) -> None:
-        """Run `callback` in its own turn, after the current turn and ahead of queued messages."""
-        done = self._system.loop.create_future()
-        done.set_result(None)
-        self._push_urgent(Continuation(lambda _: callback(), done))
 
     def stop(self, target: PID) -> None:
         sending.stop(self._system, target)
@@ -343,7 +278,7 @@ class ActorCell(LifecycleCell):
         await sending.stop_and_wait(self._system, target, timeout, poisoned=True)
 
     def _check_other(self, target: PID) -> None:
-        if self._key_of(target) == self._key_of(self.self):
+        if key_of(self._system.registry, target) == key_of(self._system.registry, self.self):
             raise ConfigError(
                 f"{self.describe()} cannot wait for its own stop, which comes after this turn. Use `context.stop`."
             )
@@ -353,7 +288,7 @@ class ActorCell(LifecycleCell):
             return
         rare = self._rare_state()
         if rare.watching is None:
-            rare.watching = Watching(self._key_of)
+            rare.watching = Watching(self._system.registry)
         rare.watching.add(target)
         self._system.registry.resolve(target).post_system(Watch(self.self))
 
@@ -369,17 +304,13 @@ class ActorCell(LifecycleCell):
         if self._status & ENDED:
             return
         self.cancel_receive_timeout()
-        rare = self._rare_state()
-        rare.receive_timeout_s = seconds
-        rare.receive_timeout_from = self._system.clock.now()
-        rare.receive_timeout_handle = self._system.loop.call_later(seconds, self._receive_timeout_due)
+        self._rare_state().receive_timer = ReceiveTimer(self, seconds)
 
     def cancel_receive_timeout(self) -> None:
         rare = self._rare
-        if rare is not None and rare.receive_timeout_handle is not None:
-            rare.receive_timeout_handle.cancel()
-            rare.receive_timeout_handle = None
-            rare.receive_timeout_s = 0.0
+        if rare is not None and rare.receive_timer is not None:
+            rare.receive_timer.cancel()
+            rare.receive_timer = None
 
     @property
     def timers(self) -> Timers:
@@ -419,10 +350,13 @@ def start_cell(cell: ActorCell, parent: ActorCell | None) -> PID:
     cell.system.registry.add(cell.id, cell)
     if parent is not None:
         cell.fence = cell.fence or parent.fence
-        parent._add_child(cell)
+        rare = parent._rare_state()
+        if rare.children is None:
+            rare.children = Children()
+        rare.children.add(cell)
     pid = cell.self
     cell.start()
     # A parent that waits for its children has already told them to stop, and would wait forever for this late one.
-    if parent is not None and parent._awaits_children:
+    if parent is not None and awaits_children(parent):
         cell.stop_cell()
     return pid

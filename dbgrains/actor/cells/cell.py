@@ -3,12 +3,13 @@
 A process may hold a million idle actors, so an actor's registry entry, mailbox, scheduler state, lifecycle and context
 are a single object. Its class is built in four layers, and only the last is instantiated:
 
-    cell.py          Cell             fields, mailbox overflow, the fence
+    cell.py          Cell             fields, the mailbox, the fence
     turns.py         TurnCell         accepts messages, schedules and runs turns
-    lifecycle.py     LifecycleCell    start, failure, restart, stop, children and watchers
+    lifecycle.py     LifecycleCell    start, failure, restart, stop
     actor_cell.py    ActorCell        the `Context` API that user code calls
 
-`status.py` defines `_status`.
+`status.py` defines `_status`. A separate context would be one more object per actor for the garbage collector, and
+would slow down a local call that reads it by about 5 to 9%.
 """
 
 from __future__ import annotations
@@ -20,20 +21,11 @@ from operator import attrgetter, is_
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
 
-from dbgrains.actor.cells.status import (
-    ALWAYS_BOX,
-    ENDED,
-    MAY_WAIT,
-    PHASE_BITS,
-    RUNNING,
-    SCHEDULED,
-    STOPPED,
-    UNSTARTED,
-    Phase,
-)
-from dbgrains.actor.cells.watching import ActorKey, Watched, Watching
-from dbgrains.actor.fence import Fence, FencedHeaders
-from dbgrains.actor.mailbox import Mailbox, Overflow, Queued
+from dbgrains.actor.cells.rejection import fail_pill_request, reject_message
+from dbgrains.actor.cells.status import ALWAYS_BOX, ENDED, MAY_WAIT, PHASE_BITS, RUNNING, STOPPED, UNSTARTED, Phase
+from dbgrains.actor.cells.watching import Watched, Watchers, Watching
+from dbgrains.actor.fence import Fence
+from dbgrains.actor.mailbox import Mailbox, Queued
 from dbgrains.actor.mailbox.backpressure import FullQueue, WaitEntry, WaitingLine, held_bytes
 from dbgrains.actor.messages import PoisonPill, Stop
 from dbgrains.actor.pid import PID
@@ -41,10 +33,12 @@ from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.actor.reply import SharedRequest
 from dbgrains.actor.supervision import ChildStats
 from dbgrains.actor.timers import Timers
-from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, NotHereError, OverloadedError, RequestError
+from dbgrains.errors import FencedError, NotHereError, OverloadedError, RequestError
 
 if TYPE_CHECKING:
+    from dbgrains.actor.cells.children import Children
     from dbgrains.actor.cells.lifecycle import LifecycleCell
+    from dbgrains.actor.cells.receive_timeout import ReceiveTimer
     from dbgrains.actor.props import Actor, Props
     from dbgrains.actor.reply import Continuation
     from dbgrains.actor.system import ActorSystem
@@ -144,9 +138,6 @@ class Cell(Process):
             pid = self._pid = self._system.pid_of(self.id)
         return pid
 
-    def _key_of(self, pid: PID) -> ActorKey:
-        return ("" if self._system.registry.is_local(pid) else pid.address, pid.id)
-
     # --- state --------------------------------------------------------------------------------------------
 
     @property
@@ -183,25 +174,6 @@ class Cell(Process):
         return self._status & ~ALWAYS_BOX <= MAY_WAIT
 
     @property
-    def has_dependents(self) -> bool:
-        """True if stopping the actor would lose something: children, timers, watches, callbacks or pending replies.
-
-        Timers from its start are ignored, because its next instance creates them again.
-        """
-        rare = self._rare
-        if rare is None:
-            return self.has_pending_replies
-        return bool(
-            rare.children
-            or (rare.timers is not None and not rare.timers._are_all_from_start)
-            or rare.receive_timeout_handle
-            or rare.watchers
-            or rare.watching
-            or any(continuation.is_dependent for continuation in rare.reentering or ())
-            or self.has_pending_replies
-        )
-
-    @property
     def has_pending_replies(self) -> bool:
         """True if callers still wait for replies that the grain has deferred past their turns."""
         return self._rare is not None and self._any_waits(self._rare.deferred_senders or ())
@@ -227,11 +199,6 @@ class Cell(Process):
             self._rare.idle_since = now
         if not self._status & RUNNING:  # during a turn, `last_used` is its start time
             self.last_used = now
-
-    @property
-    def waits_for_worker(self) -> bool:
-        """True if the next turn is scheduled, but no worker has started it yet."""
-        return self._status & (SCHEDULED | RUNNING) == SCHEDULED
 
     def _rare_state(self) -> RareState:
         rare = self._rare
@@ -274,7 +241,7 @@ class Cell(Process):
         if rejection is None:
             return
         for item in self.box.take(lambda item: self._is_waited_for(item[1])):
-            self._reject(item, rejection())
+            reject_message(self, item, rejection())
 
     def _is_waited_for(self, sender: Sender) -> bool:
         return isinstance(sender, ReplyTo) and not sender.has_response
@@ -289,35 +256,6 @@ class Cell(Process):
             box = self.box = Mailbox() if factory is None else factory()
         return box
 
-    def _overflow(self, item: Queued, box: Mailbox) -> None:
-        """Apply a full mailbox's policy to a message: it waits, is rejected, or becomes a dead letter."""
-        message, sender, headers, deadline = item
-        # An actor cannot block on its own mailbox, so its own message waits instead. Self-renewing timers need this.
-        is_own = type(headers) is FencedHeaders and headers.cell is self
-        may_wait = (
-            isinstance(sender, ReplyTo)
-            or deadline is not None  # from `send_wait`, perhaps passed on by the grain's previous activation
-            or (is_own and self._system.waiting_lines.have_capacity(held_bytes(message)))
-        )
-        if may_wait and box.overflow is Overflow.WAIT:
-            self._wait_for_capacity(item, box)
-            return
-        error = OverloadedError(
-            f"the mailbox of {self.describe()} is full ({len(box)} messages); nothing was run", is_final=True
-        )
-        if box.overflow is Overflow.ERROR:
-            self._reject(item, error)
-        else:
-            self._system.dead_letters.add(self.self, message, sender, headers, error)
-
-    def _reject(self, item: Queued, error: DbgrainsError) -> None:
-        """Reject a message. It becomes a dead letter unless a caller is certain to receive the error."""
-        message, sender, headers, _ = item
-        if isinstance(sender, ReplyTo) and not sender.hides_errors:
-            sender.fail(error)
-        else:
-            self._system.dead_letters.add(self.self, message, sender, headers, error)
-
     def _wait_for_capacity(
         self, item: Queued, box: Mailbox, admitted: asyncio.Future[None] | None = None
     ) -> WaitEntry[Queued]:
@@ -331,7 +269,7 @@ class Cell(Process):
 
             def reject(item: Queued, error: OverloadedError) -> None:
                 box.gave_up(item)  # for the mailbox's statistics
-                self._reject(item, error)
+                reject_message(self, item, error)
 
             def describe() -> FullQueue:
                 return FullQueue(f"the mailbox of {self.describe()}", f"{len(box)} messages")
@@ -353,12 +291,7 @@ class Cell(Process):
         if type(message) is not PoisonPill:
             self._system.dead_letters.add(self.self, message, sender, headers, self.rejection())
         else:
-            self.fail_pill_request(sender)
-
-    def fail_pill_request(self, sender: Sender) -> None:
-        """Fail a PoisonPill that was sent as a request: it never gets a response."""
-        if isinstance(sender, ReplyTo):
-            sender.fail(NoReplyError(f"{self.describe()} does not respond to a PoisonPill: use poison_and_wait"))
+            fail_pill_request(self, sender)
 
     def _reject_queued(self) -> None:
         """Turn all queued messages into dead letters. Their senders get `rejection()`."""
@@ -381,13 +314,10 @@ class RareState:
         "actor",
         "cancellation",
         "children",
-        "children_stopped",
         "deferred_senders",
         "idle_since",
         "postponed_restart",
-        "receive_timeout_from",
-        "receive_timeout_handle",
-        "receive_timeout_s",
+        "receive_timer",
         "reentering",
         "replaced_sender",
         "request",
@@ -408,11 +338,8 @@ class RareState:
         """Queued system messages."""
         self.urgent: deque[Continuation | Watched] | None = None
         """Turns that run before user messages: a `Continuation`, or a `Watched` that delivers `Terminated`."""
-        self.children: dict[str, LifecycleCell] | None = None
-        """By ID, in spawn order."""
-        self.children_stopped: asyncio.Future[None] | None = None
-        """Set while a stop or restart waits for the children. Done when the last child has stopped."""
-        self.watchers: dict[ActorKey, PID] | None = None
+        self.children: Children | None = None
+        self.watchers: Watchers | None = None
         self.watching: Watching | None = None
         self.stats: ChildStats | None = None
         """This actor's failure history, for its supervisor."""
@@ -423,10 +350,7 @@ class RareState:
         """Callers whose reply a grain has deferred past their turn. Weak, so that finished calls are freed."""
         self.idle_since: float | None = None
         """The value of `last_used` before the current run of messages from the actor to itself."""
-        self.receive_timeout_s: float = 0.0
-        self.receive_timeout_handle: asyncio.TimerHandle | None = None
-        self.receive_timeout_from: float = 0.0
-        """When the receive timeout was last reset: at the start of a turn, or at its end if it had to wait."""
+        self.receive_timer: ReceiveTimer | None = None
         self.reentering: dict[Continuation, None] | None = None
         """The continuations whose awaitables have not finished, as an ordered set."""
         self.replaced_sender: ReplyTo | None = None

@@ -61,3 +61,27 @@ def state_name(cell: Cell) -> Literal["stopping", "starting", "suspended", "fail
 
 def has_timers(cell: Cell) -> bool:
     return cell._rare is not None and bool(cell._rare.timers)
+
+
+def has_dependents(cell: Cell) -> bool:
+    """True if stopping the actor would lose something: children, timers, watches, callbacks or pending replies.
+
+    Timers from its start are ignored, because its next instance creates them again.
+    """
+    rare = cell._rare
+    if rare is None:
+        return cell.has_pending_replies
+    return bool(
+        rare.children
+        or (rare.timers is not None and not rare.timers._are_all_from_start)
+        or rare.receive_timer
+        or rare.watchers
+        or rare.watching
+        or any(continuation.is_dependent for continuation in rare.reentering or ())
+        or cell.has_pending_replies
+    )
+
+
+def waits_for_worker(cell: Cell) -> bool:
+    """True if the next turn is scheduled, but no worker has started it yet."""
+    return cell._status & (SCHEDULED | RUNNING) == SCHEDULED

@@ -14,15 +14,20 @@ A cell is in the ready queue at most once, and never while it is running. This i
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from typing import Any, ClassVar, Final
 
-from dbgrains.actor.cells.cell import Cell, RareState
+from dbgrains.actor.cells.cell import Cell
+from dbgrains.actor.cells.rejection import fail_pill_request, handle_overflow, reject_message
+from dbgrains.actor.cells.shared_requests import (
+    mark_responded,
+    settle_replaced_sender,
+    share_request,
+    take_replaced_sender,
+)
 from dbgrains.actor.cells.status import (
     ALWAYS_BOX,
     APPLIED,
-    APPLIED_IN_METHOD,
     ASYNC,
     BLOCKED,
     BUSY,
@@ -40,17 +45,17 @@ from dbgrains.actor.cells.status import (
     UNSTARTED,
     Phase,
 )
-from dbgrains.actor.cells.watching import Watched
+from dbgrains.actor.cells.urgent import run_urgent, shrink_after_urgent_turns
 from dbgrains.actor.fence import Fence, FencedHeaders
 from dbgrains.actor.mailbox import Overflow, Queued
 from dbgrains.actor.mailbox.batching import BatchReply, MessageBatch
-from dbgrains.actor.messages import NotInfluenceReceiveTimeout, PoisonPill, Stop, Terminated
+from dbgrains.actor.messages import PoisonPill, Stop
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, Sender, is_abandoned, turn_not_reached
-from dbgrains.actor.reply import Continuation, FencedReply, SharedRequest
+from dbgrains.actor.reply import FencedReply
 from dbgrains.actor.scheduler.inline import NOT_INLINE, run_inline
 from dbgrains.actor.scheduler.workers import Waiting
-from dbgrains.errors import NoReplyError, Outcome, RequestCancelledError, RequestError
+from dbgrains.errors import NoReplyError, RequestError
 from dbgrains.logger import get_logger
 from dbgrains.serialization.message_copy import SCALAR_TYPES, copied
 from dbgrains.util.awaitables import is_awaitable, returned_awaitable
@@ -70,10 +75,7 @@ _STOP: Final = Stop()
 
 
 class TurnCell(Cell):
-    """Runs one actor's messages, one *turn* at a time. `_message`, `_sender` and `_headers` belong to the current turn,
-    and bits of `_status` record what has happened in it. A `ReplyTo` sender is a caller that awaits a response. A
-    *fenced* cell has no valid lease, and is *parked* until it has one. `box` (the mailbox) and `_rare` (the fields that
-    most actors never need) are None until they are used.
+    """Runs one actor's turns. A cell without a valid lease is *fenced*, and is *parked* until it has one.
 
     The turn of a user message takes these steps, in this order:
 
@@ -134,7 +136,7 @@ class TurnCell(Cell):
         if isinstance(sender, ReplyTo):
             rejection = None if self.fence is None else self.fence.rejection
             if rejection is not None:  # no lease is expected soon
-                self._reject(item, rejection())
+                reject_message(self, item, rejection())
                 return
             sender.queued()
         box = self._make_box()
@@ -146,7 +148,7 @@ class TurnCell(Cell):
         if not status & (BUSY | BLOCKED):  # otherwise `_release` schedules it, when its turn or its block ends
             self._schedule()
         if refused is not None:  # after scheduling, because a rejection can run code that changes the status
-            self._overflow(refused, box)
+            handle_overflow(self, refused, box)
         if len(box) == PURGE_LENGTH_MIN:  # not `>=`: the purge repeats itself until the mailbox is empty
             self._system.caller_sweep.add(self._purge_abandoned, PURGE_INTERVAL_S)
 
@@ -199,19 +201,19 @@ class TurnCell(Cell):
         """Respond to the sender of a successful turn, unless it already has a response or will get one later."""
         status = self._status
         if status & APPLIED:  # rare: `context.apply` has switched this turn to another message
-            result = self._settle_replaced_sender(result)
+            result = settle_replaced_sender(self, result)
         sender = self._sender
         if sender is None or status & RESPONDED:
             return
         is_shared = status & SHARED  # other turns handle this request too, through `capture` or `reenter_after`
         if result is not None:
             if is_shared:
-                self._mark_responded()
+                mark_responded(self)
             self._send_response(sender, result)
         elif isinstance(sender, ReplyTo):  # the handler has returned None, but a caller is waiting
             may_respond_later = bool(status & KEPT)  # the handler has read `context.sender`
             if is_shared:
-                request = self._shared_request()
+                request = share_request(self)
                 request.is_kept |= may_respond_later
                 may_respond_later = request.is_kept or request.continuations > 0
             if may_respond_later:
@@ -219,52 +221,8 @@ class TurnCell(Cell):
             else:
                 sender.no_reply(self._no_reply_to_message)
 
-    def _settle_replaced_sender(self, result: Any) -> Any:
-        """Settle the turn's original caller after `context.apply`. Returns the result for the applied message.
-
-        A grain method's result still belongs to the original caller. Any other result is for the applied message, and
-        the original caller may get its response later.
-        """
-        replaced = self._take_replaced_sender()
-        if self._status & APPLIED_IN_METHOD and result is not None:
-            self._send_response(replaced, result)
-            return None
-        if replaced is not None:
-            replaced.kept(self)
-        return result
-
-    def _take_replaced_sender(self) -> ReplyTo | None:
-        """Take the sender that `apply` has replaced in this turn. It still needs the turn's outcome."""
-        if self._rare is None:
-            return None
-        replaced, self._rare.replaced_sender = self._rare.replaced_sender, None
-        return replaced
-
     def _fenced_sender(self, sender: Sender) -> Sender:
         return FencedReply(self, sender) if self.fence is not None and isinstance(sender, ReplyTo) else sender
-
-    def _mark_responded(self) -> None:
-        """Record that the current message has a response, also for the other turns that handle it."""
-        self._status |= RESPONDED
-        if self._status & SHARED:
-            self._shared_request().has_response = True
-
-    def _shared_request(self) -> SharedRequest:
-        """Return the current request's state, so that other turns can respond to it."""
-        rare = self._rare_state()
-        if rare.request is None or not self._status & SHARED:
-            rare.request = SharedRequest(has_response=bool(self._status & RESPONDED))
-            self._status |= SHARED
-        return rare.request
-
-    def _continue_request(self, request: SharedRequest | None) -> None:
-        """Make the current turn continue the request of an earlier turn."""
-        self._status &= ~(RESPONDED | SHARED)
-        if request is not None:
-            self._rare_state().request = request
-            self._status |= SHARED
-            if request.has_response:
-                self._status |= RESPONDED
 
     def _on_response_deferred(self, sender: ReplyTo) -> None:
         """Called after a successful turn whose handler has kept the sender."""
@@ -308,7 +266,7 @@ class TurnCell(Cell):
                 sender.reply(message, headers)
 
     def _turn_failed(self, error: BaseException) -> None:
-        senders = self._sender, self._take_replaced_sender()
+        senders = self._sender, take_replaced_sender(self)
         failed = self._failed(error)
         for sender in senders:
             if isinstance(sender, ReplyTo):
@@ -334,7 +292,8 @@ class TurnCell(Cell):
             self._stay_idle()
         elif self._rare is not None:
             self._rare.idle_since = None
-        self._restart_receive_timeout(message)
+        if self._rare is not None and self._rare.receive_timer is not None:
+            self._rare.receive_timer.reset_for(message)
         if self._rare is not None and self._rare.timers is not None:
             for timer in self._rare.timers._owing:
                 timer._turn_begins(message, headers)
@@ -345,11 +304,6 @@ class TurnCell(Cell):
         if rare.idle_since is None:
             rare.idle_since = self.last_used
 
-    def _restart_receive_timeout(self, message: object) -> None:
-        rare = self._rare
-        if rare is not None and rare.receive_timeout_s and _restarts_receive_timeout(message):
-            rare.receive_timeout_from = self._system.clock.now()
-
     # --- after a turn -------------------------------------------------------------------------------------
 
     def _end_turn(self) -> None:
@@ -358,16 +312,8 @@ class TurnCell(Cell):
         if self._mailbox_turn is not None:
             self._close_mailbox_turn()
         if self._rare is not None and self._rare.urgent is not None:
-            self._shrink_after_urgent_turns(self._rare)
+            shrink_after_urgent_turns(self, self._rare)
         self._release(self._status & ~(RUNNING | OF_ONE_TURN))
-
-    def _shrink_after_urgent_turns(self, rare: RareState) -> None:
-        """Drop `_rare` if only callbacks have needed it, such as the one that prunes a grain's records of jobs."""
-        if rare.urgent:
-            return
-        rare.urgent = None
-        if rare.is_unused and not self._needs_activity_hook:
-            self.last_used, self._rare = self.idle_since, None
 
     @property
     def _needs_activity_hook(self) -> bool:
@@ -422,7 +368,7 @@ class TurnCell(Cell):
                 break
             elif self._rare is not None and self._rare.urgent:  # callbacks and `Terminated` messages
                 turns_left -= 1
-                waiting = self._run_urgent(self._rare.urgent.popleft())
+                waiting = run_urgent(self, self._rare.urgent.popleft())
             elif self.box is not None and (item := self.box.pop()) is not None:
                 turns_left -= 1
                 waiting = self._run_message(item)
@@ -449,7 +395,7 @@ class TurnCell(Cell):
             return None
         if type(message) is PoisonPill:
             self.stop_cell()
-            self.fail_pill_request(sender)
+            fail_pill_request(self, sender)
             return None
         if isinstance(sender, ReplyTo):
             if self._system._load.is_shedding and self._try_shed(item):  # rejected because of overload
@@ -503,7 +449,8 @@ class TurnCell(Cell):
             self._settle(result)
         self.last_used = self._system.coarse.now
         if self._rare is not None:
-            self._restart_receive_timeout(self._message)
+            if self._rare.receive_timer is not None:
+                self._rare.receive_timer.reset_for(self._message)
             self._rare.abort = None  # the error of `cancel_turn`, left over if the handler caught the cancellation
         self._end_turn()
 
@@ -529,16 +476,6 @@ class TurnCell(Cell):
             raise returned_awaitable(self._actor, result)
         return result
 
-    def _first_lifecycle_step(self, coroutine: Callable[[], Coroutine[Any, Any, Any]]) -> Waiting | None:
-        """Run a lifecycle coroutine until it first waits. Returns the rest of it, or None if it has finished."""
-        runner = self._system.workers.runner
-        yielded = runner.first_step(lambda _: coroutine(), None)
-        if runner.waits:
-            return runner.finish(yielded)
-        if runner.context:
-            runner.renew()
-        return None
-
     def _purge_abandoned(self) -> None:
         """Fail the queued requests whose callers were cancelled or have timed out. Repeats until the mailbox is empty.
 
@@ -555,47 +492,6 @@ class TurnCell(Cell):
         if isinstance(sender, ReplyTo):  # even if nobody waits: the sender may track which messages ran
             sender.fail(turn_not_reached(type(message).__name__, self.describe()))
 
-    # --- urgent turns -------------------------------------------------------------------------------------
-    #
-    # These run ahead of queued user messages. Like user messages, they wait while the actor is suspended or fenced.
-
-    def _push_urgent(self, turn: Continuation | Watched) -> None:
-        rare = self._rare_state()
-        if rare.urgent is None:
-            rare.urgent = deque()
-        rare.urgent.append(turn)
-        if not self._status & BUSY:
-            self._release(self._status)
-
-    def _run_urgent(self, turn: Continuation | Watched) -> Waiting | None:
-        """Run a `reenter_after` callback with its original message, or deliver a watched actor's `Terminated`."""
-        if isinstance(turn, Continuation):
-            if turn.sender is None:  # the actor's own background work must not postpone its idle timeout
-                self._stay_idle()
-            self._message = turn.message
-            self._sender = turn.sender
-            self._headers = turn.headers
-            if turn.request is not None:
-                turn.request.continuations -= 1  # after its last callback, a request without a response fails
-                self._continue_request(turn.request)
-            return self._first_step(lambda _: turn.callback(turn.done))
-        assert turn.why is not None
-        watching = self._rare.watching if self._rare is not None else None
-        if not watching or not watching.take(turn):  # unwatched after this turn had been queued
-            return None
-        self._message = Terminated(turn.pid, turn.why)
-        self._sender = self._headers = None  # the previous sender may be waiting for a deferred reply
-        return self._first_step(self._actor.receive)
-
-    def _cancel_continuation(self, continuation: Continuation) -> None:
-        if isinstance(continuation.sender, ReplyTo):
-            continuation.sender.fail(
-                RequestCancelledError(
-                    f"{self.describe()} stopped before it responded to {type(continuation.message).__name__}",
-                    outcome=Outcome.MAY_HAVE_RUN,
-                )
-            )
-
     # --- fencing --------------------------------------------------------------------------------------------
 
     def change_fence(self, fence: Fence | None) -> None:
@@ -605,7 +501,7 @@ class TurnCell(Cell):
         self.fence = fence
         rare = self._rare
         if rare is not None and rare.children:
-            for child in rare.children.values():
+            for child in rare.children:
                 child.change_fence(fence)
         if self._status & PARKED:
             if fence is None or fence.is_open:
@@ -629,9 +525,3 @@ class TurnCell(Cell):
         assert self.fence is not None
         self.fence.park(self)
         self.reject_requests()
-
-
-def _restarts_receive_timeout(message: object) -> bool:
-    if isinstance(message, MessageBatch):
-        return any(_restarts_receive_timeout(one) for one in message.messages)
-    return not isinstance(message, NotInfluenceReceiveTimeout)

@@ -1,4 +1,6 @@
-"""The watches of one actor. A watch lasts from `watch` until the turn for its `Terminated` starts.
+"""Both sides of a watch: whom an actor is `Watching`, and its own `Watchers`.
+
+A watch lasts from `watch` until the turn for its `Terminated` starts.
 
 One name can have several watches: for a stopped actor and its successor, or for actors in two processes that had the
 same address.
@@ -6,15 +8,22 @@ same address.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
-from dbgrains.actor.messages import TerminatedWhy
+from dbgrains.actor.dead_letter import DeadLetterProcess
+from dbgrains.actor.messages import Terminated, TerminatedWhy
 from dbgrains.actor.pid import PID
+
+if TYPE_CHECKING:
+    from dbgrains.actor.process_registry import ProcessRegistry
 
 ActorKey: TypeAlias = tuple[str, str]
 """The canonical address and ID of an actor. The address is empty for a local actor."""
+
+
+def key_of(registry: ProcessRegistry, pid: PID) -> ActorKey:
+    return ("" if registry.is_local(pid) else pid.address, pid.id)
 
 
 def may_be_of_one_process(one: PID, other: PID) -> bool:
@@ -31,10 +40,10 @@ class Watched:
 
 
 class Watching:
-    __slots__ = ("_by_key", "_key_of")
+    __slots__ = ("_by_key", "_registry")
 
-    def __init__(self, key_of: Callable[[PID], ActorKey]) -> None:
-        self._key_of = key_of
+    def __init__(self, registry: ProcessRegistry) -> None:
+        self._registry = registry
         self._by_key: dict[ActorKey, list[Watched]] = {}
 
     def add(self, pid: PID) -> None:
@@ -42,7 +51,7 @@ class Watching:
         for one in self._of(pid):
             if one.why is None:
                 self.take(one)
-        key = self._key_of(pid)
+        key = key_of(self._registry, pid)
         self._by_key.setdefault(key, []).append(Watched(key, pid))
 
     def remove(self, pid: PID) -> bool:
@@ -79,9 +88,36 @@ class Watching:
         return [one.pid for watches in self._by_key.values() for one in watches]
 
     def _of(self, pid: PID) -> list[Watched]:
-        key = self._key_of(pid)
+        key = key_of(self._registry, pid)
         remote_address, _ = key  # empty for a local actor
         return [one for one in self._by_key.get(key, ()) if not remote_address or may_be_of_one_process(one.pid, pid)]
 
     def __len__(self) -> int:
         return len(self._by_key)
+
+
+class Watchers:
+    __slots__ = ("_by_key", "_registry")
+
+    def __init__(self, registry: ProcessRegistry) -> None:
+        self._registry = registry
+        self._by_key: dict[ActorKey, PID] = {}
+
+    def add(self, watcher: PID) -> None:
+        self._by_key[key_of(self._registry, watcher)] = watcher
+
+    def remove(self, watcher: PID) -> None:
+        self._by_key.pop(key_of(self._registry, watcher), None)
+
+    def notify(self, stopped: PID) -> None:
+        for watcher in self._by_key.values():
+            send_terminated(self._registry, watcher, stopped)
+
+    def __len__(self) -> int:
+        return len(self._by_key)
+
+
+def send_terminated(registry: ProcessRegistry, watcher: PID, stopped: PID) -> None:
+    process = registry.resolve(watcher)
+    if not isinstance(process, DeadLetterProcess):
+        process.post_system(Terminated(stopped))

@@ -11,7 +11,7 @@ from typing import Final
 from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.cells.status import ALWAYS_BOX, ENDED, SCHEDULED, SUSPENDED, SYSTEM, UNSTARTED
 from dbgrains.actor.cells.turns import TurnCell
-from dbgrains.actor.cells.watching import may_be_of_one_process
+from dbgrains.actor.cells.watching import key_of, may_be_of_one_process
 from dbgrains.actor.dead_letter import DeadLetterProcess
 from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import Queued
@@ -259,9 +259,9 @@ class RouterCell(ActorCell):
 
     def _spellings_of(self, pid: PID) -> tuple[PID, ...]:
         """The routees that name the same actor as `pid`, although their address or member ID may differ."""
-        key = self._key_of(pid)
+        key = key_of(self._system.registry, pid)
         remote_address, _ = key  # empty for a local actor
-        same_name = (one for one in self.routees.pids if self._key_of(one) == key)
+        same_name = (one for one in self.routees.pids if key_of(self._system.registry, one) == key)
         return tuple(one for one in same_name if not remote_address or may_be_of_one_process(one, pid))
 
 

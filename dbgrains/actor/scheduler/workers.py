@@ -114,7 +114,7 @@ class Worker:
 
 
 class WorkerPool:
-    """Runs the turns of scheduled actors (*cells*) in first-in, first-out order, on reusable tasks. Each such worker is
+    """Runs the turns of scheduled cells in first-in, first-out order, on reusable tasks. Each such worker is
     *awake* and serves the ready queue, awaits one turn, or is *parked* until it is needed.
     """
 

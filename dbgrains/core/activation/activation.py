@@ -13,13 +13,14 @@ from a plain actor in three ways:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakSet
 
 from dbgrains.actor.cells.actor_cell import ActorCell
+from dbgrains.actor.cells.lifecycle_turns import schedule_exit_if_signal
 from dbgrains.actor.cells.status import MAY_WAIT, RUNNING
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.mailbox import Queued, WaitingMailbox
@@ -28,15 +29,17 @@ from dbgrains.actor.messages import STARTED, Lifecycle
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import FOLLOW_UP, SELF_LOOP, Headers, ReplyTo, Sender
 from dbgrains.core.activation.lifecycle.due_ticks import end_timer_of_tick
-from dbgrains.core.activation.one_way import OnewaySender, OwnLine, is_accepted_oneway
-from dbgrains.core.activation.turns.call_chain import begin_call, call_name, calls_in
+from dbgrains.core.activation.one_way import is_accepted_oneway
+from dbgrains.core.activation.turns.call_chain import begin_call
+from dbgrains.core.activation.turns.deadlock import deadlock_error, mailbox_waits_for
 from dbgrains.core.activation.turns.effects import Operation, has_effects, record_effect
 from dbgrains.core.activation.turns.running_turns import RunningTurns
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, responsible_turns
+from dbgrains.core.grains.context import ActivationContext
 from dbgrains.core.grains.identity import Identity
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.streams import StreamNext
-from dbgrains.errors import ActorFailedError, CallCycleError, QueueTimeoutError, RequestError
+from dbgrains.errors import ActorFailedError, QueueTimeoutError, RequestError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, OWN_MESSAGE_HEADER, RESENT_HEADER
 from dbgrains.model.identity import ClusterIdentity, key_form
 from dbgrains.renamed import moved_to_sibling
@@ -59,8 +62,7 @@ G = TypeVar("G", bound="TypedGrain")
 
 @with_old_members
 class GrainCell(ActorCell):
-    """One activation of a grain: its mailbox and lifecycle, and the `context` that its code sees. A *turn* is the
-    handling of one message. The cell records each turn's outgoing calls, to detect deadlocks, and its side effects,
+    """One activation of a grain. It records each turn's outgoing calls, to detect deadlocks, and its side effects,
     because a failed call is only safe to retry if it had none.
     """
 
@@ -99,6 +101,9 @@ class GrainCell(ActorCell):
         return self.hosted.activator
 
     # --- the grain's context --------------------------------------------------------------------------------
+
+    def __dir__(self) -> list[str]:
+        return ["outbox", *(name for name in dir(ActivationContext) if not name.startswith("_"))]
 
     @property
     def id(self) -> str:
@@ -350,22 +355,6 @@ class GrainCell(ActorCell):
         pending = self.hosted.pending.get(self.identity)
         return pending if pending is not None and pending.cell is self else None
 
-    def waits_for(self, headers: Headers) -> bool:
-        """True if any turn of this activation awaits the call with these headers."""
-        interleaved = () if self._running_turns is None else self._running_turns.interleaved
-        return self.mailbox_waits_for(headers) or any(turn.waits_for(headers) for turn in interleaved)
-
-    def mailbox_waits_for(self, headers: Headers, message: object = None) -> bool:
-        """True if the turn that holds the mailbox awaits `message`, so that queueing it would deadlock."""
-        turn = self._mailbox_turn
-        if turn is None:
-            return False
-        if turn.outer is not None and turn.outer.waits_for(headers):
-            return True
-        # A method call may be able to interleave with a waiting method. `try_start_or_reject` decides that.
-        may_interleave = turn.mode is not None and isinstance(message, CallMessage)
-        return not may_interleave and turn.waits_for(headers)
-
     def _queue(self, item: Queued) -> None:
         _, _, headers, _ = item
         if self.hosted.pending and self._would_overtake_requeued(headers):
@@ -418,16 +407,10 @@ class GrainCell(ActorCell):
             return False
         if not isinstance(sender, ReplyTo) or sender.has_response:  # no caller waits for a reply
             return False
-        if not self.mailbox_waits_for(headers, message):
+        if not mailbox_waits_for(self, headers, message):
             return False
         advice = "To handle other messages during the call, use context.cluster_request_reenter"
-        return sender.reject_cycle(lambda: self.cycle_error(self.name_of(message), headers, advice))
-
-    def cycle_error(self, call: str, headers: Headers | None, advice: str) -> CallCycleError:
-        """The error for a call that would deadlock."""
-        chain = (*calls_in(headers), call_name(self.kind, self.identity, call))
-        what = f"{' -> '.join(chain)}: {self.describe()} is in a turn that waits for this call. "
-        return CallCycleError(what + advice, chain=chain)
+        return sender.reject_cycle(lambda: deadlock_error(self, self.name_of(message), headers, advice))
 
     def _forwarded_headers(self) -> Headers | None:
         # An idempotency key is scoped to this grain. The next receiver may get unrelated requests with the same key.
@@ -466,18 +449,6 @@ class GrainCell(ActorCell):
         """The number of messages in the wait queue of the mailbox."""
         return 0 if self.box is None else len(self.box.line or ())
 
-    def accept_buffered(self, marks: Collection[str] | None) -> None:
-        """Acknowledge one-way calls although the mailbox is still full, because their callers no longer wait.
-
-        Such a caller would never see a timeout, so its call would be lost. `marks` has a hash of the identity of each
-        calling grain whose calls to accept. None accepts the calls of all grains, but only in the mailbox's wait queue,
-        and not in the separate wait queue of a topic (`OwnLine`).
-        """
-        if self._running_turns is not None and (line := self._running_turns.one_way_line) is not None:
-            line.accept_buffered(marks)
-        if marks is not None and (own_line := self.get(OwnLine)) is not None:
-            own_line.accept_buffered(marks)
-
     # --- lifecycle ------------------------------------------------------------------------------------------
 
     @property
@@ -486,36 +457,6 @@ class GrainCell(ActorCell):
         return super().has_pending_replies or self._activator.outbound.one_way_calls.holds_back(
             (self.kind, self.identity)
         )
-
-    @property
-    def has_follow_ups(self) -> bool:
-        """True if a message is queued that the grain sent to itself while it handled another sender's message."""
-        return any(headers and headers.get(OWN_MESSAGE_HEADER) == FOLLOW_UP for _, _, headers, _ in self.box or ())
-
-    @property
-    def has_oneway_calls(self) -> bool:
-        """True if accepted one-way calls are queued."""
-        return any(type(sender) is OnewaySender for _, sender, _, _ in self.box or ())
-
-    @property
-    def has_interleaved_methods(self) -> bool:
-        """True if `@reentrant` or `@readonly` methods are running. The grains that they call may call back."""
-        return False
-
-    @property
-    def is_draining_methods(self) -> bool:
-        """True if deactivation is only waiting for interleaved methods to finish."""
-        return False
-
-    @property
-    def _has_unsaved_state(self) -> bool:
-        """True if a `save_later` is pending, so that the grain loses data unless it gets its Stopping turn."""
-        return False
-
-    @property
-    def _has_stopping_hook(self) -> bool:
-        """True if the grain's class defines `on_stopping`."""
-        return False
 
     def try_stop_inline(self) -> bool:
         """Stop an idle activation synchronously if that needs no user code. Returns whether it has stopped."""
@@ -545,7 +486,7 @@ class GrainCell(ActorCell):
 
     def stop_after(self, error: BaseException) -> None:
         """Stop the activation after an interleaved turn was interrupted by an exception such as KeyboardInterrupt."""
-        self._schedule_exit_if_signal(error)
+        schedule_exit_if_signal(self, error)
         self.stop_cell()
 
     def _on_failure(self, reason: BaseException, message: object) -> None:

@@ -22,9 +22,11 @@ from dbgrains.core.activation.lifecycle.activate import ActivationStarter, Migra
 from dbgrains.core.activation.lifecycle.collector import collect_idle
 from dbgrains.core.activation.lifecycle.deactivate import ActivationStopper
 from dbgrains.core.activation.lifecycle.drain_forecast import warn_of_slow_drain
+from dbgrains.core.activation.one_way import accept_buffered
 from dbgrains.core.activation.pending_activation import PendingActivation, Phase
 from dbgrains.core.activation.shedding import LoadShedder
 from dbgrains.core.activation.turns.call_chain import chain_id_of
+from dbgrains.core.activation.turns.deadlock import any_turn_waits_for, deadlock_error
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.errors import DbgrainsError, MovedError, NotHereError, OverloadedError, RequestError
 from dbgrains.logger import get_logger
@@ -81,8 +83,7 @@ class ActivationTasks(TaskSet):
 class Activator:
     """The grains that this member hosts, until it leaves or rejoins. A grain is *active*, or *pending* while it starts
     or stops. Requests for a pending grain are *parked*: they wait in order for its activation. To start a grain, the
-    member first *claims* its identity, so that no other member activates it, and then creates its *cell*, which has the
-    mailbox and runs the grain's code.
+    member first *claims* its identity, so that no other member activates it, and then creates its cell.
     """
 
     def __init__(
@@ -275,7 +276,7 @@ class Activator:
         if queue_full_error is not None:
             reject(request, queue_full_error, self.system)
             return
-        if cell is not None and headers is not None and cell.waits_for(headers):  # the grain itself awaits the request
+        if cell is not None and headers is not None and any_turn_waits_for(cell, headers):
             self._post_awaited_request(request, cell, pending)
         else:
             pending.park(request)
@@ -290,7 +291,7 @@ class Activator:
         caller's member sends a *probe*: a request to acknowledge the call anyway, before it times out. A parked probe
         may never reach `cell`, so acknowledge the calls of all calling grains now.
         """
-        cell.accept_buffered(marks=None)
+        accept_buffered(cell, marks=None)
 
     def _post_awaited_request(self, request: Queued, cell: GrainCell, pending: PendingActivation) -> None:
         """Deliver or reject a request that the pending grain itself awaits, because parking it would deadlock.
@@ -302,7 +303,7 @@ class Activator:
             return
         message, _, headers, _ = request
         advice = "No call can run while the grain is starting or stopping: make this one in a later turn"
-        reject(request, cell.cycle_error(cell.name_of(message), headers, advice), self.system)
+        reject(request, deadlock_error(cell, cell.name_of(message), headers, advice), self.system)
 
     def resend_oneway(self, kind: str, identity: str, message: object, headers: Headers | None) -> None:
         """Send an accepted one-way call to the next activation, because the current one can no longer run it."""

@@ -14,7 +14,7 @@ from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX
 from dbgrains.core.activation.methods.invoker import GrainActor, InlineGrainActor
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
-from dbgrains.core.activation.one_way import OnewaySender
+from dbgrains.core.activation.one_way import OnewaySender, accept_buffered
 from dbgrains.core.grains.idempotency_key import unsure_since
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import DbgrainsError
@@ -112,7 +112,7 @@ def _respond_to_activate(cell: GrainCell, sender: Sender, headers: Headers | Non
     """Reply with the activation's PID. For a probe, first accept the one-way calls of the senders that it lists."""
     marks = None if headers is None else headers.get(PROBE_HEADER)
     if marks:
-        cell.accept_buffered(frozenset(marks.split()))
+        accept_buffered(cell, frozenset(marks.split()))
     if isinstance(sender, ReplyTo):
         report = {} if marks is None else {IN_LINE_HEADER: str(cell.in_line)}
         limit = cell.hosted.kind.max_active

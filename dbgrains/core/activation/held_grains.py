@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.actor.cells.status import BLOCKED, BUSY, ENDED, HELD, SCHEDULED, SYSTEM
 from dbgrains.actor.process import is_abandoned
+from dbgrains.actor.scheduler import holding
+from dbgrains.core.activation.lifecycle.pending_work import has_interleaved_methods
 from dbgrains.core.activation.shedding import QueueGauge, is_sheddable
 from dbgrains.core.activation.turns.call_chain import calls_in
 from dbgrains.core.grains.method import CallMessage
@@ -52,12 +53,11 @@ class HeldGrains:
 
     def try_hold(self, cell: GrainCell) -> bool:
         """Called when a worker takes `cell` from the ready queue. True means that it must not run."""
-        was_released = cell._status & HELD and cell not in self._cells
+        was_released = holding.clear_mark(cell) and cell not in self._cells
         if was_released or not self.covers(cell) or not _has_only_outside_calls(cell):
-            cell._status &= ~HELD
             self._cells.pop(cell, None)
             return False
-        cell._status = cell._status & ~SCHEDULED | HELD
+        holding.hold(cell)
         self._cells[cell] = None
         return True
 
@@ -68,15 +68,13 @@ class HeldGrains:
             if any(not is_abandoned(sender, deadline, self._now()) for _, sender, _, deadline in cell.box or ()):
                 count -= 1
                 self._released_count += 1
-            if not cell._status & (BUSY | ENDED):
-                cell._schedule()
+            holding.reschedule(cell)
 
 
 def _has_only_outside_calls(cell: GrainCell) -> bool:
-    if cell._status & (SYSTEM | BLOCKED) or cell.hosted.active.get(cell.identity) is not cell:
+    if not holding.can_hold(cell) or cell.hosted.active.get(cell.identity) is not cell:
         return False
-    has_callbacks = cell._rare is not None and cell._rare.urgent
-    if has_callbacks or cell.has_interleaved_methods or not cell.box or len(cell.box) > CALLS_MAX or cell.is_full:
+    if has_interleaved_methods(cell) or not cell.box or len(cell.box) > CALLS_MAX or cell.is_full:
         return False
     return all(
         isinstance(call, CallMessage) and is_sheddable(call.method, sender, headers)

@@ -54,8 +54,9 @@ class TimedOutTurn(NamedTuple):
 
 
 class TurnLimit:
-    """A concurrency limit for one method whose calls to other grains time out. Each *turn* is one execution of it. The
-    running turns are treated as a FIFO *queue* at the grains that they call. After a streak of timeouts the method is
+    """A concurrency limit for one method whose calls to other grains time out.
+
+    Its running turns count as a FIFO *queue* at the grains that they call. After a streak of timeouts the method is
     *overloaded*, and a new turn may start only if recent throughput shows that the queue will clear in time.
     """
 

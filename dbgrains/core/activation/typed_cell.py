@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.cells.status import APPLIED, APPLIED_IN_METHOD, ENDED, HELD, MAY_WAIT, RUNNING, STOPPED
@@ -21,7 +20,8 @@ from dbgrains.actor.process import Headers, ReplyTo, Sender, passed_on
 from dbgrains.actor.propagation import queued
 from dbgrains.actor.scheduler.workers import Waiting
 from dbgrains.core.activation.activation import GrainCell
-from dbgrains.core.activation.methods.failures import check_failed, fail_call, grain_error
+from dbgrains.core.activation.lifecycle.pending_work import has_oneway_calls
+from dbgrains.core.activation.methods.failures import report_callback_error
 from dbgrains.core.activation.methods.interleaving import (
     start_queued_reentrant,
     try_start_or_reject,
@@ -30,7 +30,7 @@ from dbgrains.core.activation.methods.interleaving import (
 from dbgrains.core.activation.methods.invoker import GrainActor
 from dbgrains.core.activation.methods.streams import stream_message
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
-from dbgrains.core.activation.one_way import OnewayLine, OnewaySender, is_accepted_oneway
+from dbgrains.core.activation.one_way import OnewayLine, OnewaySender, is_accepted_oneway, post_oneway
 from dbgrains.core.activation.overtaking import STORED_CALL_HEADERS
 from dbgrains.core.activation.turns.queries import has_running_methods, interleaved_turn
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, method_turn
@@ -50,10 +50,8 @@ _HOOKS: Final[dict[type, str]] = {Started: "on_started", Stopping: "on_stopping"
 
 
 class TypedCell(GrainCell):
-    """The activation of a grain with methods, and the `context` that they share. A *turn* handles one message. One turn
-    at a time *holds the mailbox*, and `_message`, `_sender` and `_headers` are its own. *Interleaved* methods
-    (`@reentrant`, `@readonly`) and background tasks run concurrently with that turn, and must not respond to its
-    caller.
+    """The activation of a grain with methods. `_message`, `_sender` and `_headers` belong to the turn that holds the
+    mailbox. Interleaved methods and background tasks run concurrently with it, and must not respond to its caller.
     """
 
     __slots__ = ()
@@ -199,20 +197,8 @@ class TypedCell(GrainCell):
             result = callback(done)
             return await result if is_awaitable(result) else result
         except BaseException as error:  # noqa: BLE001 - the caller gets whatever the callback raises
-            self._report_callback_error(scheduling_turn, error)
+            report_callback_error(self, scheduling_turn, error)
             return None
-
-    def _report_callback_error(self, scheduling_turn: Turn | None, error: BaseException) -> None:
-        """Send the error of a `reenter_after` callback to the caller that waits for the callback, or else log it."""
-        if scheduling_turn is not None and scheduling_turn.cell is self:
-            # A method that replies through callbacks may have left its reply to this one.
-            reply = scheduling_turn.deferred_reply
-            if reply is not None and reply in self.running_turns.deferred:  # not sent yet
-                check_failed(self, error)  # re-raises a cancellation by the system, or a process exit
-                reply.on_error(error)
-                return
-        has_caller = self._sender is not None
-        fail_call(self, grain_error(self, "reenter_after callback", error, has_caller=has_caller))
 
     def _starts_without_a_turn(self) -> bool:
         return isinstance(self._actor, GrainActor) and self._actor.starts_without_work  # middleware may wrap the actor
@@ -236,7 +222,7 @@ class TypedCell(GrainCell):
         if isinstance(message, CallMessage):
             method = message.method
             if method.oneway and isinstance(sender, ReplyTo) and type(sender) is not OnewaySender:
-                self._post_oneway(message, sender, headers)  # wraps the sender in a OnewaySender, and comes back here
+                post_oneway(self, message, sender, headers)  # wraps the sender in a OnewaySender, and comes back here
                 return
             if self._system._load.holds_calls and self._try_shed_before_hold((message, sender, headers, deadline)):
                 return
@@ -301,16 +287,6 @@ class TypedCell(GrainCell):
     def _expired(self, message: object, sender: Sender) -> None:
         self._activator.shedder.missed(self.identity, message)
         super()._expired(message, sender)
-
-    def _post_oneway(self, call: CallMessage, caller: ReplyTo, headers: Headers | None) -> None:
-        """Post a one-way call, and only then acknowledge it: a full mailbox may reject it or block its caller."""
-        if (rejection := call.method.rejection(call)) is not None:  # the caller may have a newer version of the class
-            caller.fail(rejection)
-            return
-        resend = partial(self._activator.resend_oneway, self.kind, self.identity, call, headers)
-        sender = OnewaySender(caller, call.method.accepted, resend)
-        self.post_user(call, sender, headers)
-        sender.accept()
 
     def _wait_for_capacity(
         self, item: Queued, box: Mailbox, admitted: asyncio.Future[None] | None = None
@@ -386,27 +362,11 @@ class TypedCell(GrainCell):
     def has_pending_replies(self) -> bool:
         """True if deactivation should wait, because callers await replies or one-way calls are unfinished."""
         turns = self._running_turns
-        if self.box and self._activator.may_be_last(self.kind) and self.has_oneway_calls:
+        if self.box and self._activator.may_be_last(self.kind) and has_oneway_calls(self):
             return True  # run them first: no other member may be left to take them
         if turns is not None and any(reply.is_oneway for reply in turns.deferred):
             return True  # an accepted one-way call has not finished
         return super().has_pending_replies or (turns is not None and self._any_waits(turns.callers))
-
-    @property
-    def has_interleaved_methods(self) -> bool:
-        return self._running_turns is not None and bool(self._running_turns.interleaved_methods)
-
-    @property
-    def is_draining_methods(self) -> bool:
-        return self.has_interleaved_methods and self.running_turns.is_finishing
-
-    @property
-    def _has_unsaved_state(self) -> bool:
-        return isinstance(actor := self.actor, GrainActor) and actor.has_pending_saves
-
-    @property
-    def _has_stopping_hook(self) -> bool:
-        return isinstance(actor := self.actor, GrainActor) and actor.has_stopping_hook
 
     def try_stop_inline(self) -> bool:
         """Stop an idle activation synchronously if that needs no user code. Returns whether it has stopped."""

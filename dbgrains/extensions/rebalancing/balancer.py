@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.actor.cells.queries import has_timers
+from dbgrains.actor.cells.queries import has_dependents, has_timers
 from dbgrains.config.cluster import ADAPTIVE_RATE
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.cluster.extensions import NodePlugin
@@ -267,7 +267,7 @@ class Balancer(NodePlugin):
             return True
         may_restart_timers = kind.stays is False  # explicitly declared as movable, unlike with the default, None
         return (
-            not cell.has_dependents
+            not has_dependents(cell)
             and (may_restart_timers or not has_timers(cell))
             and kind.may_move(grain_in(cell))
             and not any(pins(cell.id) for pins in internals(self._node.cluster).hooks.pinned)

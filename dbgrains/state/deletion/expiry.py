@@ -11,6 +11,7 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.actor.cells.urgent import run_later
 from dbgrains.errors import DbgrainsError
 from dbgrains.logger import get_logger
 from dbgrains.model.headers import REMINDER_HEADER
@@ -79,7 +80,7 @@ async def keep_alive(context: GrainCell, forget_after: timedelta, *, is_starting
             raise
         interval_s = min(interval_s, RETRY_S)
         log.debug("retention reminder not reset", kind=context.kind, identity=context.identity, error=str(error))
-    context.run_later(interval_s, partial(keep_alive, context, forget_after))
+    run_later(context, interval_s, partial(keep_alive, context, forget_after))
 
 
 async def _set_expiry(context: GrainCell, forget_after: timedelta, due_us: int | None = None) -> None:

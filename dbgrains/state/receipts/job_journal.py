@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from dbgrains.actor.cells.urgent import run_later
 from dbgrains.errors import DbgrainsError
 from dbgrains.reminders.calls import CallId
 from dbgrains.reminders.job_entries import ended_jobs, find_job
@@ -157,7 +158,7 @@ class Journal:
         return sum(len(key) + len(value) for records in self.records.values() for key, value in records.items())
 
     def _prune_later(self, held: JobRecords, delay_s: float, *, attempt: int) -> None:
-        self.session.context.run_later(delay_s, partial(self._prune_periodically, held, attempt))
+        run_later(self.session.context, delay_s, partial(self._prune_periodically, held, attempt))
         held.has_prune_timer = True
 
     async def _prune_periodically(self, held: JobRecords, attempt: int) -> None:

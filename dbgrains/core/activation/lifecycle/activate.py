@@ -22,6 +22,7 @@ import asyncio
 import inspect
 from typing import TYPE_CHECKING, Protocol
 
+from dbgrains.actor.cells.queries import waits_for_worker
 from dbgrains.actor.process import ReplyTo, is_abandoned
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.delivery import deliver, reject
@@ -289,7 +290,7 @@ class ActivationStarter:
     # --- STARTING -----------------------------------------------------------------------------------------
 
     def _start(self, pending: PendingActivation, granted: Granted) -> None:
-        """Create the *cell*, which has the grain's mailbox, and let it run the grain's startup code.
+        """Create the cell, and let it run the grain's startup code.
 
         The cell then calls `cell_started` or `cell_failed`. If that code does not suspend, this happens inline, before
         `cell.start()` returns. Only a start that suspends needs a timeout, and `cell_started` delivers its requests.
@@ -389,7 +390,7 @@ class ActivationStarter:
     def _timed_out(self, cell: GrainCell) -> None:
         pending = cell.hosted.pending_of(cell)
         # When thousands of grains start together, the grain's own code may not have run yet.
-        if pending is not None and (cell.waits_for_worker or (cell.is_loading and pending.has_callers(self.now()))):
+        if pending is not None and (waits_for_worker(cell) or (cell.is_loading and pending.has_callers(self.now()))):
             pending.timer = self._system.loop.call_later(self._timeout_s, self._timed_out, cell)
             return
         late = ActivationFailedError(f"{cell.describe()} did not finish its Started turn within {self._timeout_s:g} s")

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.core.activation.lifecycle.pending_work import has_unsaved_state
 from dbgrains.util.time_slice import SCANS_PER_STEP, paced
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ async def collect_idle(activator: Activator, hosted: HostedKind, idle_timeout_s:
             # A grain without a valid lease stays, because it could not save in `on_stopping`.
             if not is_idle or not cell.may_act or cell.identity in hosted.kind.always:
                 continue
-            if (saves := activator.write_behind) is not None and cell._has_unsaved_state:
+            if (saves := activator.write_behind) is not None and has_unsaved_state(cell):
                 # Save one scan ahead of the stop. A stopping grain could serve no calls while it retried the write.
                 # One success is enough, because a grain with a timer may always have newer changes.
                 if cell.identity not in asked_before:

@@ -18,6 +18,7 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.actor.cells.rejection import fail_pill_request
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import POISON_PILL, PoisonPill, Stopping
 from dbgrains.actor.process import ReplyTo
@@ -30,6 +31,13 @@ from dbgrains.core.activation.lifecycle.deferred_releases import DeferredRelease
 from dbgrains.core.activation.lifecycle.due_ticks import cancel_paced_timers
 from dbgrains.core.activation.lifecycle.last_ticks import LastTicks
 from dbgrains.core.activation.lifecycle.lost_work import LostWork
+from dbgrains.core.activation.lifecycle.pending_work import (
+    has_follow_ups,
+    has_interleaved_methods,
+    has_oneway_calls,
+    has_unsaved_state,
+    is_draining_methods,
+)
 from dbgrains.core.activation.lifecycle.waiting_calls import CALLERS_POLL_S, WaitingCalls
 from dbgrains.core.activation.pending_activation import ACTIVATING, PendingActivation, Phase
 from dbgrains.core.grains.context import GrainBase
@@ -134,7 +142,7 @@ class ActivationStopper:
     def evict(self, cell: GrainCell) -> None:
         """Evict a grain for `max_active`. It saves first: a stopping grain serves no calls while it retries."""
         saves = self._activator.write_behind
-        if saves is not None and cell._has_unsaved_state:
+        if saves is not None and has_unsaved_state(cell):
             cell.hosted.saving_for_eviction.add(cell)
             saves.save_soon(cell)  # which then calls `deactivate_for_capacity`
         else:
@@ -228,10 +236,10 @@ class ActivationStopper:
         if pending.phase is not Phase.DRAINING or now >= pending.drain_until:
             return False
         if self._activator.closed is None:  # the member stays, so the grain is migrating
-            return cell.has_oneway_calls or cell.has_interleaved_methods
+            return has_oneway_calls(cell) or has_interleaved_methods(cell)
         if cell.has_pending_replies:
             return True
-        return now < self.follow_ups_until and (cell.has_follow_ups or cell.has_interleaved_methods)
+        return now < self.follow_ups_until and (has_follow_ups(cell) or has_interleaved_methods(cell))
 
     def _poll_drain(
         self, pending: PendingActivation, cell: GrainCell, poll_count: int, parked_since: float | None
@@ -264,7 +272,7 @@ class ActivationStopper:
     def _stop_after_drain(self, cell: GrainCell, drained_s: float) -> None:
         """Stop a grain that has finished its accepted work, or has run out of time for it after `drained_s`."""
         is_migrating = self._activator.closed is None  # otherwise the whole member is shutting down
-        if is_migrating and cell.has_interleaved_methods:
+        if is_migrating and has_interleaved_methods(cell):
             # The drain has timed out while methods, such as `@reentrant` ones, still run. New calls have already
             # waited for them, so the drain counts toward the stop timeout. The methods get at least half of it.
             left_s = max(self._timeout_s - drained_s, self._timeout_s / 2)
@@ -303,7 +311,7 @@ class ActivationStopper:
             self._advance(pending, Phase.STOPPING)
         if pending is not None and pending.timer is None:
             pending.timer = self._system.loop.call_later(self._timeout_s, self._timed_out, cell)
-            if pending.limits_methods and cell.has_interleaved_methods:
+            if pending.limits_methods and has_interleaved_methods(cell):
                 self._system.loop.call_soon(self._poll_callers, pending, cell, WaitingCalls(pending, cell))
 
     def limit_methods(self, cell: GrainCell) -> None:
@@ -317,7 +325,7 @@ class ActivationStopper:
 
     def _poll_callers(self, pending: PendingActivation, cell: GrainCell, calls: WaitingCalls) -> None:
         """Poll until the interleaved methods of a stopping grain have ended, or must be cancelled for a call."""
-        if pending.phase is not Phase.STOPPING or not cell.is_draining_methods:
+        if pending.phase is not Phase.STOPPING or not is_draining_methods(cell):
             return
         if calls.is_about_to_time_out(self._system.clock.now()):
             self.restart_stop_timeout(cell)  # the rest of the stop gets the full time
@@ -360,7 +368,7 @@ class ActivationStopper:
             self._outage_seen_at = now()
             if cell.may_act:  # the lease was renewed
                 return
-            if cell._has_unsaved_state:
+            if has_unsaved_state(cell):
                 self.restart_stop_timeout(cell)
             elif now() >= self._outage_began_at + timeout_s:
                 self.lost_work.record_hook(cell)  # its `on_stopping` will be skipped
@@ -371,7 +379,7 @@ class ActivationStopper:
         """Park messages that `cell` will not run, for the next activation. `first` puts them ahead of parked ones."""
         for message, sender, _, _ in items:
             if type(message) is PoisonPill:
-                cell.fail_pill_request(sender)
+                fail_pill_request(cell, sender)
         # A pill and a tick of `self.timers` are meant for this activation only.
         items = [item for item in items if type(item[0]) is not PoisonPill and timer_of(item[2]) is None]
         pending = cell.hosted.pending_of(cell)
@@ -393,7 +401,7 @@ class ActivationStopper:
 
     def _methods_timed_out(self, cell: GrainCell) -> None:
         """Cancel only interleaved methods. Other turns and `on_stopping` keep their usual timeout."""
-        if cell.is_draining_methods:
+        if is_draining_methods(cell):
             self._timed_out(cell)
 
     def _timed_out(self, cell: GrainCell) -> None:

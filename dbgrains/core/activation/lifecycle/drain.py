@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import Stopped, Stopping
 from dbgrains.core.activation.lifecycle.drain_queue import DrainQueue, has_nothing_to_lose
+from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, has_unsaved_state
 from dbgrains.errors import Outcome, RequestCancelledError
 from dbgrains.logger import get_logger
 from dbgrains.util.time_slice import SCANS_PER_STEP, TURNS_PER_STEP, paced
@@ -234,7 +235,7 @@ class _Drain:
                 continue
             if _is_in_hook(cell):
                 hook = "on_stopping" if isinstance(cell.message, Stopping) else "on_stopped"
-                if cell._has_unsaved_state and not cell._has_stopping_hook:
+                if has_unsaved_state(cell) and not has_stopping_hook(cell):
                     hook = "save_later"
                 event = f"{hook} cancelled, because it took too long"  # logged, because no caller gets the error
                 system.summary.warning(event, {"identity": cell.identity}, member=system.id, kind=cell.kind)
@@ -294,7 +295,7 @@ def _is_in_hook(cell: GrainCell) -> bool:
 
 def _waits_to_save(cell: GrainCell) -> bool:
     """True if a grain needs a lease renewal for its pending saves. Cancelling that wait would lose them."""
-    return cell._has_unsaved_state and not cell.may_act
+    return has_unsaved_state(cell) and not cell.may_act
 
 
 def _log_cut_off(activator: Activator, discarded: list[GrainCell]) -> None:
@@ -310,7 +311,7 @@ def _log_cut_off(activator: Activator, discarded: list[GrainCell]) -> None:
         if cells := hosted.cells():
             log.error(
                 "grains did not stop", kind=hosted.name, count=len(cells),
-                unsaved=sum(cell._has_unsaved_state for cell in cells),
+                unsaved=sum(has_unsaved_state(cell) for cell in cells),
                 waiting_messages=sum(len(cell.box or ()) for cell in cells),
                 identities=[cell.identity for cell in cells[:LOGGED_IDENTITIES_MAX]], **about,
             )  # fmt: skip

@@ -7,6 +7,7 @@ from itertools import islice
 from math import ceil
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, has_unsaved_state
 from dbgrains.logger import get_logger
 
 if TYPE_CHECKING:
@@ -50,4 +51,4 @@ def _estimate_saving(hosted: HostedKind) -> int:
     """Estimate how many active grains of a kind have pending saves or an `on_stopping` hook."""
     stride = (len(hosted.active) // SAMPLE_SIZE) | 1  # odd, in case two sorts of grains were activated in turns
     sample = islice(hosted.active.values(), 0, None, stride)
-    return min(len(hosted.active), stride * sum(cell._has_unsaved_state or cell._has_stopping_hook for cell in sample))
+    return min(len(hosted.active), stride * sum(has_unsaved_state(cell) or has_stopping_hook(cell) for cell in sample))

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, has_unsaved_state
 from dbgrains.util.time_slice import SCANS_PER_STEP, TURNS_PER_STEP
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ class DrainQueue:
                 is_idle = cell.is_idle
                 if not is_idle:
                     busy.append(cell)
-                if cell._has_unsaved_state:
+                if has_unsaved_state(cell):
                     self._unsaved.append(cell)
                 elif not is_idle or _may_have_hook(cell):
                     self._with_work.append(cell)
@@ -70,7 +71,7 @@ class DrainQueue:
             cell = self._idle.popleft()
             if cell.is_stopped or cell.try_stop_inline():
                 continue
-            if cell._has_unsaved_state:
+            if has_unsaved_state(cell):
                 self._unsaved.append(cell)
             elif cell.is_idle:
                 self._with_cleanup.append(cell)
@@ -80,10 +81,10 @@ class DrainQueue:
 
 def has_nothing_to_lose(cell: GrainCell) -> bool:
     """True if no data, call or `on_stopping` hook is lost when the grain is cut off."""
-    return cell.is_idle and not (cell._has_unsaved_state or _may_have_hook(cell) or cell.has_pending_replies)
+    return cell.is_idle and not (has_unsaved_state(cell) or _may_have_hook(cell) or cell.has_pending_replies)
 
 
 def _may_have_hook(cell: GrainCell) -> bool:
     """A plain actor, which has no contract, gets `Stopping` as a message. Built-in kinds flush their queues then."""
     kind = cell.hosted.kind
-    return kind.contract is None or kind.drains_itself or cell._has_stopping_hook
+    return kind.contract is None or kind.drains_itself or has_stopping_hook(cell)

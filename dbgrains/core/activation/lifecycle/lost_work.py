@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from dbgrains.actor.messages import Stopped
 from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, has_unsaved_state
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
@@ -25,7 +26,7 @@ class LostWork:
         """After a drain: True if a loss was recorded, or a grain that did not stop has a pending save or a hook."""
         if self._is_recorded:
             return True
-        return any(cell._has_unsaved_state or _awaits_hook(cell) for cell in self._activator.cells())
+        return any(has_unsaved_state(cell) or _awaits_hook(cell) for cell in self._activator.cells())
 
     def record_saves(self) -> None:
         """Record that a grain has stopped with a pending `save_later`."""
@@ -40,6 +41,6 @@ class LostWork:
 
 def _awaits_hook(cell: GrainCell) -> bool:
     """True if an application's grain has an `on_stopping` that has not finished."""
-    if not cell._has_stopping_hook or isinstance(cell.message, Stopped):
+    if not has_stopping_hook(cell) or isinstance(cell.message, Stopped):
         return False
     return not getattr(grain_in(cell), "_can_skip_stopping", False)

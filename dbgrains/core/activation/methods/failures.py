@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, cast
 
+from dbgrains.actor.cells.shared_requests import take_replaced_sender
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ReplyTo
 from dbgrains.core.activation.grain_timers import timer_of
 from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.activation.turns.job_attempt import current_attempt, is_suspension
 from dbgrains.core.activation.turns.outage import reported_error
-from dbgrains.core.activation.turns.turn import CURRENT_TURN
+from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.method import GrainMethod, InvalidValue
 from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, StorageUnavailableError
 from dbgrains.remote.failure import plain_error
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 
 def fail_call(cell: TypedCell, error: DbgrainsError) -> None:
     """Fail the call that holds the mailbox, and the one that `apply` has replaced in this turn, if any."""
-    for sender in (cell.kept_sender, cell._fenced_sender(cell._take_replaced_sender())):
+    for sender in (cell.kept_sender, cell._fenced_sender(take_replaced_sender(cell))):
         if isinstance(sender, ReplyTo):
             sender.fail(error)
 
@@ -149,3 +150,16 @@ def check_failed(cell: TypedCell, error: BaseException) -> None:
 
 def _is_cancelled_by_system(cell: TypedCell, error: BaseException) -> bool:
     return isinstance(error, asyncio.CancelledError) and cell.system.workers.cancels(asyncio.current_task())
+
+
+def report_callback_error(cell: TypedCell, scheduling_turn: Turn | None, error: BaseException) -> None:
+    """Send the error of a `reenter_after` callback to the caller that waits for the callback, or else log it."""
+    if scheduling_turn is not None and scheduling_turn.cell is cell:
+        # A method that replies through callbacks may have left its reply to this one.
+        reply = scheduling_turn.deferred_reply
+        if reply is not None and reply in cell.running_turns.deferred:  # not sent yet
+            check_failed(cell, error)  # re-raises a cancellation by the system, or a process exit
+            reply.on_error(error)
+            return
+    has_caller = cell._sender is not None
+    fail_call(cell, grain_error(cell, "reenter_after callback", error, has_caller=has_caller))

@@ -21,6 +21,7 @@ from dbgrains.actor.mailbox import Queued
 from dbgrains.actor.process import Headers, ReplyTo, Sender, turn_not_reached
 from dbgrains.core.activation.methods.failures import fenced_before_start
 from dbgrains.core.activation.turns.call_chain import calls_made_by, waits_for_any
+from dbgrains.core.activation.turns.deadlock import deadlock_error
 from dbgrains.core.activation.turns.queries import has_running_methods, method_turns
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.core.grains.method import CallMessage, GrainMethod
@@ -49,7 +50,7 @@ def decide(cell: TypedCell, method: GrainMethod, headers: Headers | None, *, oth
 
 def cycle_error(cell: TypedCell, method: GrainMethod, headers: Headers | None) -> CallCycleError:
     advice = f"Make {method.full_name} @readonly or @reentrant, or register the kind with call_chain_reentrancy=True"
-    return cell.cycle_error(method.name, headers, advice)
+    return deadlock_error(cell, method.name, headers, advice)
 
 
 def try_start_reentrant(cell: TypedCell, message: CallMessage, sender: Sender, headers: Headers | None) -> bool:

@@ -57,9 +57,9 @@ if TYPE_CHECKING:
 
 
 class WaitingGrainActor(GrainActor):
-    """Turns messages into calls of a grain object whose methods, hooks or factory can suspend. Each call is a *turn*,
-    which either *holds the mailbox*, so that queued calls wait for it, or is *interleaved* with them. `context` is the
-    grain's activation. It has the message and sender of the turn that holds the mailbox, and sends that turn's reply.
+    """Turns messages into calls of a grain object whose methods, hooks or factory can suspend.
+
+    `context` has the message and sender of the turn that holds the mailbox, and sends that turn's reply.
     """
 
     __slots__ = ("_async_factory", "_resources", "is_loading")

@@ -174,7 +174,7 @@ def deadline_of(sender: Sender) -> float | None:
 
 
 def responsible_turns(context: Any) -> Collection[Turn | SharedEffects]:
-    """The turns (executions of a method or handler) that must record a side effect of the running code.
+    """The turns that must record a side effect of the running code.
 
     A failed call is safe to retry only if its turn had no side effect. A grain runs one turn from its mailbox at a
     time, and *interleaves* others with it, such as reentrant calls. It is unknown which of them awaits a given task:
