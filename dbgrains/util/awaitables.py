@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Coroutine
 from types import CoroutineType
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 def is_awaitable(result: object) -> bool:
@@ -16,7 +18,7 @@ def as_coroutine(awaitable: Any) -> Coroutine[Any, Any, Any]:
     return awaitable if type(awaitable) is CoroutineType else _awaiting(awaitable)
 
 
-async def _awaiting(awaitable: Any) -> Any:
+async def _awaiting(awaitable: Awaitable[T]) -> T:
     return await awaitable
 
 
@@ -30,7 +32,7 @@ def step_to_end(coroutine: Any) -> Any:
     raise RuntimeError(f"{coroutine.__qualname__} waited, although it contains no await")
 
 
-def returned_awaitable(actor: object, result: Any) -> TypeError:
+def returned_awaitable(actor: object, result: object) -> TypeError:
     """The error for a plain `def` handler that has returned an awaitable."""
     if type(result) is CoroutineType:
         result.close()

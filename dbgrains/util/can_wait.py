@@ -15,9 +15,9 @@ import inspect
 from collections.abc import Callable
 from enum import Enum
 from types import CodeType, FunctionType
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
-F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Callable[..., object])
 
 _WAITING: Final = frozenset(
     {
@@ -57,7 +57,7 @@ class Handling(Enum):
     """Any other handler. Its result is awaited if it is awaitable."""
 
 
-def handling_of(handler: Callable[..., Any]) -> Handling:
+def handling_of(handler: Callable[..., object]) -> Handling:
     """Return the type of `handler`. Raises TypeError for a generator function."""
     function = function_behind(handler)
     if function is None or "_is_coroutine" in getattr(handler, "__dict__", ()):  # as on an AsyncMock
@@ -97,10 +97,10 @@ def cannot_wait(function: F) -> F:
     return function
 
 
-def function_behind(handler: Callable[..., Any]) -> FunctionType | None:
+def function_behind(handler: Callable[..., object]) -> FunctionType | None:
     """Unwrap partials, methods and callable objects to the Python function that runs. None if there is none."""
     seen = 0
-    found: Any = handler
+    found: object = handler
     while not isinstance(found, FunctionType):
         seen += 1
         if isinstance(found, functools.partial):
@@ -121,7 +121,7 @@ def _has_waiting_instruction(code: CodeType) -> bool:
 
 def _wraps_coroutine_function(function: FunctionType) -> bool:
     """True for a plain `def` that wraps an `async def` with `functools.wraps`, or uses `markcoroutinefunction`."""
-    wrapped: Any = function
+    wrapped: object = function
     for _ in range(_WRAPPERS_MAX):
         if inspect.iscoroutinefunction(wrapped) or getattr(wrapped, "_is_coroutine_marker", None) is not None:
             return True

@@ -23,7 +23,7 @@ from typing import Any
 if sys.version_info >= (3, 14):
     from annotationlib import Format, call_annotate_function, get_annotations
 
-    def signature(function: Callable[..., Any]) -> inspect.Signature:
+    def signature(function: Callable[..., object]) -> inspect.Signature:
         """Like `inspect.signature`, but undefined names in annotations are no error."""
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
@@ -46,12 +46,12 @@ else:
     annotations_of = inspect.get_annotations
 
 
-def class_scope(namespace: Mapping[str, Any]) -> dict[str, Any]:
+def class_scope(namespace: Mapping[str, object]) -> dict[str, Any]:
     """The names of a class body that an annotation can mean: all but methods, state fields and other descriptors."""
     return {name: value for name, value in namespace.items() if not hasattr(type(value), "__get__")}
 
 
-def type_hints(owner: Any, names: Mapping[str, Any] | None = None, *, include_extras: bool = True) -> dict[str, Any]:
+def type_hints(owner: Any, names: Mapping[str, object] | None = None, *, include_extras: bool = True) -> dict[str, Any]:
     """Like `typing.get_type_hints`, with `names` as local names. Raises NameError for an undefined name."""
     if not isinstance(owner, type) and hasattr(function := inspect.unwrap(owner), "__globals__"):
         owner = SimpleNamespace(
@@ -62,7 +62,7 @@ def type_hints(owner: Any, names: Mapping[str, Any] | None = None, *, include_ex
     return typing.get_type_hints(owner, localns=None if names is None else dict(names), include_extras=include_extras)
 
 
-def resolve(annotation: Any, owner: Any, names: Mapping[str, Any] | None = None) -> Any:
+def resolve(annotation: Any, owner: Any, names: Mapping[str, object] | None = None) -> Any:
     """Resolve the forward references in one annotation of `owner`. Raises NameError for an undefined name."""
     holder = type("holder", (), {"__annotations__": {"it": annotation}, "__module__": owner.__module__})
     scope = {one.__name__: one for one in getattr(owner, "__type_params__", ())} | dict(names or {})

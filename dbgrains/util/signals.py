@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from types import FrameType
-from typing import Any, ClassVar, Final, TypeGuard
+from typing import ClassVar, Final, TypeGuard
 
 from dbgrains.util import pid1
 
@@ -29,7 +29,7 @@ CHECK_INTERVAL_S: Final = 1.0
 DUPLICATE_WINDOW_S: Final = 2.0
 """How long after a stop request a SIGTERM is a duplicate. uvicorn's parent takes up to 0.5 s to forward one."""
 
-Handler = Callable[[int, FrameType | None], Any] | int | None
+Handler = Callable[[int, FrameType | None], object] | int | None
 """Handler as `signal.getsignal` returns it; signal.SIG_DFL and SIG_IGN are ints."""
 
 
@@ -151,7 +151,7 @@ class _Interceptor:
     handler.
     """
 
-    def __init__(self, owner: FirstHandler, previous: Callable[[int, FrameType | None], Any] | int) -> None:
+    def __init__(self, owner: FirstHandler, previous: Callable[[int, FrameType | None], object] | int) -> None:
         self.owner = owner
         self.previous = previous
 

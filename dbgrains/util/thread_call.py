@@ -14,7 +14,7 @@ import threading
 from collections.abc import Coroutine
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Generic, TypeVar
 
 from dbgrains.util.tasks import new_task
 
@@ -26,7 +26,7 @@ class ThreadCall(Generic[T]):
 
     __slots__ = ("_ended", "_error", "_is_cancelled", "_is_done", "_loop", "_result", "_task", "_work")
 
-    def __init__(self, work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, work: Coroutine[object, None, T], loop: asyncio.AbstractEventLoop) -> None:
         if not asyncio.iscoroutine(work):
             raise TypeError(f"expected a coroutine, found {type(work).__name__}")
         self._work = work

@@ -43,12 +43,12 @@ class SyncWorkflow:
 
         return SyncRun(self._cluster, self._cluster._run_with(find))
 
-    def start(self, /, *args: Any, **kwargs: Any) -> SyncRun[Any]:
+    def start(self, /, *args: object, **kwargs: object) -> SyncRun[Any]:
         """Start a run, and return it once it is stored."""
         run = self._cluster._run_with(lambda cluster: self._bind(cluster).start(*args, **kwargs))
         return SyncRun(self._cluster, run)
 
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+    def __call__(self, /, *args: object, **kwargs: object) -> Any:
         """Start a run and block until it has a result."""
         return self.start(*args, **kwargs).result()
 

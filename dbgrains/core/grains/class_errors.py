@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import warnings
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from dbgrains.errors import ConfigError
 from dbgrains.util.introspection import code_of
 
 
-def reject(cls: type, name: str, defined: Any, why: str) -> NoReturn:
+def reject(cls: type, name: str, defined: object, why: str) -> NoReturn:
     """Raise a ConfigError about the attribute `name` of `cls`, whose value is `defined`."""
     raise ConfigError(f"{source_of(defined) or source_of(cls)}: {cls.__qualname__}.{name}: {why}")
 
 
-def warn(cls: type, name: str, defined: Any, why: str) -> None:
+def warn(cls: type, name: str, defined: object, why: str) -> None:
     """Warn about the attribute `name`, at the line that defines it."""
     text = f"{cls.__qualname__}.{name}: {why}"
     code = code_of(defined)
@@ -25,7 +25,7 @@ def warn(cls: type, name: str, defined: Any, why: str) -> None:
         warnings.warn_explicit(text, UserWarning, code.co_filename, code.co_firstlineno, cls.__module__)
 
 
-def source_of(defined: Any) -> str:
+def source_of(defined: object) -> str:
     """The file and line of a function, or the module of a class. Empty if unknown."""
     code = code_of(defined)
     if code is not None:

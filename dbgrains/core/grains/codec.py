@@ -98,11 +98,11 @@ class TypedArguments:
             if all(parameter.may_be_shared for parameter in self.parameters[:count])
         ]
 
-    def pack(self, args: tuple[Any, ...]) -> bytes:
+    def pack(self, args: tuple[object, ...]) -> bytes:
         if not args:
             return b""
         if self._has_gaps and Parameter in map(type, args):  # an omitted argument precedes a given one
-            args = tuple(arg.default if arg.__class__ is Parameter else arg for arg in args)
+            args = tuple(arg.default if type(arg) is Parameter else arg for arg in args)
         codec = self._tuple_codecs[len(args)]
         try:
             return codec.pack_quickly(args)
@@ -144,7 +144,7 @@ class TypedArguments:
         except Exception:  # noqa: BLE001  unsortable values are compared as sent
             return payload, stable
 
-    def by_position(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def by_position(self, function: Callable[..., object]) -> Callable[..., object]:
         """Adapt `function` to take all its arguments by position, because that is how a call sends them.
 
         For `def f(self, a, *, b=1)`, this generates the like of `lambda grain, a, b=1: f(grain, a, b=b)`. A mutable
@@ -152,7 +152,7 @@ class TypedArguments:
         """
         if not any(parameter.keyword_only for parameter in self.parameters):
             return with_own_defaults(function)
-        names: dict[str, Any] = {"dbgrains_function": function}
+        names: dict[str, object] = {"dbgrains_function": function}
         signature, call_arguments = "", ""
         for position, parameter in enumerate(self.parameters):
             name = parameter.name
@@ -164,16 +164,16 @@ class TypedArguments:
                 names["dbgrains_copy"] = deepcopy
                 value = f"{name} if {name} is not {default} else dbgrains_copy({name})"
             call_arguments += f", {name}={value}" if parameter.keyword_only else f", {value}"
-        positional: Callable[..., Any] = eval(
+        positional: Callable[..., object] = eval(
             f"lambda dbgrains_grain{signature}: dbgrains_function(dbgrains_grain{call_arguments})", names
         )
         return positional
 
-    def invoker(self, function: Callable[..., Any]) -> Callable[[object, BytesCall], Any]:
+    def invoker(self, function: Callable[..., object]) -> Callable[[object, BytesCall], object]:
         """Return a function that decodes the arguments of a call, and calls the method `function` with them."""
         decoders, required_count = self._decoders, self.required_count
 
-        def invoke(grain: object, call: BytesCall) -> Any:
+        def invoke(grain: object, call: BytesCall) -> object:
             payload = call.payload
             if not payload and not required_count:
                 return function(grain)
@@ -186,11 +186,11 @@ class TypedArguments:
         return _with_references_bound_to_grain(invoke) if self.has_references else invoke
 
     @property
-    def decode_in_parts(self) -> Callable[[bytes], Awaitable[tuple[Any, ...]]] | None:
+    def decode_in_parts(self) -> Callable[[bytes], Awaitable[tuple[object, ...]]] | None:
         has_parts = any(codec.has_parts for codec in self._codecs) and not self.has_references
         return self._decode_in_parts if has_parts else None
 
-    async def _decode_in_parts(self, payload: bytes) -> tuple[Any, ...]:
+    async def _decode_in_parts(self, payload: bytes) -> tuple[object, ...]:
         arguments = msgspec.msgpack.decode(payload, type=list[msgspec.Raw])
         if not self.required_count <= len(arguments) <= len(self.parameters):
             raise ValueError("wrong number of arguments")
@@ -198,7 +198,7 @@ class TypedArguments:
             [await codec.decode_in_parts(argument) for codec, argument in zip(self._codecs, arguments, strict=False)]
         )
 
-    def _unpack(self, payload: bytes) -> tuple[Any, ...]:
+    def _unpack(self, payload: bytes) -> tuple[object, ...]:
         """Decode the arguments one by one. Slow, but the error names the argument."""
         try:
             parts = msgspec.msgpack.decode(payload, type=list[msgspec.Raw]) if payload else []
@@ -224,7 +224,7 @@ class TypedArguments:
         return InvalidValue(SerializationError(f"{self._method}: {what}"))
 
 
-def _is_scalar(annotation: Any) -> bool:
+def _is_scalar(annotation: object) -> bool:
     if typing.get_origin(annotation) in (typing.Union, types.UnionType):
         return all(map(_is_scalar, typing.get_args(annotation)))
     return annotation in (*_PLAIN, *_ZONED)
@@ -238,7 +238,7 @@ def _with_references_bound_to_grain(invoke: Callable[[Any, Any], Any]) -> Callab
 class TypedValue:
     """Encodes and decodes the result of one method, or one item of its stream."""
 
-    def __init__(self, method: str, annotation: Any) -> None:
+    def __init__(self, method: str, annotation: object) -> None:
         """Raises TypeError if the annotation is not serializable."""
         self.annotation = annotation
         self._method = method
@@ -249,10 +249,10 @@ class TypedValue:
         """True if it may hold references to grains: then unpack it within `in_name_of`."""
 
     @property
-    def decode_in_parts(self) -> Callable[[bytes], Awaitable[Any]] | None:
+    def decode_in_parts(self) -> Callable[[bytes], Awaitable[object]] | None:
         return self._codec.decode_in_parts if self._codec.has_parts else None
 
-    def pack(self, value: Any) -> bytes:
+    def pack(self, value: object) -> bytes:
         try:
             return self._pack(value)
         except Exception:  # noqa: BLE001  the slow path handles more values, and has better errors
@@ -282,17 +282,17 @@ def _passes_arguments_on(function: object) -> bool:
     return getattr(function, PASSES_ARGUMENTS_ON, None) is function
 
 
-def with_own_defaults(function: Callable[..., Any]) -> Callable[..., Any]:
+def with_own_defaults(function: Callable[..., object]) -> Callable[..., object]:
     """Copy mutable defaults for each call. Otherwise all grains in this process would share one default list."""
     # Look for the defaults only below dbgrains' own decorators. An application's decorator may supply the omitted
     # arguments itself, so it must not receive the defaults.
     unwrapped = inspect.unwrap(function, stop=lambda one: not _passes_arguments_on(one))
-    defaults: tuple[Any, ...] = getattr(unwrapped, "__defaults__", None) or ()
+    defaults: tuple[object, ...] = getattr(unwrapped, "__defaults__", None) or ()
     if not any(map(_is_mutable, defaults)):
         return function
     required_count = positional_count(unwrapped) - len(defaults)
 
-    def call(*args: Any) -> Any:
+    def call(*args: object) -> object:
         optional_given = max(0, len(args) - required_count)
         return function(*args, *map(deepcopy, defaults[optional_given:]))
 
@@ -312,7 +312,7 @@ class Parameter:
 
     __slots__ = ("annotation", "default", "keyword_only", "name")
 
-    def __init__(self, name: str, annotation: Any, *, default: Any, keyword_only: bool) -> None:
+    def __init__(self, name: str, annotation: object, *, default: object, keyword_only: bool) -> None:
         self.name = name
         self.annotation = annotation
         self.default = default
@@ -358,7 +358,7 @@ _ORDERED: Final = msgspec.msgpack.Encoder(enc_hook=dump, order="deterministic")
 # --- shapes ---------------------------------------------------------------------------------------------------
 
 
-def shape_of(annotation: Any) -> Shape:
+def shape_of(annotation: object) -> Shape:
     """The JSON schema of `annotation`, without titles, descriptions and defaults."""
     try:
         schema = msgspec.json.schema(annotation, schema_hook=_schema_of_class)
@@ -367,12 +367,12 @@ def shape_of(annotation: Any) -> Shape:
     return json.dumps(_without_prose(schema), sort_keys=True, separators=(",", ":"))
 
 
-def _without_prose(schema: Any) -> Any:
+def _without_prose(schema: object) -> object:
     if isinstance(schema, list):
         return [_without_prose(item) for item in schema]
     if not isinstance(schema, dict):
         return schema
-    stripped = {}
+    stripped: dict[str, object] = {}
     for key, content in schema.items():
         if key in ("properties", "$defs"):  # their keys are users' names, so a field called "title" must stay
             stripped[key] = {name: _without_prose(value) for name, value in content.items()}
@@ -381,10 +381,10 @@ def _without_prose(schema: Any) -> Any:
     return stripped
 
 
-def _schema_of_class(cls: Any) -> dict[str, Any]:
+def _schema_of_class(cls: Any) -> dict[str, object]:
     if is_model(cls):
         try:
-            schema: dict[str, Any] = cls.model_json_schema()
+            schema: dict[str, object] = cls.model_json_schema()
         except Exception:  # noqa: BLE001  pydantic has no schema for some models that it can read and write
             return {"type": "object"}
         return schema
@@ -396,19 +396,21 @@ def _schema_of_class(cls: Any) -> dict[str, Any]:
 # --- values that caller and grain share -----------------------------------------------------------------------
 
 
-def bare_classes(annotation: Any) -> frozenset[type]:
+def bare_classes(annotation: object) -> frozenset[type]:
     """The types in `annotation` that are sent as a reply without a wrapping message."""
     return frozenset(cls for cls in _members(annotation) if cls in BARE)
 
 
-def may_be_shared(annotation: Any) -> Callable[[Any], bool]:
+def may_be_shared(annotation: object) -> Callable[[object], bool]:
     """`sharing_test` as a function."""
-    names: dict[str, Any] = {}
-    function: Callable[[Any], bool] = eval(f"lambda value: {sharing_test(annotation, 'value', names) or False}", names)
+    names: dict[str, object] = {}
+    function: Callable[[object], bool] = eval(
+        f"lambda value: {sharing_test(annotation, 'value', names) or False}", names
+    )
     return function
 
 
-def sharing_test(annotation: Any, value: str, names: dict[str, Any], within: tuple[type, ...] = ()) -> str:
+def sharing_test(annotation: object, value: str, names: dict[str, object], within: tuple[type, ...] = ()) -> str:
     """Generate a Python condition that is true if `value` is immutable, so that a local call can skip encoding it.
 
     For the annotation `int` and the `value` "x", that is the like of `x.__class__ is int`. A union joins the tests of
@@ -433,7 +435,7 @@ def sharing_test(annotation: Any, value: str, names: dict[str, Any], within: tup
     return tests[0] if len(tests) == 1 else f"({' or '.join(tests)})"
 
 
-def _members(annotation: Any) -> tuple[Any, ...]:
+def _members(annotation: object) -> tuple[object, ...]:
     if typing.get_origin(annotation) in (typing.Union, types.UnionType):
         return tuple(member for one in typing.get_args(annotation) for member in _members(one))
     if isinstance(annotation, typing.NewType):
@@ -441,13 +443,13 @@ def _members(annotation: Any) -> tuple[Any, ...]:
     return (type(None) if annotation is None else annotation,)
 
 
-def _is_one_of(classes: list[type], value: str, names: dict[str, Any]) -> str:
+def _is_one_of(classes: list[type], value: str, names: dict[str, object]) -> str:
     if len(classes) == 1:
         return f"{value}.__class__ is {_named(classes[0], names)}"
     return f"{value}.__class__ in {_named(frozenset(classes), names)}"
 
 
-def _named(thing: object, names: dict[str, Any]) -> str:
+def _named(thing: object, names: dict[str, object]) -> str:
     """Add `thing` to `names`, under a name that no parameter can have."""
     name = f"dbgrains_{len(names)}"
     names[name] = thing
@@ -460,7 +462,7 @@ def _is_frozen(cls: type) -> bool:
     return dataclasses.is_dataclass(cls) and cls.__dataclass_params__.frozen  # type: ignore[attr-defined]
 
 
-def _fields_test(cls: Any, value: str, names: dict[str, Any], within: tuple[type, ...]) -> list[str] | None:
+def _fields_test(cls: type, value: str, names: dict[str, object], within: tuple[type, ...]) -> list[str] | None:
     """For each field of the frozen class `cls`, source code that tests whether a local call may pass it unencoded.
 
     For `Point(x: int)` and the `value` "p", that is the like of `["p.x.__class__ is int"]`. Returns None if instances
@@ -468,7 +470,7 @@ def _fields_test(cls: Any, value: str, names: dict[str, Any], within: tuple[type
     """
     if issubclass(cls, msgspec.Struct):
         fields = cls.__struct_fields__
-    elif all(field.init for field in dataclasses.fields(cls)):
+    elif dataclasses.is_dataclass(cls) and all(field.init for field in dataclasses.fields(cls)):
         fields = tuple(field.name for field in dataclasses.fields(cls))
     else:  # a field with `init=False` may be unset
         return None

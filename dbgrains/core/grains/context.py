@@ -57,28 +57,28 @@ class StatesSeen(NamedTuple):
 class LifecycleParticipant(Protocol):
     """A capability that takes part in the lifecycle of a grain's activations, as declared state does."""
 
-    def created(self, grain: Any) -> None:
+    def created(self, grain: GrainBase) -> None:
         """Called as soon as the grain object exists."""
 
-    async def load(self, grain: Any) -> None:
+    async def load(self, grain: GrainBase) -> None:
         """Called before `on_started`. If it raises, the activation fails."""
 
-    def job_returned(self, grain: Any, turn: Any) -> None:
+    def job_returned(self, grain: GrainBase, turn: Any) -> None:
         """Called when a method that runs as a job has returned."""
 
     async def clean_up(self, grain: GrainBase, headers: Mapping[str, str] | None) -> None:
         """Called when a queue asks an active grain to delete unused data. `headers` identify the queue's entry."""
 
-    def has_pending_saves(self, grain: Any) -> bool:
+    def has_pending_saves(self, grain: GrainBase) -> bool:
         """True if the grain would lose data if it stopped without `save_pending`."""
 
-    async def save_pending(self, grain: Any, *, is_last_chance: bool) -> None:
+    async def save_pending(self, grain: GrainBase, *, is_last_chance: bool) -> None:
         """Called while the grain stops. It logs errors. With `is_last_chance`, it waits for the end of an outage."""
 
-    def deactivated(self, grain: Any) -> None:
+    def deactivated(self, grain: GrainBase) -> None:
         """Called before `on_stopped`, and before a restart."""
 
-    def dispose(self, grain: Any) -> None:
+    def dispose(self, grain: GrainBase) -> None:
         """Called last, to break reference cycles. Not called in a restart, which interleaved methods can outlive."""
 
 
@@ -117,13 +117,13 @@ class StateLoader(Protocol):
     def add_to_indexes(self, cls: type, cluster: Any, kind: str, *, begins: bool) -> IndexProgress:
         """Return the progress of backfilling the class's indexes. `begins` starts it if it is not running."""
 
-    async def note_topic(self, grain: Any, topic: str, *, is_subscribed: bool) -> None:
+    async def note_topic(self, grain: GrainBase, topic: str, *, is_subscribed: bool) -> None:
         """Record that a grain has subscribed itself to a topic, or unsubscribed."""
 
-    async def settle_reminder(self, grain: Any, name: str) -> None:
+    async def settle_reminder(self, grain: GrainBase, name: str) -> None:
         """Resolve an uncertain transaction that may have changed a reminder, before a direct change to it."""
 
-    def keeps_reminders(self, cluster: Any, reminders: Any) -> bool:
+    def keeps_reminders(self, cluster: Any, reminders: object) -> bool:
         """True if a grain's state and its reminders in this ReminderStore can be written atomically."""
 
     def stores_keys(self, grain: GrainBase, method: GrainMethod | None) -> bool:
@@ -138,7 +138,9 @@ class StateLoader(Protocol):
     async def jobs_with_steps(self, identity: ClusterIdentity, system: ActorSystem) -> Sequence[tuple[str, str]]:
         """Read the ids of such jobs from a grain's stored journal, without activating the grain."""
 
-    async def look(self, cls: type, grain: Any, identity: ClusterIdentity, system: ActorSystem) -> StatesSeen:
+    async def look(
+        self, cls: type, grain: GrainBase | None, identity: ClusterIdentity, system: ActorSystem
+    ) -> StatesSeen:
         """Read a grain's state for an operator, without side effects. `grain` is None if it is not active."""
 
 

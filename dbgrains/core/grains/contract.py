@@ -153,12 +153,12 @@ def snake_case(name: str) -> str:
 class ContractReader:
     """Derives the contract of a grain class from its annotations."""
 
-    def __init__(self, cls: type, bases: tuple[type, ...], kind: str | None, names: Mapping[str, Any]) -> None:
+    def __init__(self, cls: type, bases: tuple[type, ...], kind: str | None, names: Mapping[str, object]) -> None:
         """`bases` are the classes that every grain inherits. `names` is the scope in which the class is defined."""
         self._cls = cls
         self._kind = snake_case(cls.__name__) if kind is None else kind
         at_top = names is vars(sys.modules.get(cls.__module__, inspect))
-        self._names: dict[str, Any] | None = None if at_top else dict(names)
+        self._names: dict[str, object] | None = None if at_top else dict(names)
         """The local scope of a class that is not at module level, in which its annotations are resolved."""
         self._contract: GrainContract | None = None
         self._variables = type_variables(cls)
@@ -208,7 +208,7 @@ class ContractReader:
             is_interface=is_interface,
         )
 
-    def _method(self, name: str, function: Callable[..., Any]) -> GrainMethod:
+    def _method(self, name: str, function: Callable[..., object]) -> GrainMethod:
         cls = self._cls
         plain = inspect.unwrap(function)
         try:
@@ -277,7 +277,7 @@ class ContractReader:
             is_internal=_is_internal(cls, name),
         )
 
-    def _response_type(self, name: str, function: Callable[..., Any], hint: Any, *, is_stream: bool) -> Any:
+    def _response_type(self, name: str, function: Callable[..., object], hint: object, *, is_stream: bool) -> object:
         """The method's result type, or the item type of its stream."""
         if not is_stream:
             if typing.get_origin(hint) in _STREAMS:
@@ -294,7 +294,7 @@ def defining_class(cls: type, name: str, *, after: type | None = None) -> type:
     return next(owner for owner in owners if name in vars(owner) and name not in vars(owner).get(FORWARDED, ()))
 
 
-def _methods_of(cls: type, bases: tuple[type, ...]) -> Iterator[tuple[str, Callable[..., Any]]]:
+def _methods_of(cls: type, bases: tuple[type, ...]) -> Iterator[tuple[str, Callable[..., object]]]:
     """The public methods as `cls` resolves them, those of base classes first."""
     seen: set[str] = set()
     for owner in reversed(cls.__mro__):
@@ -332,7 +332,7 @@ def _has_internal_decorator(function: object) -> bool:
     return "internal" in getattr(function, "__dbgrains__", ())
 
 
-def _warn_if_override_is_hidden(cls: type, name: str, function: Callable[..., Any]) -> None:
+def _warn_if_override_is_hidden(cls: type, name: str, function: Callable[..., object]) -> None:
     """Warn about an internal method that lacks the decorator, but not again for each subclass that inherits it."""
     if _has_internal_decorator(function) or not _is_internal(cls, name):
         return
@@ -346,7 +346,7 @@ class WorkflowDeclaration:
 
     __dbgrains__ = frozenset({"workflow"})
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Callable[..., object]) -> None:
         self._function = function
 
 
@@ -364,7 +364,7 @@ class OpenTypeError(Exception):
 
 def type_variables(cls: type) -> Mapping[type, Mapping[Any, Any]]:
     """The bindings of the type variables of `cls` and each of its base classes."""
-    found: dict[type, dict[Any, Any]] = {owner: {} for owner in cls.__mro__}
+    found: dict[type, dict[object, object]] = {owner: {} for owner in cls.__mro__}
     for owner in cls.__mro__:  # a class comes before its bases
         for base in vars(owner).get("__orig_bases__", ()):
             origin = typing.get_origin(base)
@@ -375,7 +375,7 @@ def type_variables(cls: type) -> Mapping[type, Mapping[Any, Any]]:
     return found
 
 
-def _replaced(annotation: Any, variables: Mapping[Any, Any]) -> Any:
+def _replaced(annotation: Any, variables: Mapping[object, object]) -> object:
     if isinstance(annotation, typing.TypeVar):
         return variables.get(annotation, annotation)
     if isinstance(annotation, type) or not getattr(annotation, "__parameters__", ()):
@@ -383,7 +383,7 @@ def _replaced(annotation: Any, variables: Mapping[Any, Any]) -> Any:
     return annotation[tuple(variables.get(one, one) for one in annotation.__parameters__)]
 
 
-def filled(annotation: Any, variables: Mapping[Any, Any]) -> Any:
+def filled(annotation: object, variables: Mapping[object, object]) -> Any:
     """Substitute the type variables in `annotation`. Raises OpenTypeError if one is unbound."""
     replaced = _replaced(annotation, variables)
     left = (replaced,) if isinstance(replaced, typing.TypeVar) else getattr(replaced, "__parameters__", ())
@@ -392,14 +392,14 @@ def filled(annotation: Any, variables: Mapping[Any, Any]) -> Any:
     return replaced
 
 
-def _type_meant(cls: type, hint: Any) -> Any:
+def _type_meant(cls: type, hint: object) -> object:
     """The built-in type that an evaluated annotation meant, if a method of the same name shadowed it."""
     name = getattr(hint, "__name__", "")
     is_method = inspect.isfunction(hint) and vars(cls).get(name) is hint
     return getattr(builtins, name, hint) if is_method else hint
 
 
-def _is_code(defined: Any) -> bool:
+def _is_code(defined: object) -> bool:
     """True if an attribute is a property, class method or other descriptor, which a reference cannot call."""
     return isinstance(defined, property | cached_property | classmethod | staticmethod | partialmethod) or (
         callable(defined) and hasattr(type(defined), "__get__")
@@ -413,7 +413,7 @@ def _check_shadows(cls: type, bases: tuple[type, ...]) -> None:
             reject(cls, name, defined, "Grain already has an attribute of that name; rename it")
 
 
-def _check_signature(cls: type, name: str, function: Callable[..., Any]) -> None:
+def _check_signature(cls: type, name: str, function: Callable[..., object]) -> None:
     plain = inspect.unwrap(function)
     parameters = list(signature(plain).parameters.values())
     if not parameters:

@@ -13,7 +13,7 @@ import types
 import typing
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Final, Protocol, TypeAlias
 
 from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.context import Context
@@ -27,9 +27,9 @@ from dbgrains.util.introspection import signature, type_hints
 class ResourceStack(Protocol):
     """Enters context managers, and exits them when the grain is deactivated."""
 
-    def enter_context(self, manager: AbstractContextManager[Any], /) -> Any: ...
+    def enter_context(self, manager: AbstractContextManager[object], /) -> object: ...
 
-    async def enter_in_own_task(self, manager: AbstractAsyncContextManager[Any]) -> Any: ...
+    async def enter_in_own_task(self, manager: AbstractAsyncContextManager[object]) -> object: ...
 
 
 MakeLater: TypeAlias = Callable[[ResourceStack], Awaitable[GrainBase]]
@@ -43,7 +43,7 @@ _USE_PARAMETER_DEFAULT: Final = object()
 """The provider has no value, so the parameter's default applies."""
 
 
-def maker(kind: str, factory: Callable[..., Any], base: type[GrainBase], provider: Any) -> Make:
+def maker(kind: str, factory: Callable[..., object], base: type[GrainBase], provider: object) -> Make:
     """Return the function that constructs the grain of an activation. Raises ConfigError if that could never work.
 
     `factory` is the user's class or function, and must return instances of `base`.
@@ -61,7 +61,7 @@ def maker(kind: str, factory: Callable[..., Any], base: type[GrainBase], provide
     return _maker_by_function(kind, factory, base)
 
 
-def _maker_by_function(kind: str, factory: Callable[..., Any], base: type[GrainBase]) -> Make:
+def _maker_by_function(kind: str, factory: Callable[..., object], base: type[GrainBase]) -> Make:
     count = _argument_count(kind, factory)
 
     def make(context: ActivationContext) -> GrainBase | MakeLater:
@@ -77,7 +77,7 @@ def _maker_by_function(kind: str, factory: Callable[..., Any], base: type[GrainB
     return make
 
 
-def _maker_by_class(kind: str, cls: type[GrainBase], provider: Any) -> Make:
+def _maker_by_class(kind: str, cls: type[GrainBase], provider: object) -> Make:
     parameters = _parameters(kind, cls, provider)
     get = None if provider is None else _provider_function(kind, provider)
     sources = {name: parameter.source for name, parameter in parameters.items() if parameter.source is not None}
@@ -87,19 +87,19 @@ def _maker_by_class(kind: str, cls: type[GrainBase], provider: Any) -> Make:
     if sources.keys() == parameters.keys() == {"context"}:
         return lambda context: new(context=context)
     if len(sources) == len(parameters):  # the common case: all values come from the context
-        return lambda context: cls(**{name: source(context) for name, source in sources.items()})
+        return lambda context: new(**{name: source(context) for name, source in sources.items()})
 
     def make(context: ActivationContext) -> GrainBase | MakeLater:
         values = {name: source(context, get) for name, source in parameters.items()}
         ready = {name: value for name, value in values.items() if value is not _USE_PARAMETER_DEFAULT}
         if all(parameters[name].is_ready(value) for name, value in ready.items()):
-            return cls(**ready)
+            return new(**ready)
 
         async def make_later(resources: ResourceStack) -> GrainBase:
             for name, value in ready.items():
                 if not parameters[name].is_ready(value):
                     ready[name] = await _resolve(value, parameters[name].expected, resources)
-            return cls(**ready)
+            return new(**ready)
 
         return make_later
 
@@ -111,13 +111,13 @@ class _ConstructorParameter:
 
     __slots__ = ("annotation", "cls", "expected", "has_default", "name", "source")
 
-    def __init__(self, cls: type, name: str, annotation: Any, *, has_default: bool) -> None:
+    def __init__(self, cls: type, name: str, annotation: object, *, has_default: bool) -> None:
         self.cls = cls
         self.name = name
         self.annotation = annotation
         self.has_default = has_default
         self.expected = _checkable_type(annotation)
-        self.source: Callable[[ActivationContext], Any] | None = None
+        self.source: Callable[[ActivationContext], object] | None = None
         """Reads the value from the context; None if the provider supplies it."""
         if annotation is ClusterIdentity:
             self.source = lambda context: context.cluster_identity
@@ -126,7 +126,7 @@ class _ConstructorParameter:
         elif name == "identity" and annotation is str:
             self.source = lambda context: context.identity
 
-    def __call__(self, context: ActivationContext, get: Callable[[Any], Any] | None) -> Any:
+    def __call__(self, context: ActivationContext, get: Callable[[object], object] | None) -> object:
         if self.source is not None:
             return self.source(context)
         assert get is not None
@@ -140,7 +140,7 @@ class _ConstructorParameter:
             raise LookupError(f"the provider has no {self.annotation!r} for {self.cls.__qualname__}({self.name}=)")
         return _USE_PARAMETER_DEFAULT if value is None else value
 
-    def is_ready(self, value: Any) -> bool:
+    def is_ready(self, value: object) -> bool:
         """True if `value` can be passed without awaiting or entering it."""
         if self.source is not None:
             return True
@@ -149,7 +149,7 @@ class _ConstructorParameter:
         return not _must_be_resolved(value)
 
 
-def _checkable_type(annotation: Any) -> type:
+def _checkable_type(annotation: object) -> type:
     """The class that `isinstance` can check in place of `annotation`. `object` means unknown.
 
     A protocol is checked by its members. If it counted as unknown, a shared client that is also a context manager
@@ -166,13 +166,13 @@ def _checkable_type(annotation: Any) -> type:
     return annotation
 
 
-def _is_context(annotation: Any) -> bool:
+def _is_context(annotation: object) -> bool:
     return annotation is Context or (
         isinstance(annotation, type) and not {ActivationContext, ActorCell}.isdisjoint(annotation.__mro__)
     )
 
 
-def _parameters(kind: str, cls: type[GrainBase], provider: Any) -> dict[str, _ConstructorParameter]:
+def _parameters(kind: str, cls: type[GrainBase], provider: object) -> dict[str, _ConstructorParameter]:
     declared = list(signature(cls).parameters.values())
     try:
         hints = type_hints(cls.__init__, {"GrainContext": ActivationContext}, include_extras=False)
@@ -202,7 +202,7 @@ def _parameters(kind: str, cls: type[GrainBase], provider: Any) -> dict[str, _Co
     return found
 
 
-def _provider_function(kind: str, provider: Any) -> Callable[[Any], Any]:
+def _provider_function(kind: str, provider: object) -> Callable[[object], object]:
     if isinstance(provider, type):
         declared_get = inspect.getattr_static(provider, "get", None)
         needs_instance = not isinstance(declared_get, classmethod | staticmethod | None)
@@ -211,10 +211,10 @@ def _provider_function(kind: str, provider: Any) -> Callable[[Any], Any]:
     get = getattr(provider, "get", provider)
     if not callable(get):
         raise ConfigError(f"kind {kind!r}: got {provider!r:.80} as its provider; expected get(type), or a function")
-    return get  # type: ignore[no-any-return]
+    return get
 
 
-def _argument_count(kind: str, factory: Callable[..., Any]) -> int:
+def _argument_count(kind: str, factory: Callable[..., object]) -> int:
     """The number of leading arguments of `(context, identity)` that a factory is called with."""
     try:
         parameters = list(signature(factory).parameters.values())
@@ -236,11 +236,11 @@ def _argument_count(kind: str, factory: Callable[..., Any]) -> int:
     return min(len(positional), 2)
 
 
-def _must_be_resolved(value: Any) -> bool:
+def _must_be_resolved(value: object) -> bool:
     return inspect.isawaitable(value) or isinstance(value, AbstractAsyncContextManager | AbstractContextManager)
 
 
-async def _resolve(value: Any, expected: Any, resources: ResourceStack) -> Any:
+async def _resolve(value: object, expected: type, resources: ResourceStack) -> object:
     """Await `value`, and then enter it, but only until it has the `expected` type. `object` means unknown."""
     if isinstance(value, expected) and expected is not object:
         return value
@@ -255,7 +255,7 @@ async def _resolve(value: Any, expected: Any, resources: ResourceStack) -> Any:
     return value
 
 
-def _checked(kind: str, grain: Any, base: type[GrainBase]) -> GrainBase:
+def _checked(kind: str, grain: object, base: type[GrainBase]) -> GrainBase:
     if not isinstance(grain, base):
         raise TypeError(
             f"kind {kind!r}: its factory returned {type(grain).__qualname__}; expected a {base.__qualname__}"

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from dbgrains.core.grains.ignored_decorators import decorators_of, warn_of_ignored
 from dbgrains.renamed import moved_to_top_level
 
-F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Callable[..., object])
 
 
 def oneway(method: F) -> F:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from difflib import get_close_matches
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from dbgrains.core.grains.class_errors import reject, warn
 from dbgrains.util.can_wait import handling_of
@@ -50,11 +50,11 @@ def read_hooks(cls: type) -> None:
                 )  # fmt: skip
 
 
-def awaitable(function: Callable[..., Any]) -> Callable[..., Any]:
+def awaitable(function: Callable[..., object]) -> Callable[..., Awaitable[object]]:
     """Wrap `function`, which returns a value or an awaitable, in an `async def`."""
 
     @functools.wraps(function)
-    async def call(*args: Any, **kwargs: Any) -> Any:
+    async def call(*args: object, **kwargs: object) -> object:
         result = function(*args, **kwargs)
         return await result if inspect.isawaitable(result) else result
 
@@ -69,11 +69,11 @@ def any_parameter_names(hook: Callable[..., T]) -> Callable[..., T]:
     return hook
 
 
-def _check_hook(cls: type, name: str, defined: Any) -> None:
-    if not callable(defined):
-        reject(cls, name, defined, f"this is the name of a hook; expected `async def {name}(self, ...)`")
-    if not inspect.isfunction(defined):  # compiled functions and mocks have no readable signature
-        return
+def _check_hook(cls: type, name: str, defined: object) -> None:
+    if not inspect.isfunction(defined):
+        if not callable(defined):
+            reject(cls, name, defined, f"this is the name of a hook; expected `async def {name}(self, ...)`")
+        return  # compiled functions and mocks have no readable signature
     try:
         handling_of(inspect.unwrap(defined))
     except TypeError as error:
@@ -89,7 +89,7 @@ def _check_hook(cls: type, name: str, defined: Any) -> None:
         warn(cls, name, defined, f"{why}. A later version will reject it")
 
 
-def _fits(hook: str, function: Callable[..., Any]) -> bool:
+def _fits(hook: str, function: Callable[..., object]) -> bool:
     """True if `function` accepts the arguments of that hook."""
     arguments = ("self", "message") if hook == "on_receive" else ("self",)
     try:
@@ -99,6 +99,6 @@ def _fits(hook: str, function: Callable[..., Any]) -> bool:
     return True
 
 
-def _is_declared(cls: type, name: str, defined: Any) -> bool:
+def _is_declared(cls: type, name: str, defined: object) -> bool:
     """True if a .proto file or a base class declares the method, so that its name is intentional."""
     return getattr(defined, "__isabstractmethod__", False) or any(name in vars(base) for base in cls.__mro__[1:])

@@ -9,7 +9,7 @@ import inspect
 from collections.abc import Callable, Iterator
 from difflib import get_close_matches
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from dbgrains.core.grains.class_errors import source_of
 from dbgrains.errors import ConfigError
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.method import GrainMethod
 
 
-def check_factory(contract: GrainContract, factory: Any, base: type[GrainBase]) -> None:
+def check_factory(contract: GrainContract, factory: object, base: type[GrainBase]) -> None:
     """Raise ConfigError if `factory` constructs grains that lack a method of `contract`, or have a wrong signature."""
     for cls in _classes_of(factory, base):
         _check_names(contract, cls)
@@ -34,11 +34,11 @@ def check_factory(contract: GrainContract, factory: Any, base: type[GrainBase]) 
                 raise ConfigError(f"kind {contract.kind!r}: {where} {wrong}")
 
 
-def later_form(method: GrainMethod, cls: type[GrainBase]) -> Callable[..., Any] | None:
+def later_form(method: GrainMethod, cls: type[GrainBase]) -> Callable[..., object] | None:
     """The `NAME_reenter` variant of a method, which replies later, if `cls` overrides the generated one."""
     name = f"{method.attribute}_reenter"
     for owner in cls.__mro__:
-        form: Callable[..., Any] | None = vars(owner).get(name)
+        form: Callable[..., object] | None = vars(owner).get(name)
         if form is not None:
             offered = any(getattr(vars(base).get(name), "__dbgrains_default__", False) for base in cls.__mro__)
             return form if offered and not getattr(form, "__dbgrains_default__", False) else None
@@ -57,7 +57,7 @@ def _check_names(contract: GrainContract, cls: type[GrainBase]) -> None:
     raise ConfigError(f"kind {contract.kind!r}: {cls.__qualname__} does not implement {', '.join(missing)}{hints}")
 
 
-def _wrong_form(method: GrainMethod, function: Callable[..., Any], *, responds_later: bool) -> str:
+def _wrong_form(method: GrainMethod, function: Callable[..., object], *, responds_later: bool) -> str:
     """The reason why `function` cannot be called as `method`; empty if it can."""
     arguments = ["self", *["request"] * method.arguments.required_count]
     callbacks = ["respond", "on_error"] if responds_later else []
@@ -77,7 +77,7 @@ def _wrong_form(method: GrainMethod, function: Callable[..., Any], *, responds_l
     return ""
 
 
-def _classes_of(factory: Any, base: type[GrainBase]) -> Iterator[type[GrainBase]]:
+def _classes_of(factory: object, base: type[GrainBase]) -> Iterator[type[GrainBase]]:
     """The class that `factory` is, or the implementations that a factory function refers to.
 
     Classes with subclasses are skipped: the function may refer to them without instantiating them.
@@ -85,11 +85,11 @@ def _classes_of(factory: Any, base: type[GrainBase]) -> Iterator[type[GrainBase]
     while isinstance(factory, partial):
         factory = factory.func
     if isinstance(factory, type):
-        found: list[Any] = [factory]
+        found: list[type] = [factory]
     else:
         function = function_behind(factory) if callable(factory) else None
-        found = [] if function is None else [named for named in objects_named_by(function) if named is not base]
-        found = [named for named in found if isinstance(named, type) and not named.__subclasses__()]
+        objects = [] if function is None else [named for named in objects_named_by(function) if named is not base]
+        found = [named for named in objects if isinstance(named, type) and not named.__subclasses__()]
     for cls in found:
         if issubclass(cls, base):
             yield cls

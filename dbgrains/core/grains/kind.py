@@ -218,10 +218,10 @@ class GrainKind(ClusterKind):
     def __init__(
         self,
         contract: GrainContract,
-        factory: Callable[..., Any],
+        factory: Callable[..., object],
         *,
         base: type[GrainBase],
-        provider: Any = None,
+        provider: object = None,
         tracebacks: bool = False,
         call_chain_reentrancy: bool = False,
         turn_timeout_s: float | timedelta | None = None,
@@ -334,7 +334,7 @@ def kinds_by_name(kinds: Iterable[HasClusterKind]) -> dict[str, ClusterKind]:
     return found
 
 
-def _kind_of(given: Any) -> ClusterKind:
+def _kind_of(given: object) -> ClusterKind:
     """The kind that `given` describes. Raises a ConfigError that says what to pass instead."""
     if isinstance(given, GrainBase):
         cls = type(given)
@@ -347,13 +347,13 @@ def _kind_of(given: Any) -> ClusterKind:
         text = f"kinds: got an instance of {cls.__qualname__}, which a later version will reject; pass the class"
         warnings.warn(text, stacklevel=5)  # the call of Cluster(...)
         given = cls
-    kind = given.cluster_kind() if isinstance(given, HasClusterKind) and given is not ClusterKind else None
+    kind = given.cluster_kind() if given is not ClusterKind and isinstance(given, HasClusterKind) else None
     if not isinstance(kind, ClusterKind):
         raise ConfigError(f"kinds: got {described(given)}; expected {_what_was_meant(given)}")
     return kind
 
 
-def _what_was_meant(given: Any) -> str:
+def _what_was_meant(given: object) -> str:
     name = getattr(given, "__qualname__", "")
     if isinstance(given, Props):
         return 'a kind with a name, ClusterKind("cart", props)'

@@ -142,10 +142,10 @@ class ArgumentCodec(Protocol):
         """Arguments that are always sent."""
         ...
 
-    def pack(self, args: tuple[Any, ...]) -> bytes: ...
+    def pack(self, args: tuple[object, ...]) -> bytes: ...
 
     @property
-    def decode_in_parts(self) -> Callable[[bytes], Awaitable[tuple[Any, ...]]] | None:
+    def decode_in_parts(self) -> Callable[[bytes], Awaitable[tuple[object, ...]]] | None:
         """Decodes large arguments incrementally; None if never needed. On an error, `invoker` is the fallback."""
         ...
 
@@ -157,11 +157,11 @@ class ArgumentCodec(Protocol):
         """The payload with its sets and dicts sorted, and its `serialization/stable_digest`, which may be empty."""
         ...
 
-    def by_position(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def by_position(self, function: Callable[..., object]) -> Callable[..., object]:
         """Wrap `function`, so that it takes its keyword-only parameters by position."""
         ...
 
-    def invoker(self, function: Callable[..., Any]) -> Callable[[object, BytesCall], Any]:
+    def invoker(self, function: Callable[..., object]) -> Callable[[object, BytesCall], object]:
         """Return `invoke(grain, call)`, which decodes a `BytesCall` and calls `function(grain, *arguments)`.
 
         `invoke` raises InvalidValue for invalid arguments.
@@ -178,11 +178,11 @@ class ResultCodec(Protocol):
         ...
 
     @property
-    def decode_in_parts(self) -> Callable[[bytes], Awaitable[Any]] | None:
+    def decode_in_parts(self) -> Callable[[bytes], Awaitable[object]] | None:
         """Decodes a large value incrementally, yielding to the event loop."""
         ...
 
-    def pack(self, value: Any) -> bytes: ...
+    def pack(self, value: object) -> bytes: ...
 
     def unpack(self, payload: bytes) -> Any: ...
 
@@ -217,7 +217,7 @@ class GrainMethod:
         timeout_s: float | None = None,
         shared_counts: Iterable[int] = (),
         bare_results: frozenset[type] = frozenset(),
-        may_be_shared: Callable[[Any], bool] | None = None,
+        may_be_shared: Callable[[object], bool] | None = None,
         is_internal: bool = False,
     ) -> None:
         self.kind = kind
@@ -280,7 +280,7 @@ class GrainMethod:
 
     # --- the caller's side --------------------------------------------------------------------------------
 
-    def call(self, args: tuple[Any, ...]) -> CallMessage:
+    def call(self, args: tuple[object, ...]) -> CallMessage:
         """Encode a call. Raises SerializationError for invalid arguments."""
         if not args and self.no_arguments is not None:
             return self.no_arguments
@@ -350,7 +350,9 @@ class GrainMethod:
             return error if isinstance(error, MessageError) else None
         return None
 
-    def invokers(self, function: Callable[..., Any]) -> Iterator[tuple[type[CallMessage], Callable[[Any, Any], Any]]]:
+    def invokers(
+        self, function: Callable[..., object]
+    ) -> Iterator[tuple[type[CallMessage], Callable[[Any, Any], Any]]]:
         """Yield each call class with its `invoke(grain, call)`, which calls `function(grain, *arguments)`.
 
         `invoke` raises InvalidValue for invalid arguments.
@@ -366,9 +368,9 @@ class GrainMethod:
             yield shared_call, eval(f"lambda grain, call: function(grain{args})", {"function": function})
 
     def _invoker_of_decoded(
-        self, function: Callable[..., Any], invoke_with_bytes: Callable[[object, Any], Any]
-    ) -> Callable[[object, DecodedCall], Any]:
-        def invoke(grain: object, call: DecodedCall) -> Any:
+        self, function: Callable[..., object], invoke_with_bytes: Callable[[object, Any], Any]
+    ) -> Callable[[object, DecodedCall], object]:
+        def invoke(grain: object, call: DecodedCall) -> object:
             arguments, call.arguments = call.arguments, None
             self.decoded_ahead.discard(call)
             return invoke_with_bytes(grain, call) if arguments is None else function(grain, *arguments)

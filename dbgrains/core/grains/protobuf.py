@@ -91,7 +91,7 @@ class _Request:
             self._pack: Callable[[Message], bytes] = cls.SerializeToString
             self._unpack: Callable[[bytes], Message] = cls.FromString
 
-    def pack(self, args: tuple[Any, ...]) -> bytes:
+    def pack(self, args: tuple[object, ...]) -> bytes:
         cls = self.cls
         if cls is None:
             return b""
@@ -123,15 +123,15 @@ class _Request:
         except PARSE_ERRORS:
             return payload, b""
 
-    def by_position(self, function: Callable[..., Any]) -> Callable[..., Any]:
+    def by_position(self, function: Callable[..., object]) -> Callable[..., object]:
         return function
 
-    def invoker(self, function: Callable[..., Any]) -> Callable[[object, BytesCall], Any]:
+    def invoker(self, function: Callable[..., object]) -> Callable[[object, BytesCall], object]:
         if self.cls is None:
             return lambda grain, _: function(grain)
         unpack = self._unpack
 
-        def invoke(grain: object, call: BytesCall) -> Any:
+        def invoke(grain: object, call: BytesCall) -> object:
             try:
                 request = unpack(call.payload)
             except PARSE_ERRORS as error:
@@ -154,7 +154,7 @@ class _Response:
         self._pack: Callable[[Message], bytes] = cls.SerializeToString
         self._unpack: Callable[[bytes], Message] = cls.FromString
 
-    def pack(self, value: Any) -> bytes:
+    def pack(self, value: object) -> bytes:
         if type(value) is not self.cls:
             raise SerializationError(
                 f"{self._method} returned {_described(value)}; its .proto declares {_name_of(self.cls)}"
@@ -191,16 +191,16 @@ def message_shape(cls: type[Message]) -> Shape:
 
     No field is required, because a missing field has its default value.
     """
-    definitions: dict[str, Any] = {}
+    definitions: dict[str, object] = {}
     _define(cls.DESCRIPTOR, definitions)
     schema = {"$ref": f"#/$defs/{cls.DESCRIPTOR.full_name}", "$defs": definitions}
     return json.dumps(schema, sort_keys=True, separators=(",", ":"))
 
 
-def _define(message: Any, definitions: dict[str, Any]) -> None:
+def _define(message: Any, definitions: dict[str, object]) -> None:
     if message.full_name in definitions:
         return
-    properties: dict[str, Any] = {}
+    properties: dict[str, object] = {}
     definitions[message.full_name] = {"type": "object", "properties": properties}
     for field in message.fields:
         one = {"type": _TYPES[field.type]}

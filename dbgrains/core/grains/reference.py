@@ -141,7 +141,7 @@ class GrainCalls:
         return Search(query, limit, self._find_entries, partial(self.grain, cls))
 
 
-def contract_of(cls: Any) -> GrainContract:
+def contract_of(cls: object) -> GrainContract:
     """The contract of a grain class. Raises ConfigError for anything else."""
     if not isinstance(cls, type) or not callable(getattr(cls, "contract", None)):
         raise ConfigError(f"grain(...): got {cls!r:.80}; expected a subclass of Grain")
@@ -150,7 +150,7 @@ def contract_of(cls: Any) -> GrainContract:
     return contract
 
 
-def attribute_of(cls: type, method: Any, contract: GrainContract) -> str:
+def attribute_of(cls: type, method: object, contract: GrainContract) -> str:
     """The attribute name of `method` in `cls`. `__name__` is not enough: after `b = decorator(a)` it is "a" for both.
 
     Of several names, prefer those in the contract, and then those that no subclass has overridden.
@@ -192,7 +192,12 @@ class CallsOfAnotherClass:
         return grain
 
     async def _send_request(
-        self, identity: str, kind: str, message: Any, timeout: float | None = None, headers: Headers | None = None
+        self,
+        identity: str,
+        kind: str,
+        message: CallMessage,
+        timeout: float | None = None,
+        headers: Headers | None = None,
     ) -> Any:
         method = message.method
         known = self._known.get(method)
@@ -289,9 +294,9 @@ def _with_idempotency_key(requests: RequestSender, key: object) -> Callable[...,
 
     def request(
         identity: str, kind: str, message: CallMessage, timeout: float | None = None, headers: Headers | None = None
-    ) -> Awaitable[Any]:
+    ) -> Awaitable[object]:
         headers = with_header(headers, IDEMPOTENCY_HEADER, key_of_caller((), message.method.name, text))
-        response: Awaitable[Any] = requests._send_request(identity, kind, message, timeout, headers)
+        response: Awaitable[object] = requests._send_request(identity, kind, message, timeout, headers)
         return response
 
     return request
@@ -336,7 +341,7 @@ def own_reference(grain: Any) -> Any:
 
 def _client_class(contract: GrainContract, cls: type) -> type:
     # `isinstance(reference, Cart)` is true, as it is for type checkers, and for a field that is annotated with `Cart`.
-    names: dict[str, Any] = {"__slots__": (), "_contract": contract, "__class__": property(lambda _: cls)}
+    names: dict[str, object] = {"__slots__": (), "_contract": contract, "__class__": property(lambda _: cls)}
     for attribute, method in contract.methods.items():
         function = names[attribute] = compiled_method(method)
         function.__qualname__ = f"{contract.owner.rpartition('.')[2]}.{attribute}"
@@ -386,7 +391,7 @@ def compiled_method(method: GrainMethod) -> Callable[..., Any]:
         else "dbgrains_value(reply)",
     )
     exec(compile(source, f"{GENERATED_FILE}{method.full_name}>", "exec"), scope)
-    function: Callable[..., Any] = scope[method.attribute]
+    function: Callable[..., object] = scope[method.attribute]
     if not method.is_stream:
         send = scope["dbgrains_sent"]  # Python's warning about a forgotten `await` quotes its name
         send.__name__, send.__qualname__ = method.attribute, f"{method.kind}.{method.attribute}"
@@ -401,7 +406,7 @@ async def rejected(error: Exception) -> NoReturn:
     raise error
 
 
-def _message(method: GrainMethod, arguments: TypedArguments, scope: dict[str, Any]) -> str:
+def _message(method: GrainMethod, arguments: TypedArguments, scope: dict[str, object]) -> str:
     """Source code that builds the call message from all arguments up to the last one given.
 
     For `(a, b=1)` it has the form `<message of a, b> if <b was given> else <message of a>`. Each pass of the loop adds
@@ -419,7 +424,7 @@ def _message(method: GrainMethod, arguments: TypedArguments, scope: dict[str, An
     return message
 
 
-def _message_of(method: GrainMethod, names: list[str], immutability_tests: list[str], scope: dict[str, Any]) -> str:
+def _message_of(method: GrainMethod, names: list[str], immutability_tests: list[str], scope: dict[str, object]) -> str:
     """Source code that builds the message of a call with exactly the arguments `names`.
 
     If all of them pass their tests at run time, the message holds the objects themselves, so a local call encodes

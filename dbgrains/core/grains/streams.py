@@ -85,7 +85,7 @@ class RequestSender(Protocol):
 
     def _send_request(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
-    ) -> Coroutine[Any, Any, Any]:
+    ) -> Coroutine[object, None, object]:
         """Send a message that is not mutated afterwards, and return the reply."""
         ...
 
@@ -102,7 +102,7 @@ class StreamChannel:
     def __init__(self, system: ActorSystem) -> None:
         self._system = system
 
-    def fetch(self, source: PID, stream: int, timeout_s: float) -> Coroutine[Any, Any, Any]:
+    def fetch(self, source: PID, stream: int, timeout_s: float) -> Coroutine[object, None, object]:
         """Request the next items. The source replies after half of the timeout even if it has none."""
         half_timeout_ms = int(timeout_s * 500)
         return self._system.root.request_async(source, StreamNext(stream, half_timeout_ms), timeout_s)
@@ -139,7 +139,7 @@ class StreamReader:
         assert result is not None
         self._unpack = partial(in_name_of, requests, result.unpack) if result.has_references else result.unpack
         self._payloads: deque[bytes] = deque()
-        self._exchange: asyncio.Task[Any] | None = None
+        self._exchange: asyncio.Task[object] | None = None
         """The request whose result is not processed yet. It outlives a cancelled `anext`."""
         self._opened: StreamOpened | None = None
         self._channel: StreamChannel | None = None
@@ -202,10 +202,10 @@ class StreamReader:
             with suppress(RuntimeError):  # the event loop is closed
                 self._loop.call_soon_threadsafe(self._end)  # deferred: a finalizer can run at any point
 
-    def _start_request(self) -> asyncio.Task[Any]:
+    def _start_request(self) -> asyncio.Task[object]:
         """Start the next request: open the stream, or fetch items."""
         opened = self._opened
-        exchange: Coroutine[Any, Any, Any]
+        exchange: Coroutine[object, None, object]
         if opened is None or self._channel is None:
             self._loop, self._channel = asyncio.get_running_loop(), self._requests._stream_channel()
             exchange = self._requests._send_request(self._identity, self._method.kind, self._message, self._timeout_s)
@@ -221,7 +221,7 @@ class StreamReader:
             task.add_done_callback(partial(_fetch_once_opened, weakref.ref(self)))
         return task
 
-    def _process_response(self, exchange: asyncio.Task[Any]) -> None:
+    def _process_response(self, exchange: asyncio.Task[object]) -> None:
         """Process the result of a finished request. An error ends the stream, and is raised.
 
         The response to the first request is `StreamOpened`. Each later response is a batch of items.
@@ -284,7 +284,7 @@ def _source_of(opened: StreamOpened) -> PID:
     return PID(opened.address, opened.process_id, opened.member_id)
 
 
-def _fetch_once_opened(reference: weakref.ref[StreamReader], exchange: asyncio.Task[Any]) -> None:
+def _fetch_once_opened(reference: weakref.ref[StreamReader], exchange: asyncio.Task[object]) -> None:
     """Start fetching once the stream is open, even if the reader is not waiting, so that the grain keeps the stream."""
     reader = reference()
     if reader is None or reader._is_over or exchange.cancelled() or exchange.exception():

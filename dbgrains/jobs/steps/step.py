@@ -34,7 +34,7 @@ class Step:
     that outcome instead of calling the function. `StepState.running` keeps two attempts from running it concurrently.
     """
 
-    def __init__(self, replay: Replay, name: str, call: partial[Any]) -> None:
+    def __init__(self, replay: Replay, name: str, call: partial[object]) -> None:
         self._replay, self._journal, self._job = replay, replay.journal, replay.job
         self._what = f"outbox.step({name!r:.80}) of {replay.journal.session.what}"
         self._function = StepFunction(call, self._what)
@@ -191,7 +191,7 @@ class Step:
         return StateCodec(f"{self._what}: the result", annotation)
 
 
-def _detached(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def _detached(work: Coroutine[object, None, T]) -> asyncio.Task[T]:
     """A task whose exception is not logged if its waiter has been cancelled."""
     task = new_task(work, name="dbgrains step")
     task.add_done_callback(lambda done: done.cancelled() or done.exception())

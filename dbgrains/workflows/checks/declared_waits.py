@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from types import FunctionType, MethodType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeGuard
 
 from dbgrains.util.introspection import captured_values, source_text
 from dbgrains.workflows.functions import WorkflowFunctions
@@ -36,7 +36,7 @@ class DeclaredWait(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def declared_waits(method: Callable[..., Any], owner: type) -> Sequence[DeclaredWait]:
+def declared_waits(method: Callable[..., object], owner: type) -> Sequence[DeclaredWait]:
     waits: list[DeclaredWait] = []
     pending, seen = [inspect.unwrap(method)], set[object]()
     while pending:
@@ -52,7 +52,7 @@ def declared_waits(method: Callable[..., Any], owner: type) -> Sequence[Declared
 class _Source:
     """One function, with the values of the names that are the same in each of its calls."""
 
-    def __init__(self, function: Callable[..., Any], owner: type) -> None:
+    def __init__(self, function: Callable[..., object], owner: type) -> None:
         self._nodes = list(ast.walk(ast.parse(source_text(function))))
         self._names = function.__globals__ | captured_values(function)
         self._locals = {node.arg for node in self._nodes if isinstance(node, ast.arg)}
@@ -66,14 +66,14 @@ class _Source:
                 value_type = self._value_of(node.args[1]) if len(node.args) > 1 else Any
                 yield DeclaredWait(re.compile(self._pattern_of(node.args[0]), re.DOTALL), value_type)
 
-    def helpers(self) -> Iterator[Callable[..., Any]]:
+    def helpers(self) -> Iterator[Callable[..., object]]:
         for node in self._nodes:
             function = self._function_named(node)
             is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
             if function is not None and is_async and not str(function.__module__).startswith(("asyncio.", "dbgrains.")):
                 yield function
 
-    def _function_named(self, node: ast.AST) -> Callable[..., Any] | None:
+    def _function_named(self, node: ast.AST) -> Callable[..., object] | None:
         value = self._value_of(node) if _is_dotted_name(node) else None
         function = value.__func__ if type(value) is MethodType else value  # `isinstance` would wake a lazy proxy
         return inspect.unwrap(function) if type(function) is FunctionType else None
@@ -84,7 +84,7 @@ class _Source:
         name = self._value_of(node) if isinstance(node, ast.Constant) or _is_dotted_name(node) else UNKNOWN
         return re.escape(name) if isinstance(name, str) else ".*"
 
-    def _value_of(self, node: Any) -> object:
+    def _value_of(self, node: ast.expr) -> object:
         if any(isinstance(one, ast.Name) and one.id in self._locals for one in ast.walk(node)):
             return UNKNOWN
         try:
@@ -93,5 +93,5 @@ class _Source:
             return UNKNOWN
 
 
-def _is_dotted_name(node: ast.AST) -> bool:
+def _is_dotted_name(node: ast.AST) -> TypeGuard[ast.Name | ast.Attribute]:
     return _is_dotted_name(node.value) if isinstance(node, ast.Attribute) else isinstance(node, ast.Name)

@@ -81,7 +81,7 @@ def is_end_of_sleep(callback: object) -> bool:
     return callback is _END_OF_SLEEP
 
 
-def awaited_by(task: asyncio.Task[Any]) -> Future | None:
+def awaited_by(task: asyncio.Task[object]) -> Future | None:
     return cast("Future | None", cast("Any", task)._fut_waiter)
 
 
@@ -163,7 +163,7 @@ _ADAPTERS_MAX: Final = 4
 """How deeply nested adapters are searched."""
 
 
-def await_chain(awaitable: object) -> Iterator[CoroutineType[Any, Any, Any]]:
+def await_chain(awaitable: object) -> Iterator[CoroutineType[object, None, object]]:
     """A suspended coroutine, the one that it awaits, and so on."""
     while isinstance(awaitable, CoroutineType):
         yield awaitable

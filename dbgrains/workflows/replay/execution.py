@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 from msgspec.structs import replace
 
@@ -71,7 +71,7 @@ class Request:
     id: AttemptId | None = None
     """A step's first attempt gets its id with the decision."""
     uncounted_failures: int = 0
-    task: asyncio.Task[Any] | None = field(default_factory=asyncio.current_task)
+    task: asyncio.Task[object] | None = field(default_factory=asyncio.current_task)
     claims: tuple[Claim, ...] = field(default_factory=ENCLOSING.get)
     """The attempt runs only while these blocks of `workflow.limit` have their slots."""
     _ended: AttemptEnded | None = None
@@ -100,7 +100,7 @@ class Execution:
     exactly the attempts whose outcomes the journal lacks.
     """
 
-    def __init__(self, seed: str, body: Callable[[bytes], Coroutine[Any, Any, bytes | StartRequest]]) -> None:
+    def __init__(self, seed: str, body: Callable[[bytes], Coroutine[object, None, bytes | StartRequest]]) -> None:
         """`body` takes the encoded arguments, and returns the encoded result or the request for the next round."""
         self.loop = WorkflowLoop()
         self.verdicts = Verdicts()

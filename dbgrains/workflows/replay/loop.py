@@ -72,7 +72,7 @@ class WorkflowLoop(_EventLoop):
         self.tasks: dict[WorkflowTask, Context] = {}
         """The unfinished tasks, in order of creation."""
         self._numbers = itertools.count()
-        self.generators: deque[tuple[AsyncGenerator[object, Any], Context]] = deque()
+        self.generators: deque[tuple[AsyncGenerator[object, None], Context]] = deque()
         """The async generators that have started. Garbage collection must not close them: it differs in a replay."""
         self.is_stopped = False
         """Once it is set, no further callback runs."""
@@ -113,7 +113,7 @@ class WorkflowLoop(_EventLoop):
         finally:
             self._timer_kind = None
 
-    def spawn(self, work: Coroutine[Any, Any, Any], **options: Any) -> WorkflowTask:
+    def spawn(self, work: Coroutine[object, None, object], **options: Any) -> WorkflowTask:
         """Create a task, and hold it in `tasks` until it ends."""
         if options.get("context") is None:
             options["context"] = copy_context()
@@ -214,7 +214,9 @@ class WorkflowLoop(_EventLoop):
 
     # --- called by asyncio ----------------------------------------------------------------------------------
 
-    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> asyncio.Handle:
+    def call_soon(
+        self, callback: Callable[..., object], *args: object, context: Context | None = None
+    ) -> asyncio.Handle:
         if isinstance(callback, _PYTHON_CALLABLES):
             if (gather := cpython.gather_of(callback)) is not None:
                 callback, args = self.branches.report_end, (gather, callback, *args)
@@ -223,12 +225,12 @@ class WorkflowLoop(_EventLoop):
         return handle
 
     def call_later(
-        self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+        self, delay: float, callback: Callable[..., object], *args: object, context: Context | None = None
     ) -> asyncio.TimerHandle:
         return self.call_at(self.time() + delay, callback, *args, context=context)
 
     def call_at(
-        self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+        self, when: float, callback: Callable[..., object], *args: object, context: Context | None = None
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(when, self._watched(callback), args, self._as_asyncio, context)
         due_us = round(max(0, min(when * SECOND_US, NEVER_US)))  # `when` may be infinite
@@ -237,14 +239,14 @@ class WorkflowLoop(_EventLoop):
         self._timers.add(handle, due_us, kind)
         return handle
 
-    def create_task(self, coro: Coroutine[Any, Any, Any], **options: Any) -> WorkflowTask:
+    def create_task(self, coro: Coroutine[object, None, object], **options: Any) -> WorkflowTask:
         if cpython.is_called_by_as_completed():  # it starts coroutines in the order of their memory addresses
             coro.close()
             raise ConfigError("in a workflow, `as_completed` takes tasks: wrap each item in `asyncio.create_task`")
         options.pop("eager_start", None)
         return self.spawn(coro, **options)
 
-    def create_future(self) -> asyncio.Future[Any]:
+    def create_future(self) -> asyncio.Future[object]:
         if cpython.is_old_wait_for(caller := cpython.caller()):
             return Waiter(caller, self, current_task().shield())
         if (group := cpython.task_group_in(caller)) is not None:
@@ -260,11 +262,11 @@ class WorkflowLoop(_EventLoop):
     def is_closed(self) -> bool:
         return False
 
-    def call_exception_handler(self, context: dict[str, Any]) -> None:
+    def call_exception_handler(self, context: dict[str, object]) -> None:
         if isinstance(error := context.get("exception"), Exception):
             log.warning("a task of a workflow has failed, and was never awaited", **failure_fields(error))
 
-    def _hold_generator(self, generator: AsyncGenerator[object, Any]) -> None:
+    def _hold_generator(self, generator: AsyncGenerator[object, None]) -> None:
         self.generators.append((generator, copy_context()))
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:

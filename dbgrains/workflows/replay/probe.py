@@ -13,7 +13,7 @@ import platform
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import cache
-from typing import Any, Final
+from typing import Final
 
 from dbgrains.errors import ConfigError
 from dbgrains.util.failure_text import headline_of
@@ -22,7 +22,7 @@ from dbgrains.workflows.replay.cleanup import cleanup_depth
 from dbgrains.workflows.replay.loop import WorkflowLoop, call_outside_task
 from dbgrains.workflows.replay.task import current_task
 
-_Probe = Callable[[], Coroutine[Any, Any, bool]]
+_Probe = Callable[[], Coroutine[object, None, bool]]
 
 
 async def check_python() -> None:

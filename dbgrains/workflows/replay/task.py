@@ -45,7 +45,7 @@ class WorkflowTask(asyncio.Task[Any]):
     replay.
     """
 
-    def __init__(self, loop: WorkflowLoop, number: int, work: Coroutine[Any, Any, Any], **options: Any) -> None:
+    def __init__(self, loop: WorkflowLoop, number: int, work: Coroutine[object, None, object], **options: Any) -> None:
         self._workflow_loop = loop
         self._cancels_hidden_from_asyncio = 0
         """The calls of `cancel` that were not passed on to asyncio. `cancelling` counts them too."""

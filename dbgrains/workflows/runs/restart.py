@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 from msgspec.structs import replace
 
@@ -30,7 +30,7 @@ class Restart:
     args: tuple[object, ...]
     kwargs: dict[str, object]
 
-    def __await__(self) -> Generator[Any, None, NoReturn]:
+    def __await__(self) -> Generator[object, None, NoReturn]:
         return require_execution("workflow.restart").block_forever(NOT_RETURNED).__await__()
 
 

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -37,7 +37,7 @@ from dbgrains.workflows.runs.store import Change, StoredRun
 if TYPE_CHECKING:
     from dbgrains.api.grain import GrainCell
 
-F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Callable[..., object])
 
 WATCHERS_MAX: Final = 1000
 """The runs that one write notifies of an ending. Further ones back off and ask again."""

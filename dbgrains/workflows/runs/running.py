@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.actor.process import Headers
 from dbgrains.logger import get_logger
@@ -52,7 +52,9 @@ class RunningAttempts:
     attempt needs a *slot*. The job that has woken the run stays in flight too, and counts against its queue's limit.
     """
 
-    def __init__(self, cell: GrainCell, limits: WorkflowLimits, flush: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def __init__(
+        self, cell: GrainCell, limits: WorkflowLimits, flush: Callable[[], Coroutine[object, None, None]]
+    ) -> None:
         self._cell, self._limits, self._flush = cell, limits, flush
         self._slots: dict[AttemptId, StepSlot] = {}
         self._jobs: list[asyncio.Timeout] = []
@@ -159,7 +161,7 @@ class RunningAttempts:
             size += len(ended.payload)
         return Finished(taken, min(epochs, default=None), self.failing)
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, work: Coroutine[object, None, None]) -> None:
         """Run `work` outside the current turn, whose deadline and call chain must not apply to it."""
         self._cell.system.start_context.new().run(self.tasks.spawn, work, "dbgrains workflow")
 

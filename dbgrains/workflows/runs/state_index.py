@@ -17,7 +17,7 @@ missing. Later times sort first, so a loop that retries failed runs does not mee
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any, Final
+from typing import Final
 
 from dbgrains.interfaces.state_index import END_OF_VALUE
 from dbgrains.state.commit.value_in_memory import SavedIndex
@@ -44,7 +44,7 @@ def encode_time(time_us: int) -> bytes:
 
 
 class _Codec(IndexCodec):
-    def encode_part(self, value: Any) -> bytes:
+    def encode_part(self, value: object) -> bytes:
         return super().encode_part(value).replace(b":", CAUSE_MARK)
 
 

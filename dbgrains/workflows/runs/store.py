@@ -11,14 +11,16 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequenc
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar, cast
 
 import msgspec
 from msgspec.structs import replace
 
 from dbgrains.api.grain import Grain
+from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.lifecycle.due_ticks import deactivate_deleted
 from dbgrains.core.cluster.timeline import Epochs
+from dbgrains.core.grains.context import GrainBase
 from dbgrains.errors import StateFencedError, StorageCorruptError, StorageUnavailableError
 from dbgrains.interfaces.state_index import lacks
 from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, StoredValues
@@ -83,8 +85,9 @@ class StoredRun(Grain):
 class _RunLoader(DeclaredStateLoader):
     """Gives an activation its `RunStore`, instead of an object for each declared state."""
 
-    async def load(self, grain: Any) -> None:
-        session = new_session(grain.context, StoredRun)
+    async def load(self, grain: GrainBase) -> None:
+        assert isinstance(grain, StoredRun)
+        session = new_session(cast("GrainCell", grain.context), StoredRun)
         stored = await session.open()
         if stored.version and lacks(stored.index_versions, (indexes := indexes_of(StoredRun)).all_versions):
             cluster = grain.context.system.cluster

@@ -53,7 +53,13 @@ class FunctionStep:
     """
 
     def __init__(
-        self, context: WorkflowContext, name: str, call: partial[Any], *, policy: RetryPolicy, timeout_s: float | None
+        self,
+        context: WorkflowContext,
+        name: str,
+        call: partial[object],
+        *,
+        policy: RetryPolicy,
+        timeout_s: float | None,
     ) -> None:
         """Raises ConfigError if the step could never succeed."""
         self._context, self._call, self._policy = context, call, policy
@@ -164,11 +170,11 @@ class FunctionStep:
 class _Dependencies(AsyncExitStack):
     """The context managers of a factory. They are exited when the attempt ends."""
 
-    async def enter_in_own_task(self, manager: AbstractAsyncContextManager[Any]) -> Any:
+    async def enter_in_own_task(self, manager: AbstractAsyncContextManager[object]) -> object:
         return await self.enter_async_context(manager)  # each attempt already has its own task
 
 
-def _signature_of(name: str, call: partial[Any]) -> Signature:
+def _signature_of(name: str, call: partial[object]) -> Signature:
     """Describe a step's call, so that a replay can find it in the journal, which stores only hashes of the arguments.
 
     In `step("pay", charge, client, 25)`, only 25 is data that can be hashed. The `id`s of `charge` and `client` are
@@ -185,7 +191,7 @@ def _signature_of(name: str, call: partial[Any]) -> Signature:
     return Signature(name, "function", digest_of(payload), stable, tuple(opaque), _closure_digest(function))
 
 
-def _arguments_of(call: partial[Any]) -> list[object]:
+def _arguments_of(call: partial[object]) -> list[object]:
     return [*call.args, *(call.keywords[key] for key in sorted(call.keywords))]
 
 

@@ -76,23 +76,23 @@ class GrainActor:
     @property
     def has_pending_saves(self) -> bool:
         """True if the grain has called `save_later`, and the changes are not stored yet."""
-        grain = self._grain
-        for participant in () if grain is None else grain.__dbgrains_participants__:
-            if participant.has_pending_saves(grain):
-                return True
+        if (grain := self._grain) is not None:
+            for participant in grain.__dbgrains_participants__:
+                if participant.has_pending_saves(grain):
+                    return True
         return False
 
     def notify_deactivated(self) -> None:
         """Notify the components that take part in the grain's lifecycle, such as its declared state."""
-        grain = self._grain
-        for participant in () if grain is None else grain.__dbgrains_participants__:
-            participant.deactivated(grain)
+        if (grain := self._grain) is not None:
+            for participant in grain.__dbgrains_participants__:
+                participant.deactivated(grain)
 
     def dispose_participants(self) -> None:
         """Let those components free their memory, after the last of the grain's code has run."""
-        grain = self._grain
-        for participant in () if grain is None else grain.__dbgrains_participants__:
-            participant.dispose(grain)
+        if (grain := self._grain) is not None:
+            for participant in grain.__dbgrains_participants__:
+                participant.dispose(grain)
 
     def receive(self, context: TypedCell) -> Any:
         raise NotImplementedError

@@ -484,10 +484,10 @@ class WaitingGrainActor(GrainActor):
         await self._save_pending(is_last_chance=True)
 
     async def _save_pending(self, *, is_last_chance: bool) -> None:
-        grain = self._grain
-        for participant in () if grain is None else grain.__dbgrains_participants__:
-            if participant.has_pending_saves(grain):
-                await participant.save_pending(grain, is_last_chance=is_last_chance)
+        if (grain := self._grain) is not None:
+            for participant in grain.__dbgrains_participants__:
+                if participant.has_pending_saves(grain):
+                    await participant.save_pending(grain, is_last_chance=is_last_chance)
 
     async def _dispose(self, message: Stopped | Restarting) -> None:
         """Run `on_stopped`, and then close the resources that the grain's factory has opened."""
