@@ -24,10 +24,10 @@ FORBIDDEN_MODULES = {
 }
 SUSPECT = re.compile(rf"\b({'|'.join([*LAST_WORDS, *FORBIDDEN_MODULES])})\b")
 OWN_IMPORT = re.compile(r"^ *from ((?:benchmarks|dbgrains|tests)(?:\.\w+)+) import", re.MULTILINE)
-OLD_IMPORTS = {  # released packages run this module too, so it uses their paths
+OLD_IMPORTS = {  # released packages run these modules too, so they use their paths
     ("tests/simulation/workflows/offline_run.py", f"dbgrains.workflows.{module}")
     for module in ("context", "execution", "matching", "step")
-}
+} | {("tests/simulation/workflows/cancellation.py", "dbgrains.jobs.step_failure")}
 
 
 def test_imported_modules_exist():
