@@ -9,9 +9,10 @@ A store without activation records cannot tell whether the activation has really
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from dbgrains.actor.system import ActorSystem
     from dbgrains.model.identity import ClusterIdentity
 
 
@@ -21,5 +22,5 @@ class PastActivation:
 
     cluster_identity: ClusterIdentity
     token: int
-    system: Any
+    system: ActorSystem
     fence: None = None

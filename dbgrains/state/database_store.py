@@ -95,7 +95,7 @@ class DatabaseStateStore:
         sampling = capability(self._storage, SamplesGrains)
         return () if sampling is None else await sampling.sample_grains()
 
-    def keeps(self, reminders: Any) -> bool:
+    def keeps(self, reminders: object) -> bool:
         keeping = capability(self._storage, KeepsReminders)
         return keeping is not None and keeping.keeps(reminders)
 

@@ -29,13 +29,13 @@ I/O:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from dbgrains.lookups.db.lookup import DbIdentityLookup as DbIdentityLookup
 
 
-def __getattr__(name: str) -> Any:
+def __getattr__(name: str) -> type[DbIdentityLookup]:
     """Import `DbIdentityLookup` lazily: `lease` must be importable without the modules that do I/O."""
     if name == "DbIdentityLookup":
         from dbgrains.lookups.db.lookup import DbIdentityLookup

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 from dbgrains.config import check_count
 from dbgrains.errors import AlreadyStartedError, ClusterNotRunningError
@@ -125,7 +125,7 @@ class OwnerLookup:
         """Respond to such queries from other processes."""
         handover.serve(Find, self._on_find)
 
-    def _on_find(self, find: Any) -> Found:
+    def _on_find(self, find: Find) -> Found:
         placement = self._active_here(ClusterIdentity(find.kind, find.identity))
         if placement is None:
             return Found()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from dbgrains.core.activation.hosted_grain import grain_in
@@ -43,8 +43,8 @@ class CallCheck:
         self._grain, self._session, self._attribute = grain, session, attribute
         self._context = session.context
         self._record = CallRecord(session.context)
-        self._snapshots: dict[ValueInMemory[Any], bytes | None] = {}
-        self._outdated: list[tuple[ValueInMemory[Any], object, bytes | None]] = []
+        self._snapshots: dict[ValueInMemory[object], bytes | None] = {}
+        self._outdated: list[tuple[ValueInMemory[object], object, bytes | None]] = []
         """Objects that a hook has read and that a rollback has replaced since, with their snapshots."""
 
     def __enter__(self) -> None:
@@ -120,7 +120,7 @@ class CallCheck:
         self._report_states(mistakes.UNSAVED_VALUE, unsaved)
         self._report_states(mistakes.CACHED_OBJECT, cached)
 
-    def _is_used_concurrently(self, value: ValueInMemory[Any]) -> bool:
+    def _is_used_concurrently(self, value: ValueInMemory[object]) -> bool:
         """True if another call may have made the change: one that is still running, or one that is known to do so."""
         own = method_turn(self._context)
         if own is None and self._method is not None:  # the method cannot suspend
@@ -180,7 +180,7 @@ def check_deactivation(session: StateSession) -> None:
             )
 
 
-def _is_unsaved(value: ValueInMemory[Any]) -> bool:
+def _is_unsaved(value: ValueInMemory[object]) -> bool:
     """True if the value differs from what is stored, and no failed, running or pending write explains that."""
     session = value.session
     if session.state is not CLEAN or session.lock is not None or session.open_changes:
@@ -188,5 +188,5 @@ def _is_unsaved(value: ValueInMemory[Any]) -> bool:
     return not (value.needs_rollback or value.has_pending_save) and value.has_unsaved_changes
 
 
-def _has_used(turn: Turn, value: ValueInMemory[Any]) -> bool:
+def _has_used(turn: Turn, value: ValueInMemory[object]) -> bool:
     return value in (turn.extensions or ())

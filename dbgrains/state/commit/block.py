@@ -399,7 +399,7 @@ class Block:
                 await self._sql.roll_back()
             raise
 
-    def _failed(self, error: BaseException, saves: list[ValueSave[Any]]) -> None:
+    def _failed(self, error: BaseException, saves: list[ValueSave[object]]) -> None:
         """Handle a failure of the block's body or of its commit."""
         for receipt in self._nested_receipts:
             receipt.failed(error)

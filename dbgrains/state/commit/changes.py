@@ -209,8 +209,8 @@ class Changes:
         """
         # Case 1: save 2 is among these changes, but was merged before save 1. Saves are numbered in the order in which
         # they started, and a mutation is included in every save with a higher number.
-        newest: dict[str, ValueSave[Any]] = {}
-        kept: list[ValueSave[Any]] = []
+        newest: dict[str, ValueSave[object]] = {}
+        kept: list[ValueSave[object]] = []
         for save in self.saves:
             merged_before = newest.get(save.of.storage_key)
             if merged_before is None or not save.is_included_in(merged_before.number):

@@ -12,7 +12,7 @@ So `ValueInMemory` always holds what the code outside the transaction may see.
 
 from __future__ import annotations
 
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.sharing import shares_objects
@@ -141,7 +141,7 @@ class Draft(Generic[T]):
             if save not in self._included_saves and save is not self._commit_save:
                 save.is_conflicting = True
 
-    def _waiting_saves(self) -> list[ValueSave[Any]]:
+    def _waiting_saves(self) -> list[ValueSave[object]]:
         memory = self._memory
         return [save for changes in memory.session.open_changes or () for save in changes.saves if save.of is memory]
 

@@ -7,7 +7,7 @@ docs/design/transactions.md lists the races.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Final, TypeVar
 
 from dbgrains.core.activation.turns.effects import record_effect
 from dbgrains.core.activation.turns.turn import responsible_turns
@@ -19,8 +19,10 @@ from dbgrains.state.commit.value_save import SaveKind, ValidForm
 CHECKED_BYTES_MAX: Final = 2_000
 """Up to this size, each `save_later` validates the value. A larger one is validated once per write, to save CPU."""
 
+T = TypeVar("T")
 
-def request_save(value: ValueInMemory[Any]) -> None:
+
+def request_save(value: ValueInMemory[T]) -> None:
     """Record a `save_later`. Raises if its change could not be stored, and then undoes that change."""
     session, history = value.session, value.history
     value.prepare_save_in_place()
@@ -41,7 +43,7 @@ def request_save(value: ValueInMemory[Any]) -> None:
     session.context.hosted.states_saved_later.add(value.storage_key)
 
 
-def _conflict_of(value: ValueInMemory[Any]) -> DbgrainsError | None:
+def _conflict_of(value: ValueInMemory[T]) -> DbgrainsError | None:
     """The error for a `save_later` if a write that is already sent may replace the value's object."""
     session = value.session
     if (doubt := session.in_doubt) is not None and doubt.was_sent and doubt.changes.will_replace(value):
@@ -59,7 +61,7 @@ def _conflict_of(value: ValueInMemory[Any]) -> DbgrainsError | None:
     return None
 
 
-def pending_changes(values: Iterable[ValueInMemory[Any]], *, is_final: bool) -> Changes | None:
+def pending_changes(values: Iterable[ValueInMemory[object]], *, is_final: bool) -> Changes | None:
     """Encode the pending values that need a write, or return None. The caller holds the write lock.
 
     Unless `is_final`, they stay pending, because a running method may not have finished changing them.
@@ -84,7 +86,7 @@ def pending_changes(values: Iterable[ValueInMemory[Any]], *, is_final: bool) -> 
     return merged
 
 
-def _validate(value: ValueInMemory[Any], *, is_final: bool) -> ValidForm:
+def _validate(value: ValueInMemory[object], *, is_final: bool) -> ValidForm:
     """Update and return the last valid form. If `is_final`, an invalid value returns to it, so retries can succeed."""
     valid = value.last_valid
     assert valid is not None

@@ -163,7 +163,7 @@ class ValueInMemory(Generic[T]):
         self._has_unknown_fields = False if payload is None else None
         self.history.last_failed = 0
 
-    def roll_back(self, waiting: Iterable[ValueSave[Any]] = ()) -> None:
+    def roll_back(self, waiting: Iterable[ValueSave[object]] = ()) -> None:
         """Discard the mutations of the latest save, if it has failed.
 
         `waiting` are the grain's saves that are not written yet. They may still succeed, so their mutations stay. If []
@@ -180,7 +180,7 @@ class ValueInMemory(Generic[T]):
         if preserved:
             self._restore_mutations_of(preserved)
 
-    def _restore_mutations_of(self, saves: list[ValueSave[Any]]) -> None:
+    def _restore_mutations_of(self, saves: list[ValueSave[object]]) -> None:
         """After a rollback, put the mutations of these unwritten saves back into `current`."""
         history = self.history
         newest = max(saves, key=lambda save: save.number)  # its bytes include the mutations of the others
@@ -190,7 +190,7 @@ class ValueInMemory(Generic[T]):
         for save in saves:  # the new object has their mutations, so they must not treat it as a replacement
             save.replacements_at_start = history.replacements
 
-    def _shows_unwritten_mutations_of(self, save: ValueSave[Any]) -> bool:
+    def _shows_unwritten_mutations_of(self, save: ValueSave[object]) -> bool:
         is_of_current_object = save.of is self and save.is_in_place and not save.is_replaced
         return is_of_current_object and save.number > self.history.last_applied
 
@@ -542,12 +542,12 @@ class ValueInMemory(Generic[T]):
             return True
 
 
-def values_used(session: StateSession) -> dict[ValueInMemory[Any], object]:
+def values_used(session: StateSession) -> dict[ValueInMemory[object], object]:
     """The state values that the running code may have read or assigned, each with the object that it got last.
 
     A transaction needs these, because its body can mutate such an object without reading `.value` again.
     """
-    used: dict[ValueInMemory[Any], object] = {}
+    used: dict[ValueInMemory[object], object] = {}
     turn = CURRENT_TURN.get()
     if turn is not None and turn.is_method and turn.cell is session.context:  # a method of this grain, or its task
         if turn.extensions:

@@ -99,7 +99,7 @@ class InDoubt:
         keys = [key for key in self.changes.values if key not in self.changes.included and not is_metadata(key)]
         return len(keys) == 1 and not (self.write.maps or self.write.reminders or self.has_sql)
 
-    def supersede(self, value: ValueInMemory[Any]) -> None:
+    def supersede(self, value: ValueInMemory[T]) -> None:
         """Keep the value's object even if this write was applied. Its caller got an error, so a later change wins."""
         for position, save in enumerate(self.changes.saves):
             if save.of is value:

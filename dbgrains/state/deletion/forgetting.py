@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 
@@ -46,10 +46,11 @@ if TYPE_CHECKING:
     from dbgrains.state.commit.block import Block
 
 
-async def forget(grain: Any) -> None:
+async def forget(grain: GrainBase) -> None:
     """Delete an active grain: see `Grain.forget`."""
-    session = session_of(grain) or await _open_session(grain.context, type(grain))
-    await _Deletion(grain.context, type(grain), grain).run(session)
+    context = cast("GrainCell", grain.context)
+    session = session_of(grain) or await _open_session(context, type(grain))
+    await _Deletion(context, type(grain), grain).run(session)
 
 
 async def forget_inactive(context: GrainCell, cls: type | None, headers: Headers | None, *, if_unused: bool) -> None:

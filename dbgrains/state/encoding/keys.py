@@ -58,7 +58,7 @@ def _as(cls: Callable[[Any], Any], decode: Callable[[bytes], Any]) -> Callable[[
     return lambda data: cls(decode(data))
 
 
-def _class_of(annotation: Any) -> Any:
+def _class_of(annotation: object) -> Any:
     cls = meaning(annotation)
     return meaning(typing.get_args(cls)[0]) if typing.get_origin(cls) is typing.Annotated else cls
 
@@ -68,7 +68,7 @@ class KeyCodec:
 
     __slots__ = ("_cls", "_decode", "_encode", "_what")
 
-    def __init__(self, what: str, annotation: Any) -> None:
+    def __init__(self, what: str, annotation: object) -> None:
         cls = annotation if type(annotation) is type else _class_of(annotation)
         base = cls
         if cls not in _FORMS and isinstance(cls, type) and cls is not bool:
@@ -82,7 +82,7 @@ class KeyCodec:
         self._encode, decode = _FORMS[base]
         self._decode = decode if cls is base else _as(cls, decode)
 
-    def encode(self, key: Any, context: FencedContext | None = None) -> bytes:
+    def encode(self, key: object, context: FencedContext | None = None) -> bytes:
         """Raises TypeError for a key of the wrong type, and ValueError for one that cannot be stored.
 
         These errors name the grain of `context`.

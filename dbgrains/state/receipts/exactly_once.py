@@ -6,9 +6,9 @@ receipt with the method's changes.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import wraps
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from dbgrains.actor.scheduler.load import yield_to_other_writes
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
@@ -22,10 +22,11 @@ from dbgrains.state.receipts.receipt import Receipt
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.turns.turn import Turn
+    from dbgrains.core.grains.context import GrainBase
     from dbgrains.state.commit.block import Block
 
 
-def in_block(function: Callable[..., Any], block_type: type[Block]) -> Any:
+def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]) -> Callable[..., Awaitable[object]]:
     """Implement the decorators `@transaction` and `@atomic`: run the method `function` in a block of `block_type`.
 
     If the call may be delivered twice, the block also commits a *receipt*: a record that this call was applied. A
@@ -33,7 +34,7 @@ def in_block(function: Callable[..., Any], block_type: type[Block]) -> Any:
     """
 
     @wraps(function)
-    async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
+    async def method(self: GrainBase, *args: object, **kwargs: object) -> object:
         block = block_type(self)
         receipt = _receipt_for(block, self, method, (args, kwargs))
         try:
@@ -70,7 +71,7 @@ def in_block(function: Callable[..., Any], block_type: type[Block]) -> Any:
     return method
 
 
-def _receipt_for(block: Block, grain: object, method: Callable[..., Any], arguments: object) -> Receipt | None:
+def _receipt_for(block: Block, grain: object, method: Callable[..., object], arguments: object) -> Receipt | None:
     """Choose how to recognize a duplicate of this call: by its topic message, job or reminder, or idempotency key.
 
     None if the call has none of these. Also None if `method` is only a helper of the method that was called: a receipt

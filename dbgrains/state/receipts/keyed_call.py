@@ -86,7 +86,7 @@ class KeyReceipt(Receipt):
         self._key = f"{'on_receive' if method is None else method.name} {key}"
 
     @classmethod
-    def of(cls, session: StateSession, turn: Turn, grain: object, function: Callable[..., Any]) -> KeyReceipt | None:
+    def of(cls, session: StateSession, turn: Turn, grain: object, function: Callable[..., object]) -> KeyReceipt | None:
         """None unless `turn` is a keyed call of the transaction `function`, and its key can be stored."""
         if IDEMPOTENCY_HEADER not in (turn.headers or ()) or turn.deferred_reply is not None:
             return None

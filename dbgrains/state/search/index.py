@@ -110,7 +110,7 @@ class IndexCodec:
 
     __slots__ = ("_cls", "_encode", "_enum", "_what")
 
-    def __init__(self, what: str, annotation: Any) -> None:
+    def __init__(self, what: str, annotation: object) -> None:
         self._what = what
         cls = _class_in(annotation)
         self._enum = cls if isinstance(cls, type) and issubclass(cls, Enum) else None
@@ -134,7 +134,7 @@ class IndexCodec:
     def is_text(self) -> bool:
         return self._cls is str
 
-    def encode(self, value: Any) -> bytes | None:
+    def encode(self, value: object) -> bytes | None:
         """Encode a value, with zero bytes escaped. Returns None for None and NaN, which are not indexed.
 
         Raises TypeError for a value of the wrong type, and ValueError for one that is too long.
@@ -158,7 +158,7 @@ class IndexCodec:
             why = error if example is None else f"expected a {self.form}, such as {example}"
             raise TypeError(f"{self._what}: got {text!r:.80}: {why}") from None
 
-    def encode_part(self, value: Any) -> bytes:
+    def encode_part(self, value: object) -> bytes:
         if self._enum is not None:
             try:
                 value = self._enum(value).value
@@ -181,7 +181,7 @@ def _form_of(cls: type) -> type | None:
     return cls if cls in _FORMS else next((known for known in _FORMS if issubclass(cls, known)), None)
 
 
-def _class_in(annotation: Any) -> Any:
+def _class_in(annotation: object) -> Any:
     """The only class of an annotation, apart from None."""
     found = meaning(annotation)
     match typing.get_origin(found):
@@ -233,7 +233,7 @@ class Condition:
         return f"<{self.text}>"
 
 
-def compared(state: State[Any], operator: str, value: Any) -> Condition:
+def compared(state: State[Any], operator: str, value: object) -> Condition:
     """The condition `state operator value`. Raises TypeError if no index supports it."""
     text = f"{state._what} {operator} {value!r:.80}"
     if state._index is None:

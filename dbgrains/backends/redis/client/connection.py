@@ -102,7 +102,7 @@ class _DialedConnection(Connection):
     _socket: socket.socket | None = None
     """None until the first connection is made."""
 
-    def pack_command(self, *args: Any) -> list[bytes]:
+    def pack_command(self, *args: object) -> list[bytes]:
         return pack(args)
 
     async def _connect(self) -> None:

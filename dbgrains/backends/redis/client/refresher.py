@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Final
+from typing import Final
 
 from dbgrains.logger import get_logger
 from dbgrains.util.failure_text import failure_fields
@@ -61,7 +61,7 @@ class Refresher:
         """Refresh now, because a command failed and the topology may have changed."""
         self._periodic.run_soon()
 
-    def spawn(self, work: Coroutine[Any, Any, None], *, name: str) -> None:
+    def spawn(self, work: Coroutine[object, object, None], *, name: str) -> None:
         """Run a task until it finishes or the refresher is stopped."""
         self._tasks.spawn(work, name)
 

@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from inspect import signature
-from typing import Any, Final
+from typing import Final
 from urllib.parse import parse_qsl
 
 from redis.asyncio import Redis
@@ -63,7 +63,7 @@ class RedisTls:
     verify: bool = True
     """False accepts any certificate, so the server is not authenticated. A warning is logged."""
 
-    extra_options: tuple[tuple[str, Any], ...] = field(default=(), repr=False)
+    extra_options: tuple[tuple[str, object], ...] = field(default=(), repr=False)
     """Other `ssl_*` arguments of redis-py, as pairs of name and value."""
 
 
@@ -114,7 +114,7 @@ def tls_of(scheme: str, options: Mapping[str, str], given: RedisTls | None) -> R
     )
 
 
-def _passed_on(name: str, value: str) -> Any:
+def _passed_on(name: str, value: str) -> object:
     if name not in signature(Redis.__init__).parameters:
         raise ConfigError(f"redis url: got {name}; expected a redis-py whose asyncio client has it: upgrade redis")
     if name != "ssl_min_version":
