@@ -33,6 +33,7 @@ _RELEASED_NAMES: Final = {
     "dbgrains.api.defaults": "dbgrains.defaults",
     "dbgrains.backends.discovery.kv_list": "dbgrains.backends.discovery.kv_provider",
     "dbgrains.backends.discovery.kv_session": "dbgrains.backends.discovery.kv_provider",
+    "dbgrains.backends.redis.client.command_queue": "dbgrains.backends.redis.client.client",
     "dbgrains.core.activation.activator": "dbgrains.activation.hosted_kind",
     "dbgrains.core.activation.lifecycle.pacing": "dbgrains.activation.lifecycle.activate",
     "dbgrains.core.grains.ignored_decorators": "dbgrains.grains.decorators",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.messages import Stopping
 from dbgrains.errors import StateFencedError, StorageUnavailableError
-from dbgrains.state.commit.writer import Ended
+from dbgrains.state.commit.writer_state import Ended
 from dbgrains.state.save_slots import RETRY_S
 from dbgrains.state.write_behind import WriteBehind, try_pending_saves
 

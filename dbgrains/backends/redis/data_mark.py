@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dbgrains.backends.redis.client.client import as_text
 from dbgrains.backends.redis.client.scan import scan
-from dbgrains.backends.redis.identity import RedisIdentityStorage, layout_key
+from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.backends.redis.identity_keys import layout_key
 
 
 class DataMark:

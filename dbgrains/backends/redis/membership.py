@@ -36,7 +36,8 @@ import msgspec
 
 from dbgrains.backends.discovery.kv_rules import UNREAD_TTLS, MemberData, Standing, describe, standing, used_twice
 from dbgrains.backends.discovery.refresh_loop import RefreshLoop, log_fields
-from dbgrains.backends.redis.client.client import ClientFactory, ScriptClient
+from dbgrains.backends.redis.client.client import ScriptClient
+from dbgrains.backends.redis.client.command_queue import ClientFactory
 from dbgrains.backends.redis.client.opening import RedisAccess
 from dbgrains.backends.redis.client.script import packaged_scripts
 from dbgrains.backends.redis.client.url import (

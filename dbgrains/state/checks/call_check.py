@@ -21,7 +21,7 @@ from dbgrains.state.checks.call_record import CALL_RECORD, CallRecord
 from dbgrains.state.checks.mutation_watch import Entry
 from dbgrains.state.commit.sharing import ids_within, shares_objects
 from dbgrains.state.commit.value_in_memory import NO_OBJECT, ValueInMemory, is_mutable
-from dbgrains.state.commit.writer import CLEAN
+from dbgrains.state.commit.writer_state import CLEAN
 from dbgrains.state.session import StateSession
 
 VALUE_BYTES_MAX: Final = 256_000

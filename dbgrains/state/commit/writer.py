@@ -3,11 +3,7 @@
 Start with `StateWriter.write`. docs/design/transactions.md explains the protocol, and the races that it prevents.
 
 A write that gets no reply is *in doubt*. The writer *settles* it with a *barrier*: an empty write that expects the same
-version, so that only one of the two can succeed.
-
-    Clean ---- no reply ----> InDoubt ---- barrier sent ----> Settling ---- barrier's reply ----> Clean
-                                 `-------- reply to an identical retry ------------------------> Clean
-    any state ---- fenced, conflict, or grain deleted ----> Ended
+version, so that only one of the two can succeed. `writer_state` has the resulting states.
 
 If the write in doubt was applied, code that ran in the meantime may have acted on the old state. `lost_reply_guard`
 rejects the saves of that code. `sql_transaction` has the writes that include the application's own SQL.
@@ -18,10 +14,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from dataclasses import dataclass, replace
-from enum import Enum, auto
+from dataclasses import replace
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeAlias, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, TypeVar, cast
 
 from dbgrains.actor.propagation import around_step
 from dbgrains.actor.scheduler.load import yield_to_other_writes
@@ -47,13 +42,15 @@ from dbgrains.interfaces.state_store import (
     Write,
 )
 from dbgrains.logger import get_logger
+from dbgrains.renamed import moved_to_sibling
 from dbgrains.state.commit import write_lock
-from dbgrains.state.commit.changes import Changes, is_metadata, is_retry_of
+from dbgrains.state.commit.changes import Changes, is_retry_of
 from dbgrains.state.commit.held_calls import PendingCommit, Replacement
 from dbgrains.state.commit.lost_reply_guard import LostReplyGuard
 from dbgrains.state.commit.pending_saves import pending_changes
 from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind
+from dbgrains.state.commit.writer_state import CLEAN, Ended, InDoubt, Settlement, Settling, WriterState
 from dbgrains.util.full_database import is_database_full
 
 if TYPE_CHECKING:
@@ -66,84 +63,6 @@ _NO_DEFAULTS: Final[Mapping[str, bytes]] = MappingProxyType({})
 T = TypeVar("T")
 
 log = get_logger(__name__)
-
-
-class Clean:
-    """The outcome of every write is known."""
-
-
-@dataclass(frozen=True, slots=True)
-class InDoubt:
-    """The last write got no reply."""
-
-    write: Write
-    changes: Changes
-    turn: Turn | None
-    """The turn that made the changes. None if they stay in memory, so that any later turn can retry the write."""
-    replacements: list[int]
-    """`SaveHistory.replacements` of each saved value when the write failed."""
-    has_sql: bool
-    """True if the application's own SQL was part of the commit. No later write is then an identical retry."""
-    was_sent: bool
-    """False if it is known not to have left this process."""
-
-    @property
-    def own_write(self) -> Write:
-        """The write without the pending values that it has included. They do not depend on its outcome."""
-        values = {key: payload for key, payload in self.write.values.items() if key not in self.changes.included}
-        return replace(self.write, values=values)
-
-    @property
-    def has_one_change(self) -> bool:
-        """True if it only saves one value, so that overwriting that value is as if it had never been applied."""
-        keys = [key for key in self.changes.values if key not in self.changes.included and not is_metadata(key)]
-        return len(keys) == 1 and not (self.write.maps or self.write.reminders or self.has_sql)
-
-    def supersede(self, value: ValueInMemory[T]) -> None:
-        """Keep the value's object even if this write was applied. Its caller got an error, so a later change wins."""
-        for position, save in enumerate(self.changes.saves):
-            if save.of is value:
-                save.kind, save.is_rolled_back = SaveKind.MUTATION, False
-                self.replacements[position] = save.replacements_at_start = value.history.replacements
-
-    @property
-    def may_have_stale_reads(self) -> bool:
-        """True if later turns may have read the state from before this write."""
-        saves = self.changes.saves
-        has_turn_ended = self.turn is not None and self.turn.is_over
-        if self.write.maps and has_turn_ended:  # reads of maps and lists are not tracked, so assume one
-            return True
-        # A value shows the old state once it was rolled back: by its transaction, or by replacing its object.
-        was_replaced = self.replacements != [save.of.history.replacements for save in saves]
-        return was_replaced or any(save.is_rolled_back for save in saves)
-
-
-@dataclass(frozen=True, slots=True)
-class Settling:
-    """A barrier was sent for the write in doubt. Until a reply arrives, the same barrier is resent."""
-
-    in_doubt: InDoubt
-    barrier: Write
-
-
-@dataclass(frozen=True, slots=True)
-class Ended:
-    """The activation can never write again."""
-
-    error: StateError
-
-
-WriterState: TypeAlias = Clean | InDoubt | Settling | Ended
-
-CLEAN: Final = Clean()
-
-
-class Settlement(Enum):
-    """What settling has found out about the write in doubt."""
-
-    NOTHING_APPLIED = auto()
-    """No write was in doubt, or the barrier has ruled it out."""
-    APPLIED = auto()
 
 
 class StateWriter:
@@ -186,6 +105,11 @@ class StateWriter:
     def what(self) -> str:
         """The grain's name, for error messages."""
         return str(self.context.cluster_identity)
+
+    @property
+    def writes_overlap(self) -> bool:
+        """True if this member's latest write began while another one was in flight."""
+        return self.context._system._load.writes_overlap
 
     @property
     def guard(self) -> LostReplyGuard:
@@ -674,3 +598,7 @@ class StateWriter:
         if self.reminders_in_doubt:
             async with write_lock.holding(self):
                 await self.settle()
+
+
+if not TYPE_CHECKING:
+    __getattr__ = moved_to_sibling(__name__, Clean="writer_state")

@@ -30,7 +30,7 @@ from dbgrains.reminders.rules import Plan
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.reminders.store import Place, ReminderStore, StoredReminder
 from dbgrains.state.commit.changes import Changes, stores_job
-from dbgrains.state.commit.writer import Ended
+from dbgrains.state.commit.writer_state import Ended
 from dbgrains.state.declaration import declarations_of, new_session
 from dbgrains.state.deletion.expiry import confirm_expiry, postpone_expiry
 from dbgrains.state.deletion.interrupted_jobs import find_interrupted_jobs

@@ -40,7 +40,7 @@ def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]
         try:
             async with block:
                 # Yielding saves CPU time on a busy member. An `atomic` block has no lock, so it could be overtaken.
-                if block.is_isolated and block._session.context._system._load.writes_overlap:
+                if block.is_isolated and block._session.writes_overlap:
                     await yield_to_other_writes()
                 if receipt is None or block._deadlock or not receipt.is_current:  # there is nothing to deduplicate
                     return await function(self, *args, **kwargs)

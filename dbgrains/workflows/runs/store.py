@@ -31,7 +31,7 @@ from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.serialization.stored import decode_stored
 from dbgrains.state.commit.changes import Changes
-from dbgrains.state.commit.writer import Ended
+from dbgrains.state.commit.writer_state import Ended
 from dbgrains.state.declaration import DeclaredStateLoader, indexes_of, new_session
 from dbgrains.state.map import SavedMap, StateMap
 from dbgrains.state.session import SESSION, StateSession

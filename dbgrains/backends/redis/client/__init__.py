@@ -1,7 +1,7 @@
 """A Redis client that runs scripts with deadlines and follows the current primary. It is unaware of leases and members.
 
 opening      creates the client for a URL and checks each server; start here
-client       command queues and pipelining for one server
+client       the client for one server, which sends pipelines through `command_queue`
 script       loads the Lua scripts
 sentinel     follows the primary that Sentinels report
 cluster      routes by slot in a Redis Cluster

@@ -21,7 +21,8 @@ from typing import Any, Final, TypeAlias
 from redis import exceptions as redis_errors
 from redis.crc import key_slot
 
-from dbgrains.backends.redis.client.client import START_ATTEMPTS, Check, Command, RedisClient, as_text, own_reply
+from dbgrains.backends.redis.client.client import START_ATTEMPTS, Check, RedisClient, as_text
+from dbgrains.backends.redis.client.command_queue import Command, own_reply
 from dbgrains.backends.redis.client.refresher import AGREED_FOR_S, Refresher
 from dbgrains.backends.redis.client.script import Script, ignoring_last_key, with_marker
 from dbgrains.backends.redis.client.url import ClusterNodes

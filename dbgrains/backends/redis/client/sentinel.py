@@ -15,15 +15,8 @@ from typing import Any, Final
 from redis import exceptions as redis_errors
 from redis.asyncio import Redis
 
-from dbgrains.backends.redis.client.client import (
-    START_ATTEMPTS,
-    Check,
-    Command,
-    CommandQueue,
-    RedisClient,
-    as_text,
-    own_reply,
-)
+from dbgrains.backends.redis.client.client import START_ATTEMPTS, Check, RedisClient, as_text
+from dbgrains.backends.redis.client.command_queue import Command, CommandQueue, own_reply
 from dbgrains.backends.redis.client.connection import connection_to
 from dbgrains.backends.redis.client.errors import FAILURES
 from dbgrains.backends.redis.client.refresher import AGREED_FOR_S, Refresher

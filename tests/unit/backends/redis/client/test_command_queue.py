@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from redis import exceptions as redis_errors
 
-from dbgrains.backends.redis.client.client import Command, CommandQueue
+from dbgrains.backends.redis.client.command_queue import Command, CommandQueue
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.testing import virtual_clock
 from tests.support.waiting import until

@@ -14,7 +14,7 @@ from redis import VERSION
 from redis.asyncio.connection import Connection
 from redis.exceptions import DataError, TimeoutError
 
-from dbgrains.backends.redis.client.client import Command, CommandQueue
+from dbgrains.backends.redis.client.command_queue import Command, CommandQueue
 from dbgrains.backends.redis.client.connection import connection_to, silence_s
 from dbgrains.backends.redis.client.url import RedisTarget
 
