@@ -96,10 +96,11 @@ def capability(backend: object, protocol: Callable[..., T], *, if_has: Callable[
     With `if_has`, only that method of the protocol is required. The answer is cached like a field of `Capabilities`.
     Compare it with None, because a backend may be falsy. `protocol` is a class, but mypy rejects it for `type[T]`.
     """
-    known, key = capabilities_of(backend)._implements, if_has or protocol
+    record = capabilities_of(backend)
+    known, key = record._implements, if_has or protocol
     if key not in known:
         names = _members_of(protocol) if if_has is None else [if_has.__name__]
-        known[key] = all(getattr(backend, name, None) is not None for name in names)
+        known[key] = all(record._read(name, None) is not None for name in names)
     return cast("T", backend) if known[key] else None
 
 
