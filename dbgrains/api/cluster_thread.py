@@ -143,7 +143,7 @@ class ClusterThread:
             self._ended.wait()  # an interrupted `join` marks the thread as finished, so a retry would not wait
             self._thread.join()
 
-    def run(self, work: Coroutine[Any, Any, T], *, has_begun: bool = False) -> T:
+    def run(self, work: Coroutine[object, None, T], *, has_begun: bool = False) -> T:
         """Run a coroutine and block until it finishes. Pass `has_begun` if it continues a partly executed call."""
         try:
             self._check_thread()
@@ -180,7 +180,7 @@ class ClusterThread:
         finally:
             is_waiting = False
 
-    def run_later(self, work: Coroutine[Any, Any, Any]) -> None:
+    def run_later(self, work: Coroutine[object, None, object]) -> None:
         """Schedule a coroutine without waiting, or drop it if the event loop has stopped. Safe in any thread."""
         if self.process_id != os.getpid() or not self._start(ThreadCall(work, self._loop)):
             work.close()
@@ -215,7 +215,7 @@ class ClusterThread:
         error.outcome = outcome
         return error
 
-    async def run_and_publish(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run_and_publish(self, work: Coroutine[object, None, T]) -> T:
         """Await `work`, then flush the topic producers, because the process may exit right afterwards."""
         try:
             return await work
@@ -289,5 +289,5 @@ class ClusterThread:
                 self._at_exit.cancel()
 
 
-async def _reached(event: Awaitable[Any]) -> None:
+async def _reached(event: Awaitable[object]) -> None:
     await event

@@ -217,7 +217,7 @@ def _exit_code_for(reason: StopReason | None) -> int:
             return EXIT_STOPPED
 
 
-async def _join_unless_stopped(cluster: Cluster, signalled: asyncio.Task[Any]) -> bool:
+async def _join_unless_stopped(cluster: Cluster, signalled: asyncio.Task[object]) -> bool:
     """Join the cluster. Return False if a signal or an operator requests shutdown first."""
     starting = new_task(cluster.start_member())
     try:

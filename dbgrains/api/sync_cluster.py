@@ -316,12 +316,12 @@ class SyncGrain(GrainReference, Generic[G]):
             return SyncWorkflow(self._cluster, lambda cluster: getattr(self._reference(cluster), name))
         return self._method(name)
 
-    def _method(self, name: str) -> Callable[..., Any]:
+    def _method(self, name: str) -> Callable[..., object]:
         if name not in self._contract.methods:
             raise AttributeError(f"{self._contract.owner} has no method {name!r}", name=name, obj=self)
         return partial(self._call, name)
 
-    def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    def _call(self, name: str, /, *args: object, **kwargs: object) -> object:
         thread = self._cluster._started()
         headers = headers_of_blocking_call()
         result = thread.run_with(lambda cluster: getattr(self._reference(cluster, headers), name)(*args, **kwargs))
@@ -342,7 +342,7 @@ class SyncGrain(GrainReference, Generic[G]):
         return f"SyncGrain({self._identity})"
 
 
-def _unchanged(value: Any) -> Any:
+def _unchanged(value: object) -> object:
     return value
 
 
@@ -350,13 +350,13 @@ async def _close(stream: Any) -> None:
     await stream.aclose()
 
 
-class _Items(Iterator[Any]):
+class _Items(Iterator[object]):
     """A blocking iterator over a stream.
 
     After a failure, every later `next` raises too. Items may be missing, so a failure must not look like the end.
     """
 
-    def __init__(self, thread: ClusterThread, stream: AsyncIterator[Any], read: Callable[[Any], Any]) -> None:
+    def __init__(self, thread: ClusterThread, stream: AsyncIterator[object], read: Callable[[object], object]) -> None:
         self._thread = thread
         self._stream: Any = stream
         self._read = read
@@ -364,7 +364,7 @@ class _Items(Iterator[Any]):
         self._has_begun = False
         self._is_over = False
 
-    def __next__(self) -> Any:
+    def __next__(self) -> object:
         if self._error is not None:
             raise StreamLostError("the items can't be read any more: an earlier attempt has failed") from self._error
         if self._is_over:
@@ -382,7 +382,7 @@ class _Items(Iterator[Any]):
         self._is_over = True
         raise StopIteration
 
-    async def _next_item(self) -> tuple[Any, ...]:
+    async def _next_item(self) -> tuple[object, ...]:
         """The next item in a tuple, because it may be None. The tuple is empty at the end of the stream."""
         async for item in self._stream:
             return (item,)

@@ -31,19 +31,21 @@ class SyncJobs(Generic[R]):
     def __init__(self, cluster: _BlockingCluster, outbox_of: Callable[[Cluster], Outbox | OutboxWithOptions]) -> None:
         self._cluster, self._outbox_of = cluster, outbox_of
 
-    def call(self, method: Callable[..., object], /, *args: Any, **kwargs: Any) -> R:
+    def call(self, method: Callable[..., object], /, *args: object, **kwargs: object) -> R:
         """See `Outbox.call`."""
         return self._store(method, lambda outbox, bound: outbox.call(bound, *args, **kwargs))
 
-    def call_later(self, delay: float | timedelta, method: Callable[..., object], /, *args: Any, **kwargs: Any) -> R:
+    def call_later(
+        self, delay: float | timedelta, method: Callable[..., object], /, *args: object, **kwargs: object
+    ) -> R:
         """See `Outbox.call_later`."""
         return self._store(method, lambda outbox, bound: outbox.call_later(delay, bound, *args, **kwargs))
 
-    def call_at(self, moment: datetime, method: Callable[..., object], /, *args: Any, **kwargs: Any) -> R:
+    def call_at(self, moment: datetime, method: Callable[..., object], /, *args: object, **kwargs: object) -> R:
         """See `Outbox.call_at`."""
         return self._store(method, lambda outbox, bound: outbox.call_at(moment, bound, *args, **kwargs))
 
-    def sql(self, method: Callable[..., object], /, *args: Any, **kwargs: Any) -> str:
+    def sql(self, method: Callable[..., object], /, *args: object, **kwargs: object) -> str:
         """See `Outbox.sql`. Like any call, it starts the cluster."""
 
         async def statement(cluster: Cluster) -> str:

@@ -23,7 +23,7 @@ from dbgrains.state.commit.value_in_memory import ValueInMemory, ValueSave, valu
 from dbgrains.state.receipts.exactly_once import in_block
 from dbgrains.state.receipts.message_dedup import MessageReceipt
 
-F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Callable[..., object])
 
 
 class AtomicBlock(Block):

@@ -79,7 +79,7 @@ def page(cluster: Cluster) -> bytes:
 
 
 class _QuietHandler(WSGIRequestHandler):
-    def log_message(self, format: str, *args: Any) -> None:
+    def log_message(self, format: str, *args: object) -> None:
         """Do not print each scrape."""
 
 

@@ -164,7 +164,7 @@ class RequestContext:
 
         def request_with_values(
             identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
-        ) -> Any:
+        ) -> object:
             if propagated := _CURRENT.get().headers:
                 # Existing headers take precedence, because the tracer's are newer.
                 headers = with_headers(headers, {**propagated, **(headers or {})})

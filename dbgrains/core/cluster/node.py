@@ -298,7 +298,7 @@ class Node:
             return await self._member_requests.ask(member, name, message, timeout_s, self.topology.members)
         return await self._ask_by_address(member, name, message, timeout_s)
 
-    async def _ask_by_address(self, member: Member, name: str, message: object, timeout_s: float) -> Any:
+    async def _ask_by_address(self, member: Member, name: str, message: object, timeout_s: float) -> object:
         """Ask a process whose ID is unknown, such as a seed. Raises HandshakeRefusedError if the handshake fails."""
         rejections: list[EndpointRejected] = []
         at_address = self.system.event_stream.subscribe(
@@ -315,7 +315,7 @@ class Node:
             if self.remote is not None:
                 self.remote.close_unused(member.address)  # later requests address the member by its ID
 
-    async def _ask(self, member: Member, relay: Member | None, name: str, message: object, timeout_s: float) -> Any:
+    async def _ask(self, member: Member, relay: Member | None, name: str, message: object, timeout_s: float) -> object:
         """Send one attempt of a request, directly or through a relay."""
         if self.remote is None:
             raise UnreachableError(f"{name} of {member.id} was not asked: this cluster opens no connections")

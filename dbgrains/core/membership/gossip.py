@@ -180,7 +180,7 @@ class Gossip:
         age_s = max(0.0, self._system.clock.now() - entry.received_at)
         return GossipEntry(self._value_of(entry.value), entry.sequence, age_s)
 
-    def _value_of(self, value: object) -> Any:
+    def _value_of(self, value: object) -> object:
         if not isinstance(value, Value):
             return value if not isinstance(value, Mapping) else dict(value)
         try:
@@ -209,7 +209,7 @@ class ConsensusCheck:
         self,
         keys: tuple[str, ...],
         read: Callable[[Any], object] | None,
-        value_of: Callable[[object], Any],
+        value_of: Callable[[object], object],
         registered: dict[ConsensusCheck, None],
     ) -> None:
         self.keys = keys

@@ -8,9 +8,9 @@ a `ClusterCall`, which the `Dispatcher` sends and retries.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVarTuple
 
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.future import Future
@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from dbgrains.core.activation.hosted_kind import HostedKind
     from dbgrains.core.grains.host import HostCluster
     from dbgrains.core.messaging.dispatcher import Dispatcher
+
+Ts = TypeVarTuple("Ts")
 
 _NOTHING_CACHED: Final[Mapping[str, Mapping[str, object]]] = {}
 
@@ -150,7 +152,7 @@ class MessagingClient(Requests):
             if cell is not None:
                 timeout_s = self._request_timeout_s if timeout is None else timeout
                 self._inline_left -= 1
-                response: Any = None
+                response: object = None
                 try:
                     if self._inline_left > 0:
                         response = call_inline(cell, message, headers, timeout_s)
@@ -281,7 +283,7 @@ def _headers_for(system: ActorSystem, message: object, headers: Headers | None, 
     return own
 
 
-async def _or_none(send: Callable[..., Coroutine[Any, Any, Any]], *request: Any) -> Any | None:
+async def _or_none(send: Callable[[*Ts], Awaitable[object]], *request: *Ts) -> object:
     try:
         return await send(*request)
     except (RequestTimeoutError, NoReplyError):

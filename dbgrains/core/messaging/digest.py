@@ -30,7 +30,7 @@ from dbgrains.serialization.tree import dump
 log = get_logger(__name__)
 
 
-def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -> str | None:
+def digest_of(messages: Sequence[object], serializers: Serializers | None = None) -> str | None:
     """A digest that is the same for equal messages in every process. None if a message cannot be compared."""
     try:
         return sha256(_encoded([_comparable_message(message, serializers) for message in messages])).hexdigest()
@@ -40,7 +40,7 @@ def digest_of(messages: Sequence[Any], serializers: Serializers | None = None) -
         return None
 
 
-def _comparable_message(message: Any, serializers: Serializers | None) -> Any:
+def _comparable_message(message: object, serializers: Serializers | None) -> object:
     """The canonical form of a message. Its digests are stored, so the result for a given message must never change."""
     # A message with a `wire_type` is registered for sending, so another process may compute its digest too.
     wire_type = None if serializers is None else serializers.wire_type_of(message.__class__)
@@ -76,13 +76,15 @@ def _warn_not_compared(module: str, name: str) -> None:
     )
 
 
-def _comparable(value: Any, opaque: list[object], name_of: Callable[[type], str], *, is_message: bool = False) -> Any:
+def _comparable(
+    value: Any, opaque: list[object], name_of: Callable[[type], str], *, is_message: bool = False
+) -> object:
     """The canonical form of `value`: nested lists of class names and plain values.
 
     An object that is not data, such as an event or a connection, contributes only its class and is added to `opaque`.
     """
     cls: Any = type(value)
-    content: Any
+    content: object
     if value is None or cls in (str, int, float, bool, bytes):
         return value
     part = partial(_comparable, opaque=opaque, name_of=name_of)
@@ -125,13 +127,13 @@ def _comparable(value: Any, opaque: list[object], name_of: Callable[[type], str]
     return [name_of(cls), content]
 
 
-def _has_other_attributes(value: Any, fields: Collection[str]) -> bool:
+def _has_other_attributes(value: object, fields: Collection[str]) -> bool:
     """True if `value` has public attributes other than its fields. They may be caches, so they are not compared."""
     attributes = getattr(value, "__dict__", ())
     return attributes is not value and any(name not in fields and not name.startswith("_") for name in attributes)
 
 
-def _state_of(value: Any) -> Any:
+def _state_of(value: Any) -> object:
     """The state of an object as `pickle` would store it, or None."""
     try:
         state = value.__getstate__()
@@ -143,7 +145,7 @@ def _state_of(value: Any) -> Any:
     return [[one for one in arguments if one is not type(value)], rest[:1], state]
 
 
-def _encoded(plain: Any) -> bytes:
+def _encoded(plain: object) -> bytes:
     try:
         return msgspec.msgpack.encode(plain)
     except (OverflowError, UnicodeEncodeError):

@@ -149,7 +149,7 @@ class GrainRequests(Requests, GrainCalls):
 
     def _request_detached(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
-    ) -> Coroutine[Any, Any, Any]:
+    ) -> Coroutine[object, None, Any]:
         """Send a request that belongs to no turn, so it continues after the turn's caller has timed out."""
         return self._cluster._send_request(identity, kind, message, timeout, self._detached_headers(headers))
 
@@ -212,7 +212,7 @@ class _TurnStreamChannel(StreamChannel):
         self._cell = cell
         self._opened_in = cell.current_turn()
 
-    def fetch(self, source: PID, stream: int, timeout_s: float) -> Coroutine[Any, Any, Any]:
+    def fetch(self, source: PID, stream: int, timeout_s: float) -> Coroutine[object, None, Any]:
         """Request the next items of a stream, as a long poll: `source` replies with none if its wait elapses.
 
         That wait must fit into the time that the turn's own caller has left, or a stream that is merely quiet would

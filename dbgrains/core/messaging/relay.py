@@ -15,7 +15,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from dbgrains.actor.process import Headers, Process, Sender
 from dbgrains.errors import ConnectionLostError, NotHereError, RequestError, RequestTimeoutError, UnreachableError
@@ -37,7 +37,7 @@ RETRY_DIRECT_S: Final = 2.0
 DIRECT_TIMEOUT_FRACTION: Final = 0.25
 """The fraction of the timeout that such a direct attempt may use."""
 
-Send: TypeAlias = Callable[[Member, Member | None, str, object, float], Awaitable[Any]]
+Send: TypeAlias = Callable[[Member, Member | None, str, object, float], Awaitable[object]]
 """Sends one attempt through a relay, or directly (None). The other arguments are those of `MemberRequests.ask`."""
 
 
@@ -142,7 +142,9 @@ class MemberRequests:
         self._random = rng
         self._relayed: dict[str, _RelayedMember] = {}
 
-    async def ask(self, member: Member, name: str, message: object, timeout_s: float, members: Iterable[Member]) -> Any:
+    async def ask(
+        self, member: Member, name: str, message: object, timeout_s: float, members: Iterable[Member]
+    ) -> object:
         """Send a request to the service `name` on `member`, and return the response. `members` are the possible relays.
 
         If all paths fail, raises the direct attempt's error, because a relay's error proves nothing about `member`.

@@ -33,7 +33,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 from zlib import crc32
 
 from dbgrains.actor.mailbox.backpressure import held_bytes
@@ -77,7 +77,7 @@ PROBE_CALLERS_MAX: Final = 1_000
 
 _Grain: TypeAlias = tuple[str, str]
 
-_Outcome: TypeAlias = tuple[Any, Exception | None]
+_Outcome: TypeAlias = tuple[object, Exception | None]
 
 log = get_logger(__name__)
 
@@ -146,7 +146,7 @@ class StoreAndForward:
             receiver not in self._buffered_by for receiver in self._buffered_by[caller]
         )
 
-    async def send(self, oneway: OnewayCall, call: Coroutine[Any, Any, Any]) -> Any | None:
+    async def send(self, oneway: OnewayCall, call: Coroutine[object, None, object]) -> object:
         """Run `call`, which sends `oneway`. Returns its response, or None if it was buffered."""
         name = oneway.receiver
         # If earlier calls to this receiver are buffered, waiting for it again is only useful as backpressure.
@@ -172,7 +172,7 @@ class StoreAndForward:
             raise error
         return response
 
-    def store(self, name: _Grain, message: object, call: Coroutine[Any, Any, Any]) -> None:
+    def store(self, name: _Grain, message: object, call: Coroutine[object, None, object]) -> None:
         """Buffer a call without a caller: its receiver accepted it, and was deactivated before running it."""
         self._buffer(name, "", message, self._start(name, call))
 
@@ -183,7 +183,7 @@ class StoreAndForward:
             receiver is not None and headers.get(ONEWAY_CALLER_HEADER) in receiver.callers
         )
 
-    def _start(self, name: _Grain, call: Coroutine[Any, Any, Any]) -> asyncio.Task[_Outcome]:
+    def _start(self, name: _Grain, call: Coroutine[object, None, object]) -> asyncio.Task[_Outcome]:
         return self._tasks.begin(_outcome_of(call), f"dbgrains one-way call to {name[0]}")
 
     # --- callers that wait --------------------------------------------------------------------------------
@@ -352,7 +352,7 @@ def _wake(waiting: asyncio.Future[None], _: object = None) -> None:
         waiting.set_result(None)
 
 
-async def _outcome_of(call: Coroutine[Any, Any, Any]) -> _Outcome:
+async def _outcome_of(call: Coroutine[object, None, object]) -> _Outcome:
     """Capture the call's error instead of raising it, because its caller may have continued."""
     try:
         return await call, None

@@ -7,7 +7,7 @@ Capabilities register a handler for each request type, such as `CallWithJson` or
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from dbgrains.config import Action, Right
 from dbgrains.core.cluster.internals import internals
@@ -29,6 +29,11 @@ HOSTS_ASKED_MAX: Final = 3
 T = TypeVar("T")
 
 
+class HostRequest(Protocol):
+    @property
+    def kind(self) -> str: ...
+
+
 class HostService(TaskService):
     """Dispatches the requests of other processes to their handlers."""
 
@@ -42,18 +47,20 @@ class HostService(TaskService):
         internals(cluster).hooks.services[HOST_SERVICE] = self
         internals(cluster).hooks.on_close.append(self.close)
 
-    async def respond(self, request: Any) -> object:
+    async def respond(self, request: object) -> object:
         if type(request) not in self.handlers:
             raise MessageError(f"{HOST_SERVICE} takes no {type(request).__name__}")
         _, handle = self.handlers[type(request)]
         return await handle(request)
 
-    def right_for(self, message: Any) -> Right | None:
+    def right_for(self, message: object) -> Right | None:
         action = self.handlers[type(message)][0] if type(message) in self.handlers else Action.CALL
         return None if action is None else Right(action, getattr(message, "kind", ""))
 
 
-async def ask_host(cluster: CoreCluster, request: Any, reply: type[T], timeout_s: float, *, oldest: bool = False) -> T:
+async def ask_host(
+    cluster: CoreCluster, request: HostRequest, reply: type[T], timeout_s: float, *, oldest: bool = False
+) -> T:
     """Send a request to a member that hosts its kind: a random one, or with `oldest` always the oldest."""
     system, members = cluster.system, cluster.member_list
     hosts = members.select(request.kind)

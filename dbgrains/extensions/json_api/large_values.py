@@ -11,9 +11,11 @@ import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from google.protobuf.message import Message
+
+from dbgrains.core.grains.reference import GrainCalls
 
 if TYPE_CHECKING:
     from dbgrains.core.grains.method import CallMessage
@@ -40,7 +42,9 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_Thread.renew)
 
 
-async def read_call(method: JsonMethod, arguments: bytes, caller: Any, turn: asyncio.Lock | None = None) -> CallMessage:
+async def read_call(
+    method: JsonMethod, arguments: bytes, caller: GrainCalls, turn: asyncio.Lock | None = None
+) -> CallMessage:
     """Run `method.call` without blocking the event loop for long. Large arguments first acquire the lock `turn`."""
     if len(arguments) <= QUICK_BYTES_MAX:
         return method.call(arguments, caller)
@@ -48,7 +52,7 @@ async def read_call(method: JsonMethod, arguments: bytes, caller: Any, turn: asy
         return await _in_thread(lambda: method.call(arguments, caller))
 
 
-async def write_response(method: JsonMethod, value: Any) -> bytes:
+async def write_response(method: JsonMethod, value: object) -> bytes:
     """Run `method.encode_response` without blocking the event loop for long."""
     if not isinstance(value, Message) or value.ByteSize() <= QUICK_BYTES_MAX:
         return method.encode_response(value)

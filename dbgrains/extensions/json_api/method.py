@@ -10,7 +10,7 @@ secrets masked.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 from dbgrains.core.grains.codec import Parameter, TypedArguments, TypedValue
 from dbgrains.core.grains.method import CallMessage, GrainMethod
 from dbgrains.core.grains.protobuf import request_class
+from dbgrains.core.grains.reference import GrainCalls
 from dbgrains.errors import Outcome, SerializationError
 from dbgrains.serialization.nodes import MismatchError, Node
 from dbgrains.serialization.references import in_name_of
@@ -46,13 +47,13 @@ class JsonMethod(Protocol):
 
     method: GrainMethod
 
-    def call(self, arguments: bytes, caller: Any) -> CallMessage:
+    def call(self, arguments: bytes, caller: GrainCalls) -> CallMessage:
         """Decode the arguments into a call. Empty input means no arguments. Grain references in the arguments make
         their calls through `caller`. Raises ArgumentsError.
         """
         ...
 
-    def encode_response(self, value: Any) -> bytes:
+    def encode_response(self, value: object) -> bytes:
         """Encode a result or a stream item. Raises SerializationError if it is not JSON serializable."""
         ...
 
@@ -75,7 +76,7 @@ class TypedJson:
         """A Struct with a field for each parameter, from which the JSON schema is generated."""
         self._decoder = msgspec.json.Decoder(self._struct(lambda _: msgspec.Raw))
 
-    def _struct(self, type_of: Any) -> Any:
+    def _struct(self, type_of: Callable[[Parameter], object]) -> type[msgspec.Struct]:
         """Define a Struct with a field for each parameter. An omitted argument decodes to its `Parameter`."""
         required: list[Any] = []
         optional: list[Any] = []
@@ -87,7 +88,7 @@ class TypedJson:
         fields = required + optional  # msgspec rejects a required field after an optional one
         return msgspec.defstruct(self.method.attribute, fields, forbid_unknown_fields=True, module=self.method.kind)
 
-    def call(self, arguments: bytes, caller: Any) -> CallMessage:
+    def call(self, arguments: bytes, caller: GrainCalls) -> CallMessage:
         name = self.method.full_name
         try:
             values = in_name_of(caller, self._decode, arguments.strip() or b"{}")
@@ -104,7 +105,7 @@ class TypedJson:
         except SerializationError as error:  # JSON can express more than a call can carry, such as a huge int key
             raise ArgumentsError(name, str(error).removeprefix(f"{name}: ")) from error
 
-    def _decode(self, arguments: bytes) -> list[Any]:
+    def _decode(self, arguments: bytes) -> list[object]:
         """The arguments in parameter order. An omitted argument is represented by its `Parameter`."""
         raw_arguments = self._decoder.decode(arguments)
         values = []
@@ -117,11 +118,11 @@ class TypedJson:
                 raise MismatchError(error, f".{one.name}") from None
         return values
 
-    def encode_response(self, value: Any) -> bytes:
+    def encode_response(self, value: object) -> bytes:
         return _result_as_json(self.method, value, self._result)
 
 
-def _omitted(parameter: Parameter) -> Any:
+def _omitted(parameter: Parameter) -> object:
     """The default of an optional field. A factory, because msgspec's schemas need plain defaults to be encodable."""
     return msgspec.field(default_factory=lambda: parameter)
 
@@ -133,7 +134,7 @@ class ProtoJson:
         self.method = method
         self._request = request_class(method)
 
-    def call(self, arguments: bytes, caller: Any) -> CallMessage:
+    def call(self, arguments: bytes, caller: GrainCalls) -> CallMessage:
         name = self.method.full_name
         if self._request is None:
             if arguments.strip() not in (b"", b"{}"):
@@ -146,11 +147,11 @@ class ProtoJson:
             raise ArgumentsError(name, str(error), is_json=_is_json(arguments)) from None
         return self.method.call((request,))
 
-    def encode_response(self, value: Any) -> bytes:
+    def encode_response(self, value: object) -> bytes:
         return _result_as_json(self.method, value)
 
 
-def _result_as_json(method: GrainMethod, value: Any, node: Node | None = None) -> bytes:
+def _result_as_json(method: GrainMethod, value: object, node: Node | None = None) -> bytes:
     try:
         return to_json(value, node)
     except Exception as error:
@@ -159,7 +160,7 @@ def _result_as_json(method: GrainMethod, value: Any, node: Node | None = None) -
         ) from error
 
 
-def to_json(value: Any, node: Node | None = None) -> bytes:
+def to_json(value: object, node: Node | None = None) -> bytes:
     """Encode a value as a web service would. Numbers that JSON lacks, such as NaN, become null."""
     if isinstance(value, Message):
         return json_format.MessageToJson(value, indent=None).encode()

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from dbgrains.actor.fence import with_header
 from dbgrains.core.grains.method import CallMessage
@@ -45,7 +45,7 @@ class Rerouting:
 
     def on_rejected(
         self, call: ClusterCall, error: DbgrainsError, members: tuple[str, ...]
-    ) -> Coroutine[Any, Any, Member] | None:
+    ) -> Coroutine[object, None, Member] | None:
         """Reroute a call whose receiver runs an older version of the application, for example without its method.
 
         `members` has the ID of the rejecting member for each attempt so far, oldest first. Returns a coroutine that

@@ -119,7 +119,7 @@ async def redeliver_dead_letter(cluster: CoreCluster, position: str) -> str:
     return result.error
 
 
-def _plain(serializer: int, payload: bytes) -> Any:
+def _plain(serializer: int, payload: bytes) -> object:
     try:
         if serializer == MSGPACK:
             return msgspec.msgpack.decode(payload)
@@ -130,7 +130,7 @@ def _plain(serializer: int, payload: bytes) -> Any:
     return f"{len(payload)} bytes"
 
 
-async def _ask(cluster: CoreCluster, request: Any, timeout_s: float | None) -> Any:
+async def _ask(cluster: CoreCluster, request: object, timeout_s: float | None) -> Any:
     """Send a request to a member that hosts topics. Raises ClusterStateError if there is none."""
     if cluster.remote is not None:
         register_messages(cluster.remote.serializers)

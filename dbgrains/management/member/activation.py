@@ -11,7 +11,7 @@ import sysconfig
 from heapq import nsmallest
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.cells.queries import is_in_turn, mailbox_headers, state_name
 from dbgrains.actor.pid import PID
@@ -162,7 +162,7 @@ def _awaited(calls: dict[int, object] | None) -> list[AwaitedRow]:
     return [] if calls is None else [_awaited_row(receiver) for receiver in islice(calls.values(), AWAITED_MAX)]
 
 
-def _awaited_row(receiver: Any) -> AwaitedRow:
+def _awaited_row(receiver: object) -> AwaitedRow:
     if isinstance(receiver, PID):
         namespace, _, key = receiver.id.partition("/")
         if namespace != "@grain" or key.count("/") != 1:
@@ -196,7 +196,7 @@ def _waiting_row(item: Queued, method: str, now: float) -> WaitingRow:
     )
 
 
-def _stack_of(awaited: Any) -> list[FrameRow]:
+def _stack_of(awaited: object) -> list[FrameRow]:
     """The frames of a suspended coroutine, innermost last, without the frames that dbgrains wraps around each turn."""
     frames = list(await_stack(awaited))
     while frames and frames[0].file.startswith(_PACKAGE):

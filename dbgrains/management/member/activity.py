@@ -141,7 +141,7 @@ def _figures(cluster: CoreCluster) -> dict[str, dict[str, float]]:
     for extension in cluster.extensions:
         read = getattr(extension, "statistics", None)
         try:
-            statistics: Any = read() if callable(read) else None
+            statistics: object = read() if callable(read) else None
         except Exception:  # noqa: BLE001  it may be stopping, or be application code
             continue
         if is_dataclass(statistics) and not isinstance(statistics, type):

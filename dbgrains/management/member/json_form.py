@@ -33,7 +33,7 @@ class JsonForm:
         self._characters_left = characters
         self.is_shortened = False
 
-    def of(self, value: Any, depth: int = 0) -> Any:
+    def of(self, value: Any, depth: int = 0) -> object:
         self._characters_left -= _OVERHEAD_CHARACTERS
         if isinstance(value, Enum):
             value = value.value
@@ -63,8 +63,8 @@ class JsonForm:
         rest = self._truncated() if len(shown) < len(value) else ""
         return f"{self._shortened(repr(shown))}{rest} ({len(value):,} bytes)"
 
-    def _list(self, values: Collection[Any], depth: int) -> list[Any]:
-        found: list[Any] = []
+    def _list(self, values: Collection[object], depth: int) -> list[object]:
+        found: list[object] = []
         for value in islice(values, ITEMS_MAX):
             if self._characters_left <= 0:
                 break
@@ -73,8 +73,8 @@ class JsonForm:
             found.append(self._truncated(len(values) - len(found)))
         return found
 
-    def _object(self, fields: Collection[tuple[Any, Any]], count: int, depth: int) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+    def _object(self, fields: Collection[tuple[object, object]], count: int, depth: int) -> dict[str, object]:
+        found: dict[str, object] = {}
         for key, value in islice(fields, ITEMS_MAX):
             if self._characters_left <= 0:
                 break
@@ -87,7 +87,7 @@ class JsonForm:
             found["…"] = self._truncated(count - len(found))
         return found
 
-    def _text(self, text_of: Callable[[Any], str], value: Any) -> str:
+    def _text(self, text_of: Callable[[object], str], value: object) -> str:
         try:
             return self._shortened(text_of(value))
         except Exception as error:  # noqa: BLE001  the code of a user's class
@@ -105,12 +105,12 @@ class JsonForm:
         return f"… and {count:,} more" if count else "…"
 
 
-def _fields_of(value: Any) -> list[tuple[str, Any]] | None:
+def _fields_of(value: object) -> list[tuple[str, object]] | None:
     """Names and values of the fields of a Struct, a dataclass or a pydantic model; None for other values."""
     return None if (names := _shown_names(type(value))) is None else list(_read(value, names))
 
 
-def _shown_names(cls: Any) -> Mapping[str, bool] | None:
+def _shown_names(cls: type) -> Mapping[str, bool] | None:
     """The fields of a class, each with whether its value may be displayed."""
     if dataclasses.is_dataclass(cls):
         return {field.name: field.repr for field in dataclasses.fields(cls)}
@@ -121,6 +121,6 @@ def _shown_names(cls: Any) -> Mapping[str, bool] | None:
     return None
 
 
-def _read(value: Any, names: Mapping[str, bool]) -> Iterator[tuple[str, Any]]:
+def _read(value: object, names: Mapping[str, bool]) -> Iterator[tuple[str, object]]:
     for name, is_shown in names.items():
         yield name, getattr(value, name, None) if is_shown else HIDDEN

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from dbgrains.actor.scheduler.budget import Slices
@@ -66,13 +66,13 @@ class Searches:
         self._system = system
         self._slices = slices
         self._tasks = tasks
-        self._waiting: deque[Callable[[], Coroutine[Any, Any, None]]] = deque()
+        self._waiting: deque[Callable[[], Coroutine[object, None, None]]] = deque()
         self._count = 0
         self._count_max = min(count_max, SEARCHES_MAX)
         self._long_s = max(LONG_MIN_S, LONG_S * self._count_max / SEARCHES_MAX)
         """The fewer slots, the sooner a slow search frees its own."""
 
-    def add(self, search: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def add(self, search: Callable[[], Coroutine[object, None, None]]) -> None:
         self._waiting.append(search)
         self._begin()
 
@@ -93,7 +93,7 @@ class Searches:
         while self._waiting and self._count < self._count_max:
             self._tasks.spawn(self._run(self._waiting.popleft(), self._take_slot()), "dbgrains topic search")
 
-    async def _run(self, search: Callable[[], Coroutine[Any, Any, None]], slot: Slot) -> None:
+    async def _run(self, search: Callable[[], Coroutine[object, None, None]], slot: Slot) -> None:
         try:
             if not self._slices.has_capacity():
                 await self._slices.wait_for_capacity()

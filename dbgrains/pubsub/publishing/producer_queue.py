@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.errors import DbgrainsError, Outcome, ProducerQueueFullError
@@ -32,7 +32,7 @@ class Produced(asyncio.Future[int]):
     queue: ProducerQueue
     context: Headers | None
     """Context of the caller, because the producer publishes from its own task."""
-    message: Any
+    message: object
     payload: Payload | None
     """None in a process without connections."""
 
@@ -44,7 +44,7 @@ class Produced(asyncio.Future[int]):
         size = len(self.payload[1]) + MESSAGE_OVERHEAD_BYTES
         return size if self.context is None else size + size_of_headers(self.context)
 
-    def cancel(self, msg: Any | None = None) -> bool:
+    def cancel(self, msg: object = None) -> bool:
         """Cancel the message, which may free queue space."""
         is_cancelled = super().cancel(msg)
         if is_cancelled:
