@@ -25,7 +25,7 @@ from dbgrains.api.sync_outbox import SyncOutbox
 from dbgrains.config.checks import UrlObject
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.kind import HasClusterKind
-from dbgrains.core.grains.reference import GrainReference, attribute_of, contract_of
+from dbgrains.core.grains.reference import GrainReference, attribute_of, bind_headers, contract_of
 from dbgrains.core.grains.search import Page
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StreamLostError
 from dbgrains.extensions.django.hooks import headers_of_blocking_call
@@ -316,12 +316,12 @@ class SyncGrain(GrainReference, Generic[G]):
             return SyncWorkflow(self._cluster, lambda cluster: getattr(self._reference(cluster), name))
         return self._method(name)
 
-    def _method(self, name: str) -> Callable[..., object]:
+    def _method(self, name: str) -> Callable[..., Any]:
         if name not in self._contract.methods:
             raise AttributeError(f"{self._contract.owner} has no method {name!r}", name=name, obj=self)
         return partial(self._call, name)
 
-    def _call(self, name: str, /, *args: object, **kwargs: object) -> object:
+    def _call(self, name: str, /, *args: object, **kwargs: object) -> Any:
         thread = self._cluster._started()
         headers = headers_of_blocking_call()
         result = thread.run_with(lambda cluster: getattr(self._reference(cluster, headers), name)(*args, **kwargs))
@@ -332,7 +332,7 @@ class SyncGrain(GrainReference, Generic[G]):
     def _reference(self, cluster: Cluster, headers: Headers | None = None) -> G:
         reference = cluster.grain(self._class, self._identity.identity, **self._options)
         if headers is not None:
-            reference._request = partial(reference._request, headers=headers)
+            bind_headers(reference, headers)
         return cast("G", reference)
 
     def __dir__(self) -> Iterable[str]:
@@ -350,13 +350,13 @@ async def _close(stream: Any) -> None:
     await stream.aclose()
 
 
-class _Items(Iterator[object]):
+class _Items(Iterator[Any]):
     """A blocking iterator over a stream.
 
     After a failure, every later `next` raises too. Items may be missing, so a failure must not look like the end.
     """
 
-    def __init__(self, thread: ClusterThread, stream: AsyncIterator[object], read: Callable[[object], object]) -> None:
+    def __init__(self, thread: ClusterThread, stream: AsyncIterator[Any], read: Callable[[Any], Any]) -> None:
         self._thread = thread
         self._stream: Any = stream
         self._read = read
@@ -364,7 +364,7 @@ class _Items(Iterator[object]):
         self._has_begun = False
         self._is_over = False
 
-    def __next__(self) -> object:
+    def __next__(self) -> Any:
         if self._error is not None:
             raise StreamLostError("the items can't be read any more: an earlier attempt has failed") from self._error
         if self._is_over:

@@ -31,7 +31,8 @@ from dbgrains.management.client.topics import (
     read_topic,
     redeliver_dead_letter,
 )
-from dbgrains.pubsub.messages import FIRST, TopicView
+from dbgrains.pubsub.messages import FIRST
+from dbgrains.pubsub.monitoring import TopicView
 from dbgrains.pubsub.persistence.replay import start_text
 
 

@@ -48,7 +48,7 @@ class ClusterInternals:
         self.lifecycle = Lifecycle(cluster, owns_system=owns_system)
         self.contracts = ContractRegistry()
         self.serializers = serializers
-        """Those of `cluster.remote`, if there is one."""
+        """The serializers of `cluster.remote`, if there is one."""
         self.message_check = MessageCheck(serializers)
         self.hosting_hints: dict[str, str] = {}
         """By kind: how to fix a NoMemberForKindError. For kinds that an extension provides."""

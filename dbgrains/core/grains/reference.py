@@ -257,10 +257,6 @@ class AsyncReference(GrainReference):
         self._identity = identity
         self._timeout_s = timeout_s
 
-    @property
-    def _has_key(self) -> bool:
-        return self._request != self._requests._send_request
-
 
 class GrainClient(AsyncReference):
     """A reference to a `Grain`. Each contract has a subclass with its methods."""
@@ -280,6 +276,15 @@ class GrainClient(AsyncReference):
 
     def __repr__(self) -> str:
         return f"<grain {self._contract.kind}/{self._identity!r:.80}>"
+
+
+def has_idempotency_key(reference: AsyncReference) -> bool:
+    return reference._request != reference._requests._send_request
+
+
+def bind_headers(reference: AsyncReference, headers: Headers) -> None:
+    """Send `headers` with each later call of this reference."""
+    reference._request = partial(reference._request, headers=headers)
 
 
 def _with_idempotency_key(requests: RequestSender, key: object) -> Callable[..., Awaitable[Any]]:

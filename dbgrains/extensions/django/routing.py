@@ -15,6 +15,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from dbgrains.core.cluster.cluster import CoreCluster
+from dbgrains.core.cluster.internals import internals
 from dbgrains.extensions.django.connections import close_if_broken, share_if_in_memory
 from dbgrains.extensions.django.hooks import close_connections, log
 from dbgrains.extensions.django.pool import IDLE_S
@@ -34,7 +35,7 @@ def turn_context(cluster: CoreCluster, pool_size: int, single_thread: bool) -> C
     if single_thread:
         executor = thread = _single_thread(os.getpid())
         thread.clusters.add(cluster)
-        cluster._internals.hooks.on_close.append(partial(thread.leave, cluster))
+        internals(cluster).hooks.on_close.append(partial(thread.leave, cluster))
     return _context_with(executor, _executor_of_test())
 
 

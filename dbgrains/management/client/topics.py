@@ -13,18 +13,13 @@ import msgspec
 
 from dbgrains.management.client.any_member import ask_any_member
 from dbgrains.pubsub.codec import register_messages
-from dbgrains.pubsub.messages import (
-    FIRST,
-    REDELIVERED_TOPIC,
-    SUBSCRIBERS_ID,
-    TOPIC_KIND,
-    KeptMessages,
+from dbgrains.pubsub.messages import FIRST, REDELIVERED_TOPIC, SUBSCRIBERS_ID, TOPIC_KIND, KeptMessages, TopicDeadLetter
+from dbgrains.pubsub.monitoring import (
     LookAtTopic,
     ReadDeadLetters,
     ReadTopic,
     RedeliverDeadLetter,
     Redelivered,
-    TopicDeadLetter,
     TopicView,
 )
 from dbgrains.pubsub.persistence.replay import KeptMessage

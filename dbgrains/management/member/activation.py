@@ -11,7 +11,7 @@ import sysconfig
 from heapq import nsmallest
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.cells.queries import is_in_turn, mailbox_headers, state_name
 from dbgrains.actor.pid import PID
@@ -162,7 +162,7 @@ def _awaited(calls: dict[int, object] | None) -> list[AwaitedRow]:
     return [] if calls is None else [_awaited_row(receiver) for receiver in islice(calls.values(), AWAITED_MAX)]
 
 
-def _awaited_row(receiver: object) -> AwaitedRow:
+def _awaited_row(receiver: Any) -> AwaitedRow:
     if isinstance(receiver, PID):
         namespace, _, key = receiver.id.partition("/")
         if namespace != "@grain" or key.count("/") != 1:

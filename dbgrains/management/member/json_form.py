@@ -33,7 +33,7 @@ class JsonForm:
         self._characters_left = characters
         self.is_shortened = False
 
-    def of(self, value: Any, depth: int = 0) -> object:
+    def of(self, value: Any, depth: int = 0) -> Any:
         self._characters_left -= _OVERHEAD_CHARACTERS
         if isinstance(value, Enum):
             value = value.value

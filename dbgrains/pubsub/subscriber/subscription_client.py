@@ -9,7 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from dbgrains.actor.callback import Callback
 from dbgrains.actor.fence import with_header
@@ -75,7 +75,7 @@ class SubscriptionClient:
         self._runtime, self._cluster, self._own = runtime, runtime.cluster, runtime.own
         self._queries_store_at = 0.0
 
-    def _ticket(self, topic: str, subscriber: object, timeout_s: float | None = None) -> Ticket:
+    def _ticket(self, topic: str, subscriber: Any, timeout_s: float | None = None) -> Ticket:
         """A function and its actor share a queue. An actor keeps its queue when its process rejoins the cluster."""
         key: Hashable
         if is_handler(subscriber):
@@ -92,7 +92,7 @@ class SubscriptionClient:
         self,
         requests: Requests,
         topic: str,
-        subscriber: object,
+        subscriber: Any,
         guarantee: Guarantee,
         start: str,
         on_gap: Callable[[TopicGap], object] | None,
@@ -232,7 +232,7 @@ class SubscriptionClient:
 
     # --- unsubscribe ---
 
-    async def unsubscribe(self, requests: Requests, topic: str, subscriber: object, timeout_s: float) -> bool:
+    async def unsubscribe(self, requests: Requests, topic: str, subscriber: Any, timeout_s: float) -> bool:
         """Unsubscribe a function, an actor or a grain, and return whether it was subscribed.
 
         Completes even if the caller is cancelled: a closed WebSocket, for example, unsubscribes in that state.

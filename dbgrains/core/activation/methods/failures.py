@@ -22,6 +22,7 @@ from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, Sto
 from dbgrains.remote.failure import plain_error
 from dbgrains.serialization.exceptions.kept_class import class_record_of, hint_at_keep_class, with_kept_class
 from dbgrains.serialization.web import dump_shown
+from dbgrains.util.driver_errors import name_driver_error
 from dbgrains.util.failure import is_exit_by_signal, is_failure
 from dbgrains.util.failure_text import group_details, message_of, traceback_of
 from dbgrains.util.non_retryable import NON_RETRYABLE_GROUP, is_non_retryable
@@ -103,7 +104,7 @@ def grain_error(
             traceback=traceback,
         )
         if isinstance(reported, StorageUnavailableError):
-            wrapped._name_driver_error(reported._driver_type_name)
+            name_driver_error(wrapped, reported._driver_type_name)
     attempt = current_attempt(cell)
     job_steps = attempt.replay.describe() if attempt and attempt.replay else ""
     if job_steps:
