@@ -34,7 +34,7 @@ from inspect import (
     iscoroutine,
     iscoroutinefunction,
 )
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, handling_of
@@ -88,7 +88,7 @@ def _checked(layer: ReceiveMiddleware, inner: Receive) -> Receive:
     """
 
     def checked(context: Context) -> object:
-        turns: list[Coroutine[Any, Any, object]] = []  # the coroutines that `next` has returned to the layer
+        turns: list[Coroutine[object, None, object]] = []  # the coroutines that `next` has returned to the layer
 
         def call_next(context: Context) -> object:
             if iscoroutine(turn := inner(context)):
@@ -107,7 +107,7 @@ def _checked(layer: ReceiveMiddleware, inner: Receive) -> Receive:
 
 
 async def _await_and_check(
-    context: Context, layer: ReceiveMiddleware, result: Any, turns: list[Coroutine[Any, Any, object]]
+    context: Context, layer: ReceiveMiddleware, result: object, turns: list[Coroutine[object, None, object]]
 ) -> object:
     """Await the result of a middleware `layer`, and check that it has run the handler coroutines (`turns`) that it got
     from `next`.
@@ -136,16 +136,16 @@ async def _await_and_check(
     return result
 
 
-def _is_unstarted(turn: Coroutine[Any, Any, object]) -> bool:
+def _is_unstarted(turn: Coroutine[object, None, object]) -> bool:
     return getcoroutinestate(turn) == CORO_CREATED
 
 
-def _any_unfinished(turns: list[Coroutine[Any, Any, object]]) -> bool:
+def _any_unfinished(turns: list[Coroutine[object, None, object]]) -> bool:
     return any(getcoroutinestate(one) != CORO_CLOSED for one in turns)
 
 
 async def _warn_if_running(
-    context: Context, layer: ReceiveMiddleware, turns: list[Coroutine[Any, Any, object]]
+    context: Context, layer: ReceiveMiddleware, turns: list[Coroutine[object, None, object]]
 ) -> None:
     if _any_unfinished(turns):
         await asyncio.sleep(0)  # the layer may have cancelled its task
@@ -154,9 +154,9 @@ async def _warn_if_running(
             context.system.summary.warning("receive middleware has left a handler running", about)
 
 
-def _awaitable(receive: Receive) -> Callable[[Context], Coroutine[Any, Any, object]]:
+def _awaitable(receive: Receive) -> Callable[[Context], Coroutine[object, None, object]]:
     async def awaitable(context: Context) -> object:
-        result: Any = receive(context)
+        result: object = receive(context)
         if result is not None and isawaitable(result):
             result = await result
         while iscoroutine(result):  # a future is the response

@@ -15,7 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, runtime_checkable
 
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.messages import STARTED, Lifecycle
@@ -26,7 +26,10 @@ from dbgrains.util.awaitables import is_awaitable
 if TYPE_CHECKING:
     from collections.abc import Awaitable
 
-    from dbgrains.actor.props import ReceiveMiddleware
+    from dbgrains.actor.context import Context
+    from dbgrains.actor.props import ReceiveMiddleware, ReceiveNext
+
+T = TypeVar("T")
 
 TRACE_NAMES: Final = frozenset({"traceparent", "tracestate"})
 
@@ -107,7 +110,7 @@ class Propagation:
             headers = propagator.carry(headers)
         return headers or None
 
-    def carried_recurring(self, context: Any) -> Headers | None:
+    def carried_recurring(self, context: object) -> Headers | None:
         """Return the context headers for recurring work that the running code starts.
 
         The trace is omitted, as it would never end. Work that is started during activation gets no context at all,
@@ -128,14 +131,14 @@ class Propagation:
             return _awaited(stack.pop_all(), result)
 
     @contextmanager
-    def step(self, context: Any, step: str) -> Iterator[None]:
+    def step(self, context: object, step: str) -> Iterator[None]:
         """Wrap an internal operation."""
         with ExitStack() as stack:
             for propagator in self._propagators:
                 stack.enter_context(propagator.around_step(context, step))
             yield
 
-    def resumed(self, context: Any, method: str, callback: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    def resumed(self, context: object, method: str, callback: Callable[[T], object]) -> Callable[[T], object]:
         """Bind `callback` to the current context."""
         headers = self.carried()
         return lambda argument: self.run(context, method, headers, lambda: callback(argument))
@@ -143,7 +146,7 @@ class Propagation:
     def middleware(self, name: str = "") -> ReceiveMiddleware:
         """Return receive middleware that restores the context for plain actors. `name` overrides the message type."""
 
-        def receive(context: Any, following: Callable[[Any], Any]) -> Any:
+        def receive(context: Context, following: ReceiveNext) -> object:
             message = context.message
             if isinstance(message, Lifecycle):
                 return following(context)
@@ -158,6 +161,6 @@ def around_step(context: Any, step: str) -> AbstractContextManager[object]:
     return nullcontext() if propagation is None else propagation.step(context, step)
 
 
-async def _awaited(stack: ExitStack, result: Awaitable[Any]) -> Any:
+async def _awaited(stack: ExitStack, result: Awaitable[object]) -> object:
     with stack:
         return await result

@@ -34,7 +34,7 @@ class SharedRequest:
 class Continuation:
     """A pending `reenter_after` callback, with the message that it continues."""
 
-    callback: Any
+    callback: Callable[[asyncio.Future[object]], object]
     done: asyncio.Future[Any]
     message: object = None
     sender: Sender = None

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Coroutine
 from types import CoroutineType
-from typing import Any, TypeVar
+from typing import Any, TypeGuard, TypeVar
 
 T = TypeVar("T")
 
 
-def is_awaitable(result: object) -> bool:
+def is_awaitable(result: object) -> TypeGuard[Awaitable[object]]:
     """A faster `inspect.isawaitable`, which ignores generator-based coroutines."""
     return hasattr(type(result), "__await__")
 

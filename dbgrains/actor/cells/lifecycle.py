@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Final
 
 from dbgrains.actor.cells.children import Parent, awaits_children, children_of, stop_undecided
 from dbgrains.actor.cells.lifecycle_turns import (
@@ -61,7 +61,7 @@ from dbgrains.actor.messages import STOPPED as STOPPED_MESSAGE
 from dbgrains.actor.messages import STOPPING as STOPPING_MESSAGE
 from dbgrains.actor.middleware import compose_decorators, compose_receive
 from dbgrains.actor.pid import PID
-from dbgrains.actor.props import FunctionActor, ReceiveMiddleware
+from dbgrains.actor.props import Actor, FunctionActor, ReceiveMiddleware
 from dbgrains.actor.reply import actor_failed
 from dbgrains.actor.scheduler.workers import Waiting
 from dbgrains.actor.supervision import Failure, Guardian, Restart, Resume
@@ -158,7 +158,7 @@ class LifecycleCell(TurnCell):
     def _starts_without_a_turn(self) -> bool:
         return self.props.messages_only
 
-    def _create_actor(self, replacement: tuple[object, Handling] | None = None) -> None:
+    def _create_actor(self, replacement: tuple[Actor, Handling] | None = None) -> None:
         """Create the actor object or take its `replacement`, and record its handler type in `_status`."""
         props = self.props
         actor, handling = replacement or props.produce(self)  # type: ignore[arg-type]
@@ -173,7 +173,7 @@ class LifecycleCell(TurnCell):
             handler_bits = MAY_WAIT
         self._status = (self._status & ~(ASYNC | MAY_WAIT)) | handler_bits
 
-    def _wrap(self, actor: Any, handling: Handling) -> tuple[Any, Handling]:
+    def _wrap(self, actor: Actor, handling: Handling) -> tuple[Actor, Handling]:
         """Wrap the actor in its middleware and context decorators."""
         self._rare_state().actor = actor
         receive, handling = compose_receive(self._receive_middleware(), actor.receive, handling)

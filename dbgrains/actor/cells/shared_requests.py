@@ -5,7 +5,7 @@ Such a request still gets one response. The turns agree on it through a `SharedR
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from dbgrains.actor.cells.status import APPLIED, APPLIED_IN_METHOD, KEPT, RESPONDED, RUNNING, SHARED, SYSTEM_TURN
 from dbgrains.actor.process import ReplyTo, Sender
@@ -41,7 +41,7 @@ def mark_responded(cell: TurnCell) -> None:
         share_request(cell).has_response = True
 
 
-def settle_replaced_sender(cell: TurnCell, result: Any) -> Any:
+def settle_replaced_sender(cell: TurnCell, result: object) -> object:
     """Settle the turn's original caller after `context.apply`. Returns the result for the applied message.
 
     A grain method's result still belongs to the original caller. Any other result is for the applied message, and

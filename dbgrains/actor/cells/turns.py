@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, ClassVar, Final
+from typing import ClassVar, Final
 
 from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.cells.rejection import fail_pill_request, handle_overflow, reject_message
@@ -197,7 +197,7 @@ class TurnCell(Cell):
 
     # --- responses ------------------------------------------------------------------------------------------
 
-    def _settle(self, result: Any) -> None:
+    def _settle(self, result: object) -> None:
         """Respond to the sender of a successful turn, unless it already has a response or will get one later."""
         status = self._status
         if status & APPLIED:  # rare: `context.apply` has switched this turn to another message
@@ -438,7 +438,7 @@ class TurnCell(Cell):
             return False
         return True
 
-    def resume(self, result: Any, error: BaseException | None) -> None:
+    def resume(self, result: object, error: BaseException | None) -> None:
         """Finish a turn that had to wait: respond to its sender, and release the cell. `error` is None on success."""
         if self._status & SYSTEM_TURN:  # a start, restart or stop, which has no sender
             if error is not None:
@@ -454,7 +454,7 @@ class TurnCell(Cell):
             self._rare.abort = None  # the error of `cancel_turn`, left over if the handler caught the cancellation
         self._end_turn()
 
-    def _first_step(self, handler: Callable[[Any], Any]) -> Waiting | None:
+    def _first_step(self, handler: Callable[[TurnCell], object]) -> Waiting | None:
         """Run a turn until it first waits, and return the rest of it. If it finishes, respond and return None."""
         runner = self._system.workers.runner
         try:
@@ -469,7 +469,7 @@ class TurnCell(Cell):
         self._settle(result)
         return None
 
-    def _receive_plain(self, _: object) -> Any:
+    def _receive_plain(self, _: object) -> object:
         """Run a plain `def` handler, which must not return an awaitable."""
         result = self._actor.receive(self)
         if result is not None and is_awaitable(result):

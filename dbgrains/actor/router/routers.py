@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from dbgrains.actor.cells.actor_cell import start_cell
 from dbgrains.actor.mailbox import Mailbox
@@ -84,7 +84,7 @@ def pool(props: Props, size: int, strategy: Strategy) -> Props:
     return _props(lambda cell: PoolActor(cell, props, size), strategy, owns_routees=True)
 
 
-def _props(actor_for: Callable[[Any], GroupActor], strategy: Strategy, *, owns_routees: bool) -> Props:
+def _props(actor_for: Callable[[RouterCell], GroupActor], strategy: Strategy, *, owns_routees: bool) -> Props:
     """Return the Props of a router, whose own actor is created by `actor_for(cell)`."""
 
     def spawn_router(call: SpawnCall) -> PID:

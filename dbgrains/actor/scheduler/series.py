@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Iterator
 from contextvars import Context
 from types import CoroutineType
-from typing import Any, Final, Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from dbgrains.actor.cells.status import MAY_WAIT, RUNNING
 from dbgrains.actor.cells.turns import TurnCell
@@ -65,7 +65,7 @@ class Series(Generic[SenderT]):
         cell.last_used = system.coarse.now
         self._messages, self._count = messages, 0  # `_turns` consumes the messages, and counts the finished ones
         runner = system.runner  # runs a coroutine that never suspends, without a Task
-        result: Any = _NEEDS_NEW_CONTEXT
+        result: object = _NEEDS_NEW_CONTEXT
         system.in_turn = True
         try:
             # Usually one iteration. If a turn sets a context variable, the remaining turns continue in a fresh context.
@@ -97,7 +97,7 @@ class Series(Generic[SenderT]):
             cell._end_turn()
         return self._count
 
-    async def _turns(self, cell: TurnCell) -> Any:
+    async def _turns(self, cell: TurnCell) -> object:
         """Call the handler for each remaining message, and count the turns that need no further attention.
 
         Usually a handler returns None without suspending or using the sender, and counting it is enough. Any other turn

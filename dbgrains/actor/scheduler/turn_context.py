@@ -17,9 +17,11 @@ from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, copy_context
 from functools import partial
 from types import CoroutineType, GeneratorType, coroutine
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVar, cast
 
 from dbgrains.util.awaitables import as_coroutine, is_awaitable
+
+T = TypeVar("T")
 
 _DECIMAL_SETTINGS: Final = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps")
 
@@ -70,7 +72,7 @@ class TurnRunner:
 
     __slots__ = ("_start", "context", "run", "send", "turns")
 
-    turns: GeneratorType[Any, Any, Any]
+    turns: GeneratorType[object, object, object]
     context: Context
     run: Callable[..., Any]
     """`run(function, *arguments)` calls a function in the current turn's context."""
@@ -88,8 +90,8 @@ class TurnRunner:
         self.send = turns.send
         self.renew()
 
-    def _new_turns(self) -> GeneratorType[Any, Any, Any]:
-        return cast("GeneratorType[Any, Any, Any]", _await_each())
+    def _new_turns(self) -> GeneratorType[object, object, object]:
+        return cast("GeneratorType[object, object, object]", _await_each())
 
     def renew(self) -> None:
         self.context = context = self._start.new()
@@ -113,14 +115,14 @@ class WaitingTurnRunner(TurnRunner):
         self.is_closed = False
         super().__init__(start)
 
-    def _new_turns(self) -> GeneratorType[Any, Any, Any]:
-        return cast("GeneratorType[Any, Any, Any]", _run_each())
+    def _new_turns(self) -> GeneratorType[object, object, object]:
+        return cast("GeneratorType[object, object, object]", _run_each())
 
     @property
     def waits(self) -> bool:
         return self.turns.gi_yieldfrom is not None
 
-    def first_step(self, handler: Callable[[Any], Any], argument: Any) -> Any:
+    def first_step(self, handler: Callable[[T], object], argument: T) -> object:
         """Start a turn. Returns its result, or what it has yielded if it `waits`."""
         try:
             return self.run(self.send, (handler, argument))
@@ -129,7 +131,7 @@ class WaitingTurnRunner(TurnRunner):
             raise
 
     @coroutine
-    def finish(self, yielded: Any, error: BaseException | None = None) -> Generator[Any, Any, Any]:
+    def finish(self, yielded: object, error: BaseException | None = None) -> Generator[object, object, object]:
         """Await the rest of a turn that is suspended on the future `yielded`, and return the turn's result.
 
         A plain `await turn` would resume the turn with the context variables of the worker task, which many turns

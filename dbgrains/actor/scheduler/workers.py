@@ -19,12 +19,14 @@ from collections.abc import Awaitable, Callable
 from enum import Enum
 from functools import partial
 from itertools import islice
-from typing import Any, Final, Protocol, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from dbgrains.actor.scheduler.turn_context import StartContext, WaitingTurnRunner
 from dbgrains.util.clock import CoarseClock
 from dbgrains.util.tasks import is_cancelled, new_task
 from dbgrains.util.time_slice import SLICE_S, TURNS_PER_STEP
+
+T = TypeVar("T")
 
 PARKED_MAX: Final = 1024
 """Most idle workers to keep for the next burst. Creating one takes longer than most turns; a thousand need 3 MB."""
@@ -48,7 +50,7 @@ class Begun(Enum):
 WAITS: Final = Begun.WAITS
 """Returned by `begin` if the turn is waiting."""
 
-Waiting: TypeAlias = Awaitable[Any]
+Waiting: TypeAlias = Awaitable[object]
 """The rest of a turn that has started and is waiting. Await it for the turn's result."""
 
 
@@ -58,7 +60,7 @@ class Runnable(Protocol):
     def drain(self) -> Waiting | None:
         """Run turns until none is left, the cell has used its share, or a turn waits. Returns the waiting turn."""
 
-    def resume(self, result: Any, error: BaseException | None) -> None:
+    def resume(self, result: object, error: BaseException | None) -> None:
         """Finish a turn that had to wait."""
 
 
@@ -73,7 +75,7 @@ class Worker:
     def __init__(self, pool: WorkerPool, loop: asyncio.AbstractEventLoop, start: StartContext) -> None:
         self.inline_cell: Runnable | None = None
         """The owner of a turn that was started on this worker's behalf, and that the worker must take over."""
-        self.yielded: Any = None
+        self.yielded: object = None
         """The future that this turn awaits, or None if it has only yielded to the event loop."""
         self.after_turn: Callable[[], None] | None = None
         """Called once when the current turn ends, for example to release its Django connections."""
@@ -141,7 +143,7 @@ class WorkerPool:
         self.draining_worker: Worker | None = None
         """The worker that is draining a cell right now."""
         self._parked: list[Worker] = []
-        self._workers: dict[asyncio.Task[Any], Worker] = {}
+        self._workers: dict[asyncio.Task[object], Worker] = {}
         self._waiting: dict[Runnable, asyncio.Task[None]] = {}
         """The worker task of each waiting turn, in the order in which the turns began to wait."""
         self._cancelled: set[asyncio.Task[None]] = set()
@@ -187,7 +189,7 @@ class WorkerPool:
     # If the turn is cancelled between the two, the cancellation hits the worker's wait for `wakeup`. `_work` passes it
     # on to the turn.
 
-    def begin(self, cell: Runnable, handler: Callable[[Any], Any], argument: Any) -> Any:
+    def begin(self, cell: Runnable, handler: Callable[[T], object], argument: T) -> object:
         """Call `handler(argument)` now, as an eager task would, so that a turn that never suspends needs no scheduling.
 
         Returns the result, or `WAITS` if the handler suspends. A worker then runs the rest, and calls `cell.resume`.
@@ -238,7 +240,7 @@ class WorkerPool:
         self._cancelled.add(task)
         return task.cancel()
 
-    def cancels(self, task: asyncio.Task[Any] | None) -> bool:
+    def cancels(self, task: asyncio.Task[object] | None) -> bool:
         """True if the system itself is cancelling the turn that runs in `task`."""
         return task in self._cancelled or (self.is_closed and self.is_worker(task))
 
@@ -253,11 +255,11 @@ class WorkerPool:
         for worker in self._parked:
             worker.runner.renew()
 
-    def call_after_turn(self, task: asyncio.Task[Any], callback: Callable[[], None]) -> None:
+    def call_after_turn(self, task: asyncio.Task[object], callback: Callable[[], None]) -> None:
         """Call `callback` when the current turn of a worker ends. That turn must wait, and can have one callback."""
         self._workers[task].after_turn = callback
 
-    def is_worker(self, task: asyncio.Task[Any] | None) -> bool:
+    def is_worker(self, task: asyncio.Task[object] | None) -> bool:
         return task in self._workers
 
     @property

@@ -182,7 +182,9 @@ class GrainCell(ActorCell):
         record_effect(responsible_turns(self))  # the effects of `awaitable` cannot be tracked
         self._schedule_callback(awaitable, callback)
 
-    def _schedule_callback(self, awaitable: Awaitable[Any], callback: Callable[[asyncio.Future[Any]], Any]) -> None:
+    def _schedule_callback(
+        self, awaitable: Awaitable[object], callback: Callable[[asyncio.Future[object]], object]
+    ) -> None:
         """Run `callback` in a turn of its own once `awaitable` is done. The grain handles other messages until then.
 
         The turn that calls this does not wait for `awaitable`, but its caller may get the callback's reply or error.
@@ -196,7 +198,7 @@ class GrainCell(ActorCell):
                 turn_name = self.name_of(self._message)
             callback = propagation.resumed(self, turn_name, callback)
 
-        def run_callback(done: asyncio.Future[Any]) -> Any:
+        def run_callback(done: asyncio.Future[object]) -> object:
             # Count a side effect, so that a failure here is not retried. A retry would repeat the scheduling turn too.
             self._record_mailbox_turn().effects += 1
             return self._run_callback(scheduling_turn, callback, done)
@@ -209,12 +211,17 @@ class GrainCell(ActorCell):
         finally:
             CURRENT_TURN.set(scheduling_turn)
 
-    def _run_callback(self, scheduling_turn: Turn | None, callback: Callable[[Any], Any], done: object) -> Any:
+    def _run_callback(
+        self,
+        scheduling_turn: Turn | None,
+        callback: Callable[[asyncio.Future[object]], object],
+        done: asyncio.Future[object],
+    ) -> object:
         return callback(done)
 
     async def _request(
         self, target: PID, message: object, timeout: float | timedelta | None, headers: Headers | None
-    ) -> Any:
+    ) -> object:
         """Send a request to an actor, and return its reply.
 
         If a turn awaits the request, the timeout is limited by that turn's deadline. The headers then also carry the

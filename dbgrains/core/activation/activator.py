@@ -75,7 +75,7 @@ class ActivationTasks(TaskSet):
         self._progress = asyncio.get_running_loop().create_future()
         await asyncio.wait((self._progress,), timeout=timeout_s)
 
-    def _ended(self, task: asyncio.Task[Any]) -> None:
+    def _ended(self, task: asyncio.Task[object]) -> None:
         super()._ended(task)
         self.made_progress()
 

@@ -18,9 +18,9 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from dbgrains.actor.mailbox import Mailbox
+from dbgrains.actor.mailbox import Mailbox, Queued
 from dbgrains.actor.mailbox.backpressure import WaitEntry
 from dbgrains.actor.process import ABANDONED, Headers, ReplyTo, Sender
 from dbgrains.core.grains.method import CallMessage
@@ -29,6 +29,7 @@ from dbgrains.model.headers import ONEWAY_CALLER_HEADER, RESENT_HEADER
 from dbgrains.renamed import renamed_in_module
 
 if TYPE_CHECKING:
+    from dbgrains.actor.pid import PID
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.typed_cell import TypedCell
 
@@ -92,7 +93,7 @@ class OnewaySender(ReplyTo):
             self.is_accepted = False
             self._resend()
 
-    def pid(self) -> Any:
+    def pid(self) -> PID:
         raise TypeError("a one-way call has no sender that could be addressed")
 
 
@@ -107,12 +108,12 @@ class OnewayLine:
 
     def __init__(self, box: Mailbox) -> None:
         self._box = box
-        self._waiting: OrderedDict[OnewaySender, tuple[str | None, WaitEntry[Any]]] = OrderedDict()
+        self._waiting: OrderedDict[OnewaySender, tuple[str | None, WaitEntry[Queued]]] = OrderedDict()
         """Oldest first, each with the *mark* of its calling grain: the value of `ONEWAY_CALLER_HEADER`."""
         self._passed = 0
         """How many accepted calls have entered the mailbox since a blocked caller was last released early."""
 
-    def add(self, sender: OnewaySender, headers: Headers, entry: WaitEntry[Any]) -> None:
+    def add(self, sender: OnewaySender, headers: Headers, entry: WaitEntry[Queued]) -> None:
         """Track a call that has entered the wait queue, or was rejected by it."""
         assert entry.admitted is not None
         entry.admitted.add_done_callback(partial(self._left_queue, sender))

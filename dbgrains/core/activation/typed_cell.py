@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.cells.status import APPLIED, APPLIED_IN_METHOD, ENDED, HELD, MAY_WAIT, RUNNING, STOPPED
 from dbgrains.actor.mailbox import NO_HEADERS, Mailbox, Queued
@@ -42,8 +42,8 @@ from dbgrains.util.awaitables import is_awaitable
 from dbgrains.util.clock import SWEEP_S
 
 if TYPE_CHECKING:
-    from dbgrains.actor.context import CapturedContext
-    from dbgrains.actor.props import ReceiveMiddleware
+    from dbgrains.actor.context import CapturedContext, Context
+    from dbgrains.actor.props import ReceiveMiddleware, ReceiveNext
 
 _HOOKS: Final[dict[type, str]] = {Started: "on_started", Stopping: "on_stopping", Stopped: "on_stopped"}
 """The names of lifecycle turns in call chains."""
@@ -92,7 +92,7 @@ class TypedCell(GrainCell):
         middleware = super()._receive_middleware()
         return (self._join_turn, *middleware, self._join_turn) if middleware else ()
 
-    def _join_turn(self, context: Any, following: Callable[[Any], Any]) -> Any:
+    def _join_turn(self, context: Context, following: ReceiveNext) -> object:
         """Make the running task part of the current turn. Middleware may call `next` from an older task."""
         CURRENT_TURN.set(self._record_mailbox_turn() if self._status & RUNNING else None)
         return following(context)
@@ -169,7 +169,9 @@ class TypedCell(GrainCell):
                     self._status |= APPLIED_IN_METHOD  # when the turn ends, that caller gets the return value
         super().apply(captured)
 
-    def _schedule_callback(self, awaitable: Awaitable[Any], callback: Callable[[Any], Any]) -> None:
+    def _schedule_callback(
+        self, awaitable: Awaitable[object], callback: Callable[[asyncio.Future[object]], object]
+    ) -> None:
         """Run `callback` in a turn of its own once `awaitable` is done, for `reenter_after`.
 
         The base class saves `_sender` and `_headers`, and restores them for the callback so that it can respond. That
@@ -190,7 +192,12 @@ class TypedCell(GrainCell):
         finally:
             self._sender, self._headers = mailbox_sender, mailbox_headers
 
-    async def _run_callback(self, scheduling_turn: Turn | None, callback: Callable[[Any], Any], done: object) -> Any:
+    async def _run_callback(
+        self,
+        scheduling_turn: Turn | None,
+        callback: Callable[[asyncio.Future[object]], object],
+        done: asyncio.Future[object],
+    ) -> object:
         """Run a `reenter_after` callback with its completed future. An exception fails the call, not the grain."""
         CURRENT_TURN.set(self._record_mailbox_turn())
         try:

@@ -7,10 +7,11 @@ commit. Without a cached reply, as after a reactivation, the decorators run arou
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Mapping
+from typing import TYPE_CHECKING
 
 from dbgrains.core.activation.idempotency.keyed_run import KeyedRun, keyed_run_in
+from dbgrains.core.activation.methods.method_handler import Invoke
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.core.grains.method import TRANSACTION_TYPE
@@ -19,7 +20,7 @@ from dbgrains.model.headers import IDEMPOTENCY_HEADER
 if TYPE_CHECKING:
     from dbgrains.core.activation.methods.method_handler import MethodHandler
     from dbgrains.core.grains.context import GrainBase
-    from dbgrains.core.grains.method import GrainMethod
+    from dbgrains.core.grains.method import CallMessage, GrainMethod
 
 
 def is_decorated_transaction(function: object) -> bool:
@@ -34,7 +35,7 @@ def add_cached_replies(handlers: Mapping[type, MethodHandler], cls: type[GrainBa
             handler.invoke = handler.own_invoke = _unless_duplicate(handler.method, handler.invoke)
 
 
-def receive_unless_duplicate(grain: GrainBase, message: object) -> Awaitable[Any]:
+def receive_unless_duplicate(grain: GrainBase, message: object) -> Awaitable[object]:
     """Call the grain's `on_receive`, or respond with the cached reply to an earlier message with this idempotency key.
 
     A cached reply alone does not prove a duplicate: a database failover may have undone the earlier transaction. That
@@ -44,7 +45,7 @@ def receive_unless_duplicate(grain: GrainBase, message: object) -> Awaitable[Any
     if turn is None or (earlier := _earlier_run(turn)) is None:
         return grain.on_receive(message)
 
-    async def replay_if_committed() -> Any:
+    async def replay_if_committed() -> object:
         if not await _is_key_stored(grain, method=None):  # None selects `on_receive`
             return await grain.on_receive(message)
         turn.cell.respond(earlier.sent_reply, earlier.sent_headers)
@@ -53,21 +54,21 @@ def receive_unless_duplicate(grain: GrainBase, message: object) -> Awaitable[Any
     return replay_if_committed()
 
 
-def _unless_duplicate(method: GrainMethod, invoke: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+def _unless_duplicate(method: GrainMethod, invoke: Invoke) -> Invoke:
     """Wrap `invoke` so that a call with a known idempotency key gets the cached reply, and skips the method.
 
     The state store must still have the key. Otherwise a database failover has undone the earlier transaction, or the
     key has expired, and the method runs again.
     """
 
-    async def replay_if_committed(grain: GrainBase, call: object, turn: Turn, cached_reply: object) -> Any:
+    async def replay_if_committed(grain: GrainBase, call: CallMessage, turn: Turn, cached_reply: object) -> object:
         if not await _is_key_stored(grain, method):
             return await invoke(grain, call)
         # A returned value would be encoded as the method's result. This hook makes the turn send a finished reply.
         turn.replayed_reply = lambda _result: cached_reply
         return None
 
-    def run(grain: GrainBase, call: object) -> Any:
+    def run(grain: GrainBase, call: CallMessage) -> object:
         turn = CURRENT_TURN.get()
         if turn is None or (earlier := _earlier_run(turn)) is None:
             return invoke(grain, call)

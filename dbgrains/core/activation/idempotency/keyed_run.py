@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from enum import Enum, auto
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from dbgrains.actor.future import Future
 from dbgrains.actor.pid import PID
@@ -260,7 +260,7 @@ class KeyedRun(ReplyTo):
                 self._pid_future.cancel()
         return self._pid_future.pid()
 
-    def _on_pid_response(self, response: asyncio.Future[Any]) -> None:
+    def _on_pid_response(self, response: asyncio.Future[object]) -> None:
         if self._pid_future is None or response.cancelled():
             return
         if isinstance(error := response.exception(), DbgrainsError):
@@ -354,7 +354,7 @@ def cache_no_reply(cell: GrainCell) -> None:
         run.stored = Stored.REPLY
 
 
-def _size_of(reply: Any) -> int:
+def _size_of(reply: object) -> int:
     """The size of an encoded or string reply, in bytes. Other replies count as 0."""
     try:
         payload = getattr(reply, "payload", reply)

@@ -8,15 +8,18 @@ transaction.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Mapping
+from typing import TYPE_CHECKING, Final
 
+from dbgrains.core.activation.methods.method_handler import Invoke
 from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.errors import CallAbandonedError, GrainError
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.methods.method_handler import MethodHandler
+    from dbgrains.core.grains.context import GrainBase
+    from dbgrains.core.grains.method import CallMessage
 
 CHECK_INTERVAL_S: Final = 0.05
 """How often the caller is checked at first. The interval grows by this much per second, so long methods cost little."""
@@ -32,7 +35,7 @@ def add_cancellation(handlers: Mapping[type, MethodHandler], turn_timeout_s: flo
             handler.invoke = handler.own_invoke = _cancellable(handler, turn_timeout_s)
 
 
-async def limited(work: Awaitable[Any], turn_timeout_s: float | None) -> Any:
+async def limited(work: Awaitable[object], turn_timeout_s: float | None) -> object:
     """Await `work` for at most `turn_timeout_s`."""
     limit = asyncio.timeout(turn_timeout_s)
     try:
@@ -44,7 +47,7 @@ async def limited(work: Awaitable[Any], turn_timeout_s: float | None) -> Any:
         raise
 
 
-def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Callable[[Any, Any], Awaitable[Any]]:
+def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Invoke:
     """Wrap a method so that it is cancelled after `turn_timeout_s`, or if it is `@cancellable` and its caller has gone.
 
     No event reports that a caller has gone, so it is polled. The poll cancels the method by making its timeout expire.
@@ -53,7 +56,7 @@ def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Callab
     if not handler.is_cancellable:
         return lambda grain, call: limited(invoke(grain, call), turn_timeout_s)
 
-    async def run(grain: Any, call: Any) -> Any:
+    async def run(grain: GrainBase, call: CallMessage) -> object:
         turn = CURRENT_TURN.get()
         assert turn is not None
         limit = asyncio.timeout(turn_timeout_s)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.core.activation.methods.failures import method_error, warn_of_cancelled
@@ -29,7 +29,7 @@ class DeferredReply:
     def is_oneway(self) -> bool:
         return self._method.oneway
 
-    def respond(self, value: Any = None) -> None:
+    def respond(self, value: object = None) -> None:
         """Reply with `value`. The first response wins."""
         if not self._context.running_turns.take_deferred(self):
             return

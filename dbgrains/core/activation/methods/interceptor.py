@@ -7,18 +7,19 @@ wrapped in a cluster without interceptors, so it pays nothing.
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, aclosing, nullcontext
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 
 from dbgrains.actor.mailbox import NO_HEADERS
 from dbgrains.actor.process import Headers
-from dbgrains.core.activation.methods.method_handler import MethodHandler
+from dbgrains.core.activation.methods.method_handler import Invoke, MethodHandler
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.typed_cell import TypedCell
-    from dbgrains.core.grains.method import GrainMethod
+    from dbgrains.core.grains.context import ActivationContext, GrainBase
+    from dbgrains.core.grains.method import CallMessage, GrainMethod
 
 
 class Request(Protocol):
@@ -88,7 +89,7 @@ def end_around(handler: MethodHandler, around: Around) -> None:
     set_invoke(handler, handler.own_invoke)
 
 
-def set_invoke(handler: MethodHandler, invoke: Callable[[Any, Any], Any]) -> None:
+def set_invoke(handler: MethodHandler, invoke: Invoke) -> None:
     """Replace the function that calls the method, and keep the temporary wrappers around it."""
     handler.own_invoke = invoke
     handler.invoke = reduce(partial(_wrap, handler), handler.temporary, invoke)
@@ -99,9 +100,7 @@ def _wrapped(handler: MethodHandler, around: Around, *, is_for_all: bool) -> Met
     return MethodHandler(handler.method, invoke, responds_later=handler.responds_later, waits=handler.waits)
 
 
-def _wrap(
-    handler: MethodHandler, invoke: Callable[[Any, Any], Any], around: Around, *, is_for_all: bool = True
-) -> Callable[[Any, Any], Any]:
+def _wrap(handler: MethodHandler, invoke: Invoke, around: Around, *, is_for_all: bool = True) -> Invoke:
     if handler.method.is_stream:
         return _around_stream(invoke, around)
     if handler.responds_later:
@@ -109,14 +108,14 @@ def _wrap(
     return _around_method(invoke, around, is_for_all)
 
 
-def _around_method(invoke: Callable[[Any, Any], Any], around: Around, is_for_all: bool) -> Callable[[Any, Any], Any]:
+def _around_method(invoke: Invoke, around: Around, is_for_all: bool) -> Invoke:
     """Wrap `invoke`, which calls a grain method, so that it runs in the context manager that `around` returns.
 
     Unless `is_for_all`, calls without headers skip `around`.
     """
 
-    def run(grain: Any, call: Any) -> Any:
-        context = grain.context
+    def run(grain: GrainBase, call: CallMessage) -> object:
+        context: TypedCell = grain.context  # type: ignore[assignment]  # a cast would cost a call
         # `context.headers` has to find out which concurrent call is running. With only one, skip that lookup.
         is_only_turn = context._running_turns is None and context._mailbox_turn is None
         headers = context._headers if is_only_turn else context.headers
@@ -130,14 +129,14 @@ def _around_method(invoke: Callable[[Any, Any], Any], around: Around, is_for_all
 
 
 async def _within(
-    manager: AbstractContextManager[object], invoke: Callable[[Any, Any], Any], grain: Any, call: Any
-) -> Any:
+    manager: AbstractContextManager[object], invoke: Invoke, grain: GrainBase, call: CallMessage
+) -> object:
     with manager:
         return await invoke(grain, call)
 
 
-def _around_stream(invoke: Callable[[Any, Any], Any], around: Around) -> Callable[[Any, Any], Any]:
-    async def run(context: TypedCell, items: Any) -> AsyncIterator[Any]:
+def _around_stream(invoke: Invoke, around: Around) -> Invoke:
+    async def run(context: ActivationContext, items: AsyncGenerator[object, None]) -> AsyncIterator[object]:
         with around(context, context.headers) or nullcontext():
             async with aclosing(items):
                 async for item in items:
@@ -146,17 +145,17 @@ def _around_stream(invoke: Callable[[Any, Any], Any], around: Around) -> Callabl
     return lambda grain, call: run(grain.context, invoke(grain, call))
 
 
-def _around_later(invoke: Callable[[Any, Any], Any], around: Around) -> Callable[[Any, Any], Any]:
+def _around_later(invoke: Invoke, around: Around) -> Invoke:
     """Wrap a `_reenter` method, which replies through callbacks instead of returning a result.
 
     It is called in two stages: `invoke` binds the call's arguments, and the function that it returns takes the
     callbacks `respond` and `on_error`. `around` covers the second stage, but nothing that the method leaves for later.
     """
 
-    def bind(grain: Any, call: Any) -> Callable[..., Any]:
+    def bind(grain: GrainBase, call: CallMessage) -> Callable[..., object]:
         method_with_arguments = invoke(grain, call)
 
-        async def run(**callbacks: Any) -> None:
+        async def run(**callbacks: object) -> None:
             context = grain.context
             with around(context, context.headers) or nullcontext():
                 result = method_with_arguments(**callbacks)

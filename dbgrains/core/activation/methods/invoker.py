@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 from dbgrains.actor.cells.status import APPLIED
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
@@ -94,14 +94,15 @@ class GrainActor:
             for participant in grain.__dbgrains_participants__:
                 participant.dispose(grain)
 
-    def receive(self, context: TypedCell) -> Any:
+    def receive(self, context: TypedCell) -> object:
         raise NotImplementedError
 
-    async def _run_without_waiting(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+    async def _run_without_waiting(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> object:
         """Run a method that cannot wait. It needs no `Turn`, because nothing can interleave with it."""
         method = handler.method
         try:
             if method.attribute in context.hosted.checks.finished:
+                assert self._grain is not None
                 value = await handler.invoke(self._grain, message)
             else:
                 value = await self._invoke_checked(context, handler, message)
@@ -109,17 +110,18 @@ class GrainActor:
         except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
             return self._fail_call(context, method, error)
 
-    async def _invoke_checked(self, context: GrainCell, handler: MethodHandler, message: CallMessage) -> Any:
+    async def _invoke_checked(self, context: GrainCell, handler: MethodHandler, message: CallMessage) -> object:
         with context.hosted.checks.around(self._grain, handler.method.attribute):
+            assert self._grain is not None
             return await handler.invoke(self._grain, message)
 
-    def _reply(self, context: TypedCell, method: GrainMethod, value: Any) -> Any:
+    def _reply(self, context: TypedCell, method: GrainMethod, value: object) -> object:
         try:
             return method.reply(value)
         except InvalidValue as invalid:
             return self._fail_call(context, method, invalid)
 
-    def _fail_call(self, context: TypedCell, method: GrainMethod, error: BaseException) -> Any:
+    def _fail_call(self, context: TypedCell, method: GrainMethod, error: BaseException) -> object:
         """Send a method's exception to its caller, and return None as the turn's reply.
 
         The exception of a one-way method is only logged, and the reply is the usual acknowledgement.
@@ -134,7 +136,7 @@ class GrainActor:
     def _fail_message(self, context: TypedCell, error: BaseException) -> None:
         fail_call(context, message_error(context, error))
 
-    def _on_receive(self, context: TypedCell, message: Any) -> Awaitable[Any]:
+    def _on_receive(self, context: TypedCell, message: object) -> Awaitable[object]:
         """Call the grain's `on_receive` in the message's trace context."""
         grain = self._grain
         assert grain is not None
@@ -180,7 +182,7 @@ class InlineGrainActor(GrainActor):
     __dbgrains_handling__: ClassVar = Handling.ASYNC_CANNOT_WAIT
 
     @cannot_wait
-    async def receive(self, context: TypedCell) -> Any:
+    async def receive(self, context: TypedCell) -> object:
         """Handle the current message, and return its reply. An exception in a method fails only that call."""
         message = context._message
         handler = self._handlers.get(message.__class__)
@@ -189,12 +191,14 @@ class InlineGrainActor(GrainActor):
         if handler.look_up() is not handler.function:
             handler.rebind()
         if handler.waits:  # only a replaced method can
-            return context._restart_turn_with_waiting_actor()
+            context._restart_turn_with_waiting_actor()
+            return None
         if handler.oneway:
             return await self._run_without_waiting(context, handler, message)
 
         # The rest repeats `_run_without_waiting`, to save two function calls on the hottest path.
         try:
+            assert self._grain is not None
             value = await handler.invoke(self._grain, message)
         except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
             return self._fail_call(context, handler.method, error)
@@ -203,7 +207,7 @@ class InlineGrainActor(GrainActor):
             return value
         return self._reply(context, handler.method, value)
 
-    def _receive_other(self, context: TypedCell, message: Any) -> Any:
+    def _receive_other(self, context: TypedCell, message: object) -> object:
         """Handle a message that is not a method call, and return its reply, if any.
 
         `step_to_end` runs a coroutine synchronously, which works because this grain never suspends.

@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.hooks import awaitable
@@ -20,7 +20,10 @@ from dbgrains.util.can_wait import Handling, handling_of
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.methods.interceptor import Around
-    from dbgrains.core.grains.method import GrainMethod
+    from dbgrains.core.grains.method import CallMessage, GrainMethod
+
+Invoke: TypeAlias = Callable[[GrainBase, "CallMessage"], Any]
+"""Calls a method. Returns a coroutine, a stream's generator, or a function that takes the callbacks for the reply."""
 
 
 class MethodHandler:
@@ -36,7 +39,7 @@ class MethodHandler:
     def __init__(
         self,
         method: GrainMethod,
-        invoke: Callable[[Any, Any], Any],
+        invoke: Invoke,
         *,
         responds_later: bool,
         waits: bool,

@@ -13,7 +13,7 @@ import asyncio
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from contextvars import copy_context
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.util.tasks import ends_task, new_task
@@ -29,7 +29,7 @@ class Resources(AsyncExitStack):
         super().__init__()
         self._cell = cell
 
-    async def enter_in_own_task(self, manager: AbstractAsyncContextManager[Any]) -> Any:
+    async def enter_in_own_task(self, manager: AbstractAsyncContextManager[object]) -> object:
         return await self.enter_async_context(_InOwnTask(manager, self._cell))
 
 
@@ -39,11 +39,11 @@ class _InOwnTask:
     may still need the resource. So `_task` then ends without exiting the manager, and passes it on in `_left_open`.
     """
 
-    def __init__(self, manager: AbstractAsyncContextManager[Any], cell: GrainCell) -> None:
+    def __init__(self, manager: AbstractAsyncContextManager[object], cell: GrainCell) -> None:
         loop = asyncio.get_running_loop()
         self._manager = manager
         self._cell = cell
-        self._entered: asyncio.Future[Any] = loop.create_future()
+        self._entered: asyncio.Future[object] = loop.create_future()
         self._exit_requested: asyncio.Future[BaseException | None] = loop.create_future()
         """Completes when the block should exit, with the error to raise in it."""
         self._left_open: AsyncExitStack | None = None
@@ -86,7 +86,7 @@ class _InOwnTask:
             return error
         return None
 
-    async def __aenter__(self) -> Any:
+    async def __aenter__(self) -> object:
         """Wait until `_task` has entered the manager, and return the manager's value or raise its error."""
         try:
             await asyncio.wait((self._entered, self._task), return_when=asyncio.FIRST_COMPLETED)

@@ -10,7 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.process import ReplyTo, Sender
 from dbgrains.actor.reply import FencedReply
@@ -39,7 +39,7 @@ class StreamSource:
     *reader*, takes them in batches with *fetches*, which are long polls.
     """
 
-    def __init__(self, context: TypedCell, method: GrainMethod, generator: AsyncGenerator[Any, None], turn: Turn):
+    def __init__(self, context: TypedCell, method: GrainMethod, generator: AsyncGenerator[object, None], turn: Turn):
         # Random, because the next activation has the same PID: a reader must not get the items of another stream.
         self.id = context.system.random.getrandbits(62)
         self.is_over = False
@@ -93,7 +93,7 @@ class StreamSource:
             reader.fail(_lost(self._context))
         self._remove()
 
-    async def _run(self, generator: AsyncGenerator[Any, None]) -> None:
+    async def _run(self, generator: AsyncGenerator[object, None]) -> None:
         """Move the generator's items into the buffer, and pause it while that is full.
 
         A failure is stored instead of raised, so that the reader gets it after the items that came before it.
@@ -191,7 +191,7 @@ class StreamSource:
         self._context.running_turns.end_stream(self)
 
 
-def open_stream(context: TypedCell, method: GrainMethod, generator: AsyncGenerator[Any, None], turn: Turn) -> Any:
+def open_stream(context: TypedCell, method: GrainMethod, generator: AsyncGenerator[object, None], turn: Turn) -> object:
     source = StreamSource(context, method, generator, turn)
     pid = context.self
     return StreamOpened(source.id, pid.address, pid.id, pid.member_id)

@@ -78,7 +78,7 @@ class WaitingGrainActor(GrainActor):
         context._create_actor((cls(inline._kind, inline._grain, inline._handlers), Handling.MAY_WAIT))
 
     @may_wait
-    def receive(self, context: TypedCell) -> Any:
+    def receive(self, context: TypedCell) -> object:
         """Handle the current message. Returns its reply, or an awaitable of it."""
         message = context._message
         handler = self._handlers.get(message.__class__)
@@ -106,7 +106,7 @@ class WaitingGrainActor(GrainActor):
 
     async def _run(
         self, context: TypedCell, handler: MethodHandler, message: CallMessage, interleaved: Turn | None = None
-    ) -> Any:
+    ) -> object:
         """Run a method that can suspend, and return its reply. This is a hot path, so its steps are inlined.
 
         Without `interleaved`, the method holds the mailbox, and its turn starts and ends here. Otherwise it runs as
@@ -140,6 +140,7 @@ class WaitingGrainActor(GrainActor):
             if turn.headers is not None and OUTBOX_HEADER in turn.headers:
                 value = await self._run_job(turn, handler, message)
             elif method.attribute in context.hosted.checks.finished:
+                assert self._grain is not None
                 value = await handler.invoke(self._grain, message)
             else:
                 value = await self._invoke_checked(context, handler, message)
@@ -195,18 +196,19 @@ class WaitingGrainActor(GrainActor):
         if turn is context._mailbox_turn and not handler.oneway:
             caller = context.kept_sender  # reading this allows the turn to end without a reply
         reply = turn.deferred_reply = DeferredReply(context, handler.method, caller, turn.headers)
+        assert self._grain is not None
         method_with_arguments = handler.invoke(self._grain, message)
         started = method_with_arguments(respond=reply.respond, on_error=reply.on_error)
         if inspect.isawaitable(started):
             await started
 
-    def _run_job(self, turn: Turn, handler: MethodHandler, message: CallMessage) -> Awaitable[Any]:
+    def _run_job(self, turn: Turn, handler: MethodHandler, message: CallMessage) -> Awaitable[object]:
         """Run the method as one attempt of a job: a durable call from an outbox, which is retried if it fails.
 
         If the member has an `around_job` hook, the hook is responsible for starting the attempt.
         """
 
-        def attempt() -> Awaitable[Any]:
+        def attempt() -> Awaitable[object]:
             assert self._grain is not None
             if handler.method.attribute in turn.cell.hosted.checks.finished:
                 return run_attempt(self._grain, turn, handler.invoke(self._grain, message))
@@ -216,7 +218,7 @@ class WaitingGrainActor(GrainActor):
         around = turn.cell.hosted.activator.around_job
         return attempt() if around is None else around(self._grain, turn, attempt)
 
-    def _admit(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+    def _admit(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> object:
         """Start, delay or reject the current call, by the reentrancy rules. Returns its reply, or an awaitable."""
         method = handler.method
         if method.oneway:
@@ -233,7 +235,7 @@ class WaitingGrainActor(GrainActor):
 
     def _dispatch(
         self, context: TypedCell, handler: MethodHandler, message: CallMessage, *, holds_mailbox: bool
-    ) -> Any:
+    ) -> object:
         """Start a call that the reentrancy rules allow to run now. Returns its reply, or an awaitable of it.
 
         With `holds_mailbox`, queued calls wait until the method returns. Otherwise they may start once it suspends.
@@ -253,7 +255,7 @@ class WaitingGrainActor(GrainActor):
             return self._run(context, handler, message)
         return self._run_releasing_mailbox(context, handler, message)
 
-    async def _admit_later(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+    async def _admit_later(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> object:
         """Hold the mailbox until the conflicting turns have ended. Then run the current call, and return its reply."""
         method, caller, headers = handler.method, context._sender, context.headers
         if isinstance(caller, ReplyTo):
@@ -307,7 +309,7 @@ class WaitingGrainActor(GrainActor):
             turns.waiting_count -= 1
             turns.drop_if_unused()
 
-    def _run_releasing_mailbox(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> Any:
+    def _run_releasing_mailbox(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> object:
         """Start a `@reentrant` or `@readonly` method, which holds the mailbox only until it first suspends.
 
         Returns the reply if the method succeeds without suspending, and otherwise None.
@@ -374,7 +376,7 @@ class WaitingGrainActor(GrainActor):
         headers: Headers | None,
         *,
         on_error: Callable[[DbgrainsError], None],
-    ) -> Any:
+    ) -> object:
         """Call an async generator method, and return the reply with which its caller can request the items.
 
         On failure, pass the error to `on_error` and return None.
@@ -382,6 +384,7 @@ class WaitingGrainActor(GrainActor):
         method = handler.method
         try:
             check_stream_count(context)
+            assert self._grain is not None
             generator = handler.invoke(self._grain, message)
         except DbgrainsError as error:  # such as too many open streams
             on_error(error)
@@ -397,7 +400,7 @@ class WaitingGrainActor(GrainActor):
 
     # --- other messages ----------------------------------------------------------------------------------
 
-    def _receive_other(self, context: TypedCell, message: Any) -> Any:
+    def _receive_other(self, context: TypedCell, message: object) -> object:
         """Handle a message that is not a method call. Returns an awaitable for the work, or None if it is done."""
         if isinstance(message, StreamNext | StreamCancel):
             stream_message(context, message, context.kept_sender)  # sends the response itself
@@ -523,7 +526,7 @@ class WaitingGrainActor(GrainActor):
             return None
         return GrainForgotten()
 
-    async def _run_on_receive(self, context: TypedCell, message: Any) -> Any:
+    async def _run_on_receive(self, context: TypedCell, message: Any) -> object:
         """Run `on_receive` within the turn timeout. An exception fails the message, not the grain."""
         # The grain's hook is only inspected here. Anything but an ordinary method is assumed to be able to suspend.
         hook = None if self._grain is None else self._grain.on_receive
@@ -547,7 +550,7 @@ class WaitingGrainActor(GrainActor):
 
 
 @lru_cache(maxsize=1024)
-def _may_wait(on_receive: Callable[..., Any]) -> bool:
+def _may_wait(on_receive: Callable[..., object]) -> bool:
     """True if other tasks can run during this `on_receive`. Otherwise its turn needs no record.
 
     That matters for topics: a turn that sets `CURRENT_TURN` needs a new `Context`, which interrupts a `Series`.

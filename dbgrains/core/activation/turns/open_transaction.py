@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
-from typing import Any, ClassVar, Final, Protocol
+from typing import ClassVar, Final, Protocol
 
 from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 
@@ -34,10 +34,10 @@ class OpenTransaction(Protocol):
     def transaction(self) -> StateTransaction | None:
         """The database transaction for the application's own tables, once the block has started one."""
 
-    def belongs_to(self, context: Any) -> bool:
+    def belongs_to(self, context: object) -> bool:
         """True if the block collects the writes of this activation. A block that has failed rejects them."""
 
-    def keeps(self, reminders: Any) -> bool:
+    def keeps(self, reminders: object) -> bool:
         """True if the reminders in this `ReminderStore` can be written atomically with the state."""
 
     def change_reminder(self, name: str, change: ReminderWrite, saved: Callable[[], None]) -> None:
@@ -53,7 +53,7 @@ class OpenTransaction(Protocol):
 OPEN_TRANSACTION: Final[ContextVar[OpenTransaction | None]] = ContextVar("dbgrains_atomic", default=None)
 
 
-def transaction_of(context: Any) -> OpenTransaction | None:
+def transaction_of(context: object) -> OpenTransaction | None:
     """The block of this activation that the running code is in, if any."""
     block = OPEN_TRANSACTION.get()
     return block if block is not None and block.belongs_to(context) else None

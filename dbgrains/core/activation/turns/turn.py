@@ -134,7 +134,7 @@ class Turn(msgspec.Struct, eq=False):
     def drain(self) -> None:
         """Do nothing: an interleaved turn has no mailbox."""
 
-    def resume(self, result: Any, error: BaseException | None) -> None:
+    def resume(self, result: object, error: BaseException | None) -> None:
         """Finish the turn. `result` is the reply or the method's own error; `error` is an outside interruption."""
         if error is None:
             self.respond(result)
@@ -147,7 +147,7 @@ class Turn(msgspec.Struct, eq=False):
             self.cell.stop_after(error)
         self.cell.running_turns.end_interleaved(self)
 
-    def respond(self, result: Any) -> None:
+    def respond(self, result: object) -> None:
         """Send a reply or an error to the caller, unless a `DeferredReply` has taken over."""
         if self.deferred_reply is None and isinstance(self.caller, ReplyTo):
             if isinstance(result, DbgrainsError):
