@@ -19,7 +19,7 @@ COVER ?= dbgrains
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-all coverage lint format docs api lock protos bench long release clean quick check compat site ci
+.PHONY: help demo test test-all test-mailbox coverage lint format docs api lock protos bench long release clean quick check compat site ci
 
 # Prints the targets of a makefile that have a ## comment, each after a prefix.
 list = grep -E '^[a-z-]+:.*\#\#' $(1) | sed -E 's/^([a-z-]+):.*\#\#[[:space:]]*/  $(2)\1\t/' | expand -t 18
@@ -35,6 +35,10 @@ test: $(VENV)/.dev  ## test every part, in about four minutes; ARGS="tests/unit/
 
 test-all: test  ## also run slow tests, real-time fault tests, other servers, upgrades and more seeds
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --thorough
+
+test-mailbox: $(VENV)/.dev  ## test the actors and the core without inline turns
+	@DBGRAINS_INLINE_TURNS=0 $(BIN)/python -m tests $(WORKERS:%=--workers %) -m "not thorough" --hypothesis-profile quick \
+		tests/unit/actor $(addprefix tests/unit/core/,activation grains messaging) tests/integration/core/activation
 
 coverage: $(VENV)/.dev  ## measure the branch coverage of `make test`; ARGS="--thorough --cov-append" then adds the other tests
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --cov=$(COVER) --cov-report=term --cov-report=html $(ARGS)

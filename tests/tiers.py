@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from dbgrains.actor.scheduler import inline
+
 THOROUGH_FOLDERS = ("examples/", "tests/long/chaos/", "tests/multiprocess/")
 """Tests in these folders are thorough unless they are marked `smoke`."""
 
@@ -35,6 +37,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         elif "slow" in marks:
             item.add_marker(pytest.mark.thorough)
             item.add_marker(pytest.mark.only_slow)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if not inline.ENABLED and item.get_closest_marker("inline_turns"):
+        pytest.skip("all messages go through the mailbox")
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

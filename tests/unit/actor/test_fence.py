@@ -63,7 +63,7 @@ async def test_closing_during_turn_withholds_reply(system: ActorSystem, lease: L
 
     cell = fenced(system, loses_its_lease, lease.fence)
     with pytest.raises(FencedError) as caught:
-        call_inline(cell, "hello", None, 30.0)
+        await system.root.request_async(cell.self, "hello")
     assert caught.value.outcome is Outcome.MAY_HAVE_RUN
 
     lease.renew()
@@ -146,7 +146,7 @@ async def test_fenced_actor_sends_nothing(system: ActorSystem, lease: Lease, eff
         return 1
 
     cell = fenced(system, acts, lease.fence)
-    call_inline(cell, "go", None, 30.0)
+    await system.root.request_async(cell.self, "go")
 
     assert len(raised) == 1
     assert [name_of(message) for message in seen] == ["Started"]
@@ -185,7 +185,7 @@ async def test_move_to_open_fence_resumes_actor(system: ActorSystem, lease: Leas
     assert await request == "hello"
     assert cell.fence is other.fence
     cell.change_fence(None)
-    assert call_inline(cell, "free", None, 30.0) == "free"
+    assert await system.root.request_async(cell.self, "free") == "free"
 
 
 async def test_redundant_open_is_harmless(system: ActorSystem, lease: Lease) -> None:

@@ -31,6 +31,7 @@ from dbgrains.actor.router.strategies import Broadcast
 from dbgrains.actor.system import ActorSystem
 from dbgrains.serialization.message_copy import copied, is_immutable
 from tests.support.waiting import until
+from tests.unit.support.actors import cell_of
 
 
 class Colour(enum.Enum):
@@ -279,17 +280,11 @@ class Keeper:
 
 
 def _from_an_actor(send: Callable[[Context, PID, object], Any]) -> Callable[[ActorSystem, PID, object], Any]:
-    """Wrap `send` so that it runs in an actor's turn, which starts inline."""
+    """Wrap `send` so that it uses an actor's context."""
 
     def from_an_actor(system: ActorSystem, target: PID, message: object) -> Any:
-        sent: list[Any] = []
-
-        def sender(context: Context) -> None:
-            if context.message == "go":
-                sent.append(send(context, target, message))
-
-        system.root.send(system.root.spawn(Props.from_function(sender)), "go")
-        return sent[0]
+        context = cell_of(system, system.root.spawn(Props.from_function(lambda _: None)))
+        return send(context, target, message)
 
     return from_an_actor
 

@@ -258,7 +258,7 @@ async def test_response_via_sender_pid_is_cached_by_key():
 
 
 async def test_interrupted_concurrent_method_is_not_rerun(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("dbgrains.actor.cells.lifecycle._raise", lambda _: None)  # or the interrupt would end the tests
+    monkeypatch.setattr("dbgrains.actor.cells.lifecycle_turns._raise", lambda _: None)  # it would end the tests
     async with cluster_of(1, kinds=[Shelf], config=CONFIG) as cluster:
         with pytest.raises(RequestError) as raised:
             await cluster.members[0].grain(Shelf, "1", timeout=1.0).interrupted()

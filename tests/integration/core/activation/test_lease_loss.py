@@ -350,6 +350,7 @@ async def test_available_grain_keeps_its_children(lookup: Leased):
 
         lookup.fence.shut()
         cluster.system.root.send(helper, "one")
+        await until(lambda: Basket.log[2:])
         assert lookup.fence.lenient is not None
         lookup.fence.lenient.shut()
         cluster.system.root.send(helper, "two")

@@ -19,6 +19,8 @@ from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ActorFailedError, NoReplyError
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.inline_turns
+
 
 def call(cell: ActorCell, message: object, headers: Any = None, timeout_s: float = 30.0) -> Any:
     return call_inline(cell, message, headers, timeout_s)

@@ -172,6 +172,7 @@ async def test_timeout_fires_before_worker_wakes(system: ActorSystem) -> None:
         assert await system.root.request_async(pid, 1) == "timed out"
 
 
+@pytest.mark.inline_turns
 async def test_cancellation_after_first_step_reaches_turn(system: ActorSystem) -> None:
     from dbgrains.errors import RequestCancelledError
     from tests.unit.support.actors import cell_of

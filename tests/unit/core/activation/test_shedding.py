@@ -213,6 +213,7 @@ async def test_other_grains_still_get_their_bursts(cause):
         assert set(await load) != {"ok"}
 
 
+@pytest.mark.inline_turns  # otherwise its backlog is in its own mailbox, and delays no other grain
 @in_virtual_time
 async def test_only_cpu_hogging_grain_is_shed():
     async with a_shop() as shop:

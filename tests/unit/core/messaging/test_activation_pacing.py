@@ -15,6 +15,9 @@ from tests.unit.support.activator import GrainHost, GrantingLookup
 
 BUDGET = ActivationBudgetConfig(rate_per_s=100.0, burst=10, window_s=5.0)
 
+INSTANT_S = 0.001
+"""In virtual time: lets queued turns run, and is too short for a paced activation."""
+
 
 def run_on_host(
     scenario: Callable[[GrainHost], Awaitable[None]], budget: ActivationBudgetConfig | None = BUDGET
@@ -34,6 +37,7 @@ def run_on_host(
 def test_no_pacing_without_member_failure() -> None:
     async def scenario(host: GrainHost) -> None:
         calls = [host.call(str(number)) for number in range(1000)]
+        await asyncio.sleep(INSTANT_S)
 
         assert host.answered() == 1000
         await asyncio.gather(*calls)
@@ -45,6 +49,7 @@ def test_failure_allows_burst_then_fixed_rate() -> None:
     async def scenario(host: GrainHost) -> None:
         host.activator.member_lost()
         calls = [host.call(str(number)) for number in range(210)]
+        await asyncio.sleep(INSTANT_S)
         assert host.answered() == 10
 
         await asyncio.sleep(1.0)
@@ -108,11 +113,14 @@ def test_only_backlog_is_paced_after_window() -> None:
         await asyncio.sleep(BUDGET.window_s + 0.01)
 
         newcomer = host.call("newcomer")
+        await asyncio.sleep(INSTANT_S)
         assert newcomer.done
 
         await asyncio.gather(*calls)
         assert max(host.answered_at.values()) == pytest.approx(7.0, abs=0.05)
-        assert all(call.done for call in [host.call(f"later {number}") for number in range(100)])
+        later = [host.call(f"later {number}") for number in range(100)]
+        await asyncio.sleep(INSTANT_S)
+        assert all(call.done for call in later)
 
     run_on_host(scenario)
 
@@ -136,6 +144,7 @@ def test_no_budget_means_no_pacing() -> None:
     async def scenario(host: GrainHost) -> None:
         host.activator.member_lost()
         calls = [host.call(str(number)) for number in range(1000)]
+        await asyncio.sleep(INSTANT_S)
 
         assert host.answered() == 1000
         await asyncio.gather(*calls)
