@@ -158,7 +158,7 @@ class IndexCodec:
             why = error if example is None else f"expected a {self.form}, such as {example}"
             raise TypeError(f"{self._what}: got {text!r:.80}: {why}") from None
 
-    def encode_part(self, value: object) -> bytes:
+    def encode_part(self, value: Any) -> bytes:
         if self._enum is not None:
             try:
                 value = self._enum(value).value
