@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.actor.cells.status import RUNNING
+from dbgrains.actor.cells.queries import is_in_turn, mailbox_headers
 from dbgrains.actor.mailbox import Queued, WaitingMailbox
 from dbgrains.actor.messages import PoisonPill
 from dbgrains.core.grains.context import ForgetGrain
@@ -46,7 +46,7 @@ class Overtaking:
         debt, box = self._debts.pop(cell, 0), cell.box
         if box is None or not any(map(_is_stored_call, box)):
             return
-        headers = cell._headers if cell._status & RUNNING else next(iter(box))[2]
+        headers = mailbox_headers(cell) if is_in_turn(cell) else next(iter(box))[2]
         debt += 1 if STORED_CALL_HEADERS.isdisjoint(headers or ()) else -1
         if debt > 0:
             self._debts[cell] = min(debt, DEBT_MAX)

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Final, TypeAlias
 from weakref import WeakValueDictionary
@@ -40,6 +41,18 @@ EVICTION_DELAY_MIN_S: Final = 0.01
 CallLater: TypeAlias = Callable[[float, Callable[[], None]], asyncio.TimerHandle]
 
 
+@dataclass(frozen=True, slots=True)
+class CacheSettings:
+    """What the caches of one kind share."""
+
+    count_max: int
+    """Limits the running and the completed runs separately."""
+    ttl_s: float
+    """How long a completed run is cached."""
+    now: Callable[[], float]
+    call_later: CallLater
+
+
 class IdempotencyCache:
     """Makes one activation run each idempotency key once. A *run* is one execution of a call. A duplicate request
     *joins* the run with its key: it waits for the run's reply or error, or gets it from the cache.
@@ -49,22 +62,16 @@ class IdempotencyCache:
 
     def __init__(
         self,
-        count_max: int,
-        ttl_s: float,
-        now: Callable[[], float],
-        call_later: CallLater,
+        settings: CacheSettings,
         new_future: Callable[[], Future],
         copy: Callable[[object], object] = copied,
         *,
         on_empty: Callable[[], None],
         evicted_until: float = -inf,
     ) -> None:
-        """`count_max` limits the running and the completed runs separately. A completed run is cached for `ttl_s`.
-
-        `on_empty` is called when the cache may have become empty.
-        """
+        """`on_empty` is called when the cache may have become empty."""
         self._on_empty = on_empty
-        self.now = now
+        self.now = settings.now
         self.new_future = new_future
         self.copy = copy
         """Copies a reply, with its custom codec if it has one, so that callers do not share a mutable object."""
@@ -73,12 +80,12 @@ class IdempotencyCache:
         """The runs that are queued or executing, by key."""
         self._overdue: WeakValueDictionary[str, KeyedRun] | None = None
         """Unfinished runs whose callers left long ago. They do not count against the limit. Created on first use."""
-        self._completed = _CompletedRuns(count_max, ttl_s, now, call_later, on_empty)
+        self._completed = _CompletedRuns(settings, on_empty)
         self._completed.evicted_until = evicted_until
 
     @property
     def ttl_s(self) -> float:
-        return self._completed.ttl_s
+        return self._completed.settings.ttl_s
 
     @property
     def evicted_until(self) -> float:
@@ -140,7 +147,7 @@ class IdempotencyCache:
 
         # Queued runs do not count against the limit: the mailbox has its own limit, and must keep their order.
         running_count = len(self._running) - queued_count
-        if running_count >= self._completed.count_max and not self._set_overdue_aside():
+        if running_count >= self._completed.settings.count_max and not self._set_overdue_aside():
             sender.fail(OverloadedError(f"{running_count} requests with an idempotency key are already running here"))
             return None
         # Adopt a run that the previous activation left queued. Wrapping it would add a layer per activation.
@@ -201,23 +208,11 @@ class _CompletedRuns:
     their replies total at most `REPLY_BYTES_MAX`. The oldest are evicted first.
     """
 
-    __slots__ = (
-        "_call_later", "_now", "_on_empty", "_reply_bytes", "_timer", "by_key", "count_max", "evicted_until", "ttl_s",
-    )  # fmt: skip
+    __slots__ = ("_on_empty", "_reply_bytes", "_timer", "by_key", "evicted_until", "settings")
 
-    def __init__(
-        self,
-        count_max: int,
-        ttl_s: float,
-        now: Callable[[], float],
-        call_later: CallLater,
-        on_empty: Callable[[], None],
-    ) -> None:
+    def __init__(self, settings: CacheSettings, on_empty: Callable[[], None]) -> None:
         self._on_empty = on_empty
-        self.count_max = count_max
-        self.ttl_s = ttl_s
-        self._now = now
-        self._call_later = call_later
+        self.settings = settings
         self.by_key: dict[str, KeyedRun] = {}
         """In order of completion, oldest first."""
         self.evicted_until = -inf
@@ -227,7 +222,7 @@ class _CompletedRuns:
 
     def add(self, run: KeyedRun) -> None:
         """Cache a run that has just completed, and enforce the limits."""
-        if len(self.by_key) >= self.count_max:
+        if len(self.by_key) >= self.settings.count_max:
             self._evict_oldest()
         self.by_key[run.key] = run
         self._reply_bytes += run.reply_bytes
@@ -238,21 +233,22 @@ class _CompletedRuns:
             self._reply_bytes -= cached.reply_bytes
             cached.discard_reply()
         if self._timer is None:
-            self._timer = self._call_later(self.ttl_s, self._on_expiry_timer)
+            self._timer = self.settings.call_later(self.settings.ttl_s, self._on_expiry_timer)
 
     def discard(self, key: str) -> None:
         if (run := self.by_key.pop(key, None)) is not None:
             self._reply_bytes -= run.reply_bytes
 
     def evict_expired(self) -> None:
-        cutoff = self._now() - self.ttl_s
+        cutoff = self.settings.now() - self.settings.ttl_s
         while self.by_key and next(iter(self.by_key.values())).ended_at <= cutoff:
             self._evict_oldest()
 
     def key_evicted_error(self) -> RequestError:
         return RequestError(
-            f"this call may have run before it was retried, and its grain caches only {self.count_max} keys "
-            f"for {self.ttl_s:g} s (ClusterConfig.idempotency_count_max, idempotency_ttl_s); it was not run again",
+            f"this call may have run before it was retried, and its grain caches only {self.settings.count_max} keys "
+            f"for {self.settings.ttl_s:g} s (ClusterConfig.idempotency_count_max, idempotency_ttl_s); "
+            "it was not run again",
             outcome=Outcome.MAY_HAVE_RUN,
         )
 
@@ -267,8 +263,8 @@ class _CompletedRuns:
         self.evict_expired()
         if self.by_key:
             oldest = next(iter(self.by_key.values()))
-            expires_in_s = oldest.ended_at + self.ttl_s - self._now()
-            self._timer = self._call_later(max(expires_in_s, EVICTION_DELAY_MIN_S), self._on_expiry_timer)
+            expires_in_s = oldest.ended_at + self.settings.ttl_s - self.settings.now()
+            self._timer = self.settings.call_later(max(expires_in_s, EVICTION_DELAY_MIN_S), self._on_expiry_timer)
         else:
             self._on_empty()
 

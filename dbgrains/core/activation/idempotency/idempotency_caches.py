@@ -6,12 +6,12 @@ A cache is empty once its calls have ended and their replies have expired. That 
 
 from __future__ import annotations
 
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.future import Future
-from dbgrains.core.activation.idempotency.deduplication import IdempotencyCache
+from dbgrains.core.activation.idempotency.deduplication import CacheSettings, IdempotencyCache
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
@@ -33,13 +33,17 @@ class IdempotencyCaches:
         """All that remains of a dropped cache: `IdempotencyCache.evicted_until`, if it has evicted a reply."""
         self._emptied: set[str] = set()
 
-    def create(self, identity: str) -> IdempotencyCache:
+    @cached_property
+    def _settings(self) -> CacheSettings:
         system, config = self._system, self._config
+        return CacheSettings(
+            config.idempotency_count_max, config.idempotency_ttl_s, system.clock.now, system.loop.call_later
+        )
+
+    def create(self, identity: str) -> IdempotencyCache:
+        system = self._system
         cache = self._caches[identity] = IdempotencyCache(
-            count_max=config.idempotency_count_max,
-            ttl_s=config.idempotency_ttl_s,
-            now=system.clock.now,
-            call_later=system.loop.call_later,
+            self._settings,
             new_future=partial(Future, system),
             copy=system.copy_for_wire,
             on_empty=partial(self._drop_later, identity),

@@ -19,6 +19,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.cells.rejection import fail_pill_request
+from dbgrains.actor.due_ticks import cancel_keeping_ticks
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import POISON_PILL, PoisonPill, Stopping
 from dbgrains.actor.process import ReplyTo
@@ -28,7 +29,6 @@ from dbgrains.core.activation.delivery import deliver, reject
 from dbgrains.core.activation.grain_timers import timer_of
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.lifecycle.deferred_releases import DeferredReleases
-from dbgrains.core.activation.lifecycle.due_ticks import cancel_paced_timers
 from dbgrains.core.activation.lifecycle.last_ticks import LastTicks
 from dbgrains.core.activation.lifecycle.lost_work import LostWork
 from dbgrains.core.activation.lifecycle.pending_work import (
@@ -286,12 +286,12 @@ class ActivationStopper:
         ticks = self._last_ticks.get(cell)
         is_first = ticks is None
         if ticks is None:
-            timers = [timer for timer in cancel_paced_timers(cell) if not timer._skips_late]
-            if not timers or (pending := self._make_pending(cell)) is None:
+            due = cancel_keeping_ticks(cell)
+            if due is None or (pending := self._make_pending(cell)) is None:
                 return False
             if pending.phase is Phase.DRAINING:
                 self._advance(pending, Phase.STOPPING)
-            ticks = self._last_ticks[cell] = LastTicks(pending, cell, timers)
+            ticks = self._last_ticks[cell] = LastTicks(pending, cell, due)
             self._activator.tasks.made_progress()
         self.requeue(cell, ticks.take_other_messages(), first=is_first)
         return ticks.try_queue_next(self.last_ticks_until)

@@ -4,28 +4,20 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from dbgrains.actor.cells.status import RUNNING
+from dbgrains.actor.cells.queries import is_in_turn
+from dbgrains.actor.due_ticks import cancel_dropping_ticks, cancel_timer_of_turn, timers_of
 
 if TYPE_CHECKING:
-    from dbgrains.actor.timers import PacedTimer
     from dbgrains.core.activation.activation import GrainCell
 
 
 def end_timer_of_tick(cell: GrainCell) -> None:
     """A tick that deactivates its grain is its timer's last. Each late tick would repeat its final work."""
-    timers = None if cell._rare is None else cell._rare.timers
-    if timers is not None and cell._status & RUNNING and cell.current_turn() is cell._mailbox_turn:
-        timers._end_sender_of(cell._headers)
+    if timers_of(cell) is not None and is_in_turn(cell) and cell.current_turn() is cell._mailbox_turn:
+        cancel_timer_of_turn(cell)
 
 
 def deactivate_deleted(cell: GrainCell) -> None:
     """Deactivate a grain whose data was deleted. Its due ticks are dropped, as they could bring it back."""
-    for timer in cancel_paced_timers(cell):
-        timer._drop_queued()
-        timer._drop_owed()
+    cancel_dropping_ticks(cell)
     cell.deactivate()
-
-
-def cancel_paced_timers(cell: GrainCell) -> tuple[PacedTimer, ...]:
-    """Cancel the grain's recurring timers to itself, and return those that still have due ticks."""
-    return () if cell._rare is None or cell._rare.timers is None else cell._rare.timers._cancel_paced()

@@ -13,17 +13,17 @@ from dbgrains.core.activation.lifecycle.waiting_calls import CALLERS_POLL_S, Wai
 from dbgrains.errors import Outcome, RequestCancelledError
 
 if TYPE_CHECKING:
+    from dbgrains.actor.due_ticks import DueTicks
     from dbgrains.actor.mailbox import Queued
-    from dbgrains.actor.timers import PacedTimer
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.pending_activation import PendingActivation
 
 
 class LastTicks:
-    """Feeds one stopping grain the due ticks of its cancelled `timers`."""
+    """Feeds one stopping grain the due ticks of its cancelled timers."""
 
-    def __init__(self, pending: PendingActivation, cell: GrainCell, timers: list[PacedTimer]) -> None:
-        self._pending, self._cell, self._timers = pending, cell, timers
+    def __init__(self, pending: PendingActivation, cell: GrainCell, ticks: DueTicks) -> None:
+        self._pending, self._cell, self._ticks = pending, cell, ticks
         pending.runs_last_ticks = True
         self._calls = WaitingCalls(pending, cell)
         self._tick_began_at = cell.system.clock.now()
@@ -33,7 +33,7 @@ class LastTicks:
     def take_other_messages(self) -> list[Queued]:
         """Leave only the ticks in the mailbox, and return the rest."""
         box = self._cell.box
-        return [] if box is None else box.take(lambda item: not any(one._is_tick(item) for one in self._timers))
+        return [] if box is None else box.take(lambda item: item not in self._ticks)
 
     def try_queue_next(self, until: float) -> bool:
         """Queue a tick. Returns False if none is left, or if it would end too late for a call or for `until`."""
@@ -47,8 +47,7 @@ class LastTicks:
             return False
         cell.timers.cancel_all()  # their messages would reactivate the grain
         try:
-            for timer in self._timers:
-                timer._send_owed()
+            self._ticks.queue_next()
         except Exception as error:  # noqa: BLE001 - sender middleware must not prevent the stop
             cell.system.summary.failure("actor failed while stopping", {"actor": cell.describe()}, error)
         return bool(cell.box)
@@ -57,8 +56,7 @@ class LastTicks:
         """Drop the remaining ticks."""
         self._pending.runs_last_ticks = False
         self._poll.cancel()
-        for timer in self._timers:
-            timer._log_dropped(timer._drop_queued() + timer._drop_owed())
+        self._ticks.drop_with_warning()
 
     def _poll_callers(self) -> None:
         """Cancel a tick that takes longer than expected, before it makes a call time out."""

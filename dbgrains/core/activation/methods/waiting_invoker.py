@@ -16,7 +16,7 @@ from functools import lru_cache, partial
 from types import MethodType
 from typing import TYPE_CHECKING, Any, ClassVar
 
-from dbgrains.actor.cells.status import ENDED
+from dbgrains.actor.cells.queries import has_begun_to_stop
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
 from dbgrains.actor.process import Headers, ReplyTo, is_abandoned, turn_not_reached
 from dbgrains.actor.scheduler.load import SAMPLE_PERIOD
@@ -137,6 +137,7 @@ class WaitingGrainActor(GrainActor):
             if handler.responds_later:
                 await self._start_deferred(context, handler, message, turn)
                 return None
+            value: Any
             if turn.headers is not None and OUTBOX_HEADER in turn.headers:
                 value = await self._run_job(turn, handler, message)
             elif method.attribute in context.hosted.checks.finished:
@@ -300,7 +301,7 @@ class WaitingGrainActor(GrainActor):
                     return decision
                 if decision is not TurnDecision.WAIT:  # no turn is left to wait for, but perhaps the lease
                     has_lease = not context._is_fenced()
-                    is_stopping = context._status & ENDED
+                    is_stopping = has_begun_to_stop(context)
                     if has_lease or is_stopping:
                         return decision
                     context._park()  # makes the next lease renewal end the wait below

@@ -472,8 +472,13 @@ def test_failed_start_dead_letters_forwarded_request():
     async def work(cluster):
         cluster.system.event_stream.subscribe(DeadLetter, lambda letter: dead.append(letter.message))
         root, audit = cluster.system.root, await cluster.get("one", "audit")
-        front = root.spawn(Props.from_function(lambda context: context.forward(audit) or "ok", messages_only=True))
-        root.send(audit, "end")
+
+        def end_and_forward(context):
+            context.send(audit, "end")
+            context.forward(audit)
+            return "ok"
+
+        front = root.spawn(Props.from_function(end_and_forward, messages_only=True))
         assert await root.request_async(front, "order") == "ok"
         await asyncio.sleep(3)
 

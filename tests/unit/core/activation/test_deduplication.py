@@ -22,7 +22,7 @@ from structlog.testing import capture_logs
 
 from dbgrains.actor.process import ReplyTo, is_abandoned
 from dbgrains.core.activation.idempotency import deduplication as idempotency
-from dbgrains.core.activation.idempotency.deduplication import IdempotencyCache
+from dbgrains.core.activation.idempotency.deduplication import CacheSettings, IdempotencyCache
 from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX
 from dbgrains.core.grains.idempotency_key import KEY_CHARACTERS_MAX, check_key
 from dbgrains.core.grains.protobuf import _Request
@@ -61,10 +61,7 @@ class Book(IdempotencyCache):
         self.time = 0.0
         self.timers: list[tuple[float, Callable[[], None]]] = []
         super().__init__(
-            count_max,
-            10.0,
-            lambda: self.time,
-            lambda *timer: self.timers.append(timer),
+            CacheSettings(count_max, 10.0, lambda: self.time, lambda *timer: self.timers.append(timer)),
             pytest.fail,
             on_empty=lambda: None,
         )
