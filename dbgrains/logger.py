@@ -48,6 +48,7 @@ _RELEASED_NAMES: Final = {
     "dbgrains.state.commit.writer": "dbgrains.state.writer",
     "dbgrains.state.deletion.expiry": "dbgrains.state.expiry",
     "dbgrains.state.receipts.message_dedup": "dbgrains.state.message_dedup",
+    "dbgrains.util.search_restart": "dbgrains.compat.search_restart",
     "dbgrains.workflows.replay.loop": "dbgrains.workflows.loop",
     "dbgrains.workflows.runs.hosting": "dbgrains.workflows.hosting",
     "dbgrains.workflows.runs.run_log": "dbgrains.workflows.driver",

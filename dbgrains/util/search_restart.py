@@ -16,7 +16,7 @@ from types import CodeType
 
 from dbgrains.logger import get_logger
 
-log = get_logger("dbgrains.compat.search_restart")
+log = get_logger(__name__)
 
 
 class SearchRestart:
