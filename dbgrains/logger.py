@@ -37,6 +37,8 @@ _RELEASED_NAMES: Final = {
     "dbgrains.core.activation.activator": "dbgrains.activation.hosted_kind",
     "dbgrains.core.activation.lifecycle.pacing": "dbgrains.activation.lifecycle.activate",
     "dbgrains.core.grains.ignored_decorators": "dbgrains.grains.decorators",
+    "dbgrains.extensions.django.connections": "dbgrains.cluster.django_connections",
+    "dbgrains.extensions.django.hooks": "dbgrains.cluster.django_connections",
     "dbgrains.pubsub.persistence.retention": "dbgrains.pubsub.retention",
     "dbgrains.pubsub.publishing.producer": "dbgrains.pubsub.producer",
     "dbgrains.pubsub.publishing.publisher": "dbgrains.pubsub.publisher",

@@ -1,16 +1,19 @@
 """Tests of concurrent turns that `test_django.py` copies into its project. Each class has its own settings."""
 
 import asyncio
+import multiprocessing
 import threading
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import closing, suppress
+from functools import partial
 from unittest.mock import patch
 from uuid import uuid4
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.management import BaseCommand, call_command
-from django.db import connection, transaction
+from django.db import InternalError, close_old_connections, connection, transaction
 from django.db.backends.signals import connection_created
+from django.db.models.functions import Reverse, Sqrt, StrIndex
 from django.db.models.signals import post_save
 from django.http import HttpResponse
 from django.test import TestCase, TransactionTestCase, override_settings
@@ -41,6 +44,7 @@ class Gate:
 
 gate = Gate()
 thread_data = threading.local()
+functions = {}
 
 
 def query(sql):
@@ -56,7 +60,7 @@ def swap_tenant(tenant):
     """Like a tenant library, marks Django's wrapper and uses the driver's cursor. Returns what was set before."""
     previous = getattr(connection, "tenant", "") + (query("SELECT current_setting('app.tenant', true)") or "")
     connection.tenant = tenant
-    connection.connection.execute(f"SET app.tenant = {tenant}")
+    connection.connection.cursor().execute(f"SET app.tenant = {tenant}")
     return previous
 
 
@@ -71,6 +75,9 @@ async def read_as(tenant: str) -> str:
 
 
 class Worker(Grain):
+    async def run(self, name: str) -> int | str | None:
+        return await functions.pop(name)()
+
     async def read(self, tenant: str) -> str:
         await aquery(f"SET search_path = {tenant}")
         return await aquery("SELECT name FROM customer")
@@ -197,6 +204,13 @@ class Case(TransactionTestCase):
     def worker(self, name):
         return self.shop.cluster.grain(Worker, str(name), timeout=60)
 
+    def in_turn(self, function):
+        functions[name := uuid4().hex] = function
+        return self.worker(name).run(name)
+
+    def run_in_turn(self, function):
+        return self.gather([self.in_turn(sync_to_async(function))])[0]
+
     def gather(self, calls):
         async def run():
             return await asyncio.gather(*calls)
@@ -248,9 +262,9 @@ class Turns(Case):
         self.addCleanup(connection_created.disconnect, receiver)
         return counts
 
-    def set_timeout_on_connect(self):
+    def run_on_connect(self, sql):
         def receiver(**_):
-            query("SET statement_timeout = '7min'")
+            query(sql)
 
         connection_created.connect(receiver, weak=False)
         self.addCleanup(connection_created.disconnect, receiver)
@@ -352,7 +366,7 @@ class Turns(Case):
             gate.opened.set()
 
         counts = self.count_open_connections()
-        self.set_timeout_on_connect()
+        self.run_on_connect("SET statement_timeout = '7min'")
         calls = [self.worker(n).sql_around_wait("SELECT count(*) FROM shop_invoice", "SELECT 1") for n in range(40)]
 
         assert self.gather([*calls, open_gate()])[:-1] == [1] * 40
@@ -386,7 +400,7 @@ class Turns(Case):
 
     def test_reused_connection_is_set_up_like_a_new_one(self):
         connection.settings_dict["CONN_MAX_AGE"] = 60
-        self.set_timeout_on_connect()
+        self.run_on_connect("SET statement_timeout = '7min'")
         worker = self.shop.grain(Worker, "one")
 
         assert {worker.sql("SHOW statement_timeout") for _ in range(5)} == {"7min"}
@@ -485,6 +499,115 @@ class Turns(Case):
             assert cluster.grain(Worker, "two").swap_thread_data("") == "north"
             assert cluster.grain(Worker, "two").sql("SELECT pg_advisory_unlock(8)::int") == 1
 
+    def test_unused_cursor_does_not_read_as_another_tenant(self):
+        async def read(create_cursor):
+            cursor = await sync_to_async(create_cursor)()
+            await gate.wait()
+            await sync_to_async(cursor.execute)("SELECT current_schema()")
+            return cursor.fetchone()[0]
+
+        def driver_cursor():
+            connection.ensure_connection()
+            return connection.connection.cursor()
+
+        for create in (lambda: connection.cursor(), driver_cursor):
+            readers = [self.in_turn(partial(read, create)) for _ in range(SLOTS)]
+            tenants = [self.worker(n).sql_around_wait("SET search_path = north", "SELECT 1") for n in range(15)]
+
+            assert self.gather_around_gate(readers + tenants)[:SLOTS] == ["public"] * SLOTS
+
+    def test_kept_driver_connection_does_not_read_as_another_tenant(self):
+        async def read():
+            driver = await sync_to_async(lambda: query("SELECT 1") and connection.connection)()
+            await gate.wait()
+            with suppress(connection.Database.InterfaceError):
+                cursor = await sync_to_async(driver.cursor)()
+                await sync_to_async(cursor.execute)("SELECT current_schema()")
+                return cursor.fetchone()[0]
+
+        readers = [self.in_turn(read) for _ in range(SLOTS)]
+        tenants = [self.worker(n).sql_around_wait("SET search_path = north", "SELECT 1") for n in range(15)]
+
+        assert "north" not in self.gather_around_gate(readers + tenants)
+
+    def test_tenant_of_callproc_stays_with_its_turn(self):
+        def enter():
+            with connection.cursor() as cursor:
+                cursor.callproc("set_config", ["search_path", "north", False])
+
+        async def read():
+            await sync_to_async(enter)()
+            await gate.wait()
+            return await aquery("SELECT name FROM customer")
+
+        assert self.gather_around_gate([self.in_turn(read) for _ in range(12)]) == ["north"] * 12
+
+    def test_second_connection_is_outside_the_transaction(self):
+        @transaction.atomic
+        def audit():
+            Invoice.objects.create(order="rolled back")
+            with closing(connection.get_new_connection(connection.get_connection_params())) as second:
+                second.cursor().execute("INSERT INTO shop_invoice VALUES (0, 'audit')")
+                second.commit()
+            transaction.set_rollback(True)
+
+        self.run_in_turn(audit)
+
+        assert [invoice.order for invoice in Invoice.objects.all()] == ["audit"]
+
+    def test_connect_switches_to_the_database_of_another_tenant(self):
+        def switch():
+            query("SELECT 1")
+            connection.settings_dict = connection.settings_dict | {"NAME": "postgres"}
+            connection.connect()
+            return query("SELECT current_database()")
+
+        assert self.run_in_turn(switch) == "postgres"
+
+    def test_forked_process_does_not_use_the_pool(self):
+        def fork():
+            connection.close()
+            with multiprocessing.get_context("fork").Pool(1) as children:
+                return children.apply(query, ["SELECT pg_backend_pid()"])
+
+        pooled = self.gather(self.worker(n).sql("SELECT pg_backend_pid()") for n in range(20))
+
+        assert self.run_in_turn(fork) not in pooled
+
+    def test_receiver_can_prepare_a_statement_for_each_connection(self):
+        self.run_on_connect("PREPARE seven AS SELECT 7")
+        worker = self.shop.grain(Worker, "one")
+
+        assert [worker.sql("EXECUTE seven") for _ in range(10)] == [7] * 10
+
+    def test_closed_connection_is_reset_and_reused(self):
+        def like_channels():
+            query("SET search_path = north")
+            close_old_connections()
+            assert query("SELECT current_schema()") == "public"
+            return query("SELECT pg_backend_pid()")
+
+        assert len({self.run_in_turn(like_channels) for _ in range(20)}) < 10
+
+    def test_connection_that_refused_a_write_is_not_reused(self):
+        def write():
+            query("SET default_transaction_read_only = on")  # as after a failover
+            with self.assertRaises(InternalError):
+                Invoice.objects.create(order="1")
+            return query("SELECT pg_backend_pid()")
+
+        assert len({self.run_in_turn(write) for _ in range(10)}) == 10
+
+    def test_functions_of_the_orm_leave_no_state(self):
+        async def search():
+            await Invoice.objects.annotate(rank=Sqrt(StrIndex(Reverse("order"), "order"))).afirst()
+            await gate.wait()
+
+        counts = self.count_open_connections()
+        self.gather_around_gate([self.in_turn(search) for _ in range(30)])
+
+        assert max(counts) <= 2 * SLOTS
+
 
 async def read_tenants(cluster):
     return tuple(await asyncio.gather(*(cluster.grain(Worker, str(n)).read(one) for n, one in enumerate(TENANTS * 5))))
@@ -516,7 +639,7 @@ class Starts(TransactionTestCase):
         create_tenants(self)
 
     def test_on_an_event_loop(self):
-        with self.assertNoLogs("dbgrains.cluster.django_connections"):  # the probe of asgiref passes
+        with self.assertNoLogs("dbgrains.django"):  # the probe of asgiref passes
             assert asyncio.run(start_and_read()) == TENANTS * 5
 
     def test_in_a_management_command(self):
@@ -556,6 +679,28 @@ class PreparedStatements(Case):
 
         assert [worker.count() for _ in range(20)] == [0] * 20
         assert any(worker.sql("SELECT count(*) FROM pg_prepared_statements") > 1 for _ in range(5))
+
+
+class PgBouncer(Case):
+    def test_resets_keep_encoding_and_time_zone(self):
+        query("ALTER DATABASE shop SET TimeZone = 'Asia/Tokyo'; ALTER DATABASE shop SET client_encoding = LATIN1")
+        self.enterContext(patch.dict(connection.settings_dict, NAME="shop", PORT=6432))
+        sql = "SELECT '東京 ' || current_setting('TimeZone')"
+
+        calls = [self.worker(n).sql_around_wait("SELECT 1", sql) for n in range(30)]
+
+        assert self.gather_around_gate(calls) == ["東京 UTC"] * 30
+
+    def test_transactions_keep_their_tenants(self):
+        @transaction.atomic
+        def read(tenant):
+            query(f"SET LOCAL app.tenant = {tenant}")
+            return query("SHOW app.tenant")
+
+        self.enterContext(patch.dict(connection.settings_dict, NAME="shop", PORT=6432))
+        tenants = TENANTS * 15
+
+        assert tuple(self.gather(self.in_turn(partial(sync_to_async(read), one)) for one in tenants)) == tenants
 
 
 class DjangosPool(Case):

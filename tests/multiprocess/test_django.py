@@ -17,6 +17,7 @@ import pytest
 
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.waiting import until
+from tests.conformance.backends.postgres.pgbouncer import running_pgbouncer
 from tests.released.packages import ROOT, environment_of, unpack
 
 TIMEOUT_S = 120
@@ -83,22 +84,27 @@ class Project:
 
 
 @pytest.fixture
-def project(tmp_path):
+def server():
     if binaries() is None:
         pytest.skip("PostgreSQL is not installed")
-    with PostgresServer() as postgres:
-        with psycopg.connect(postgres.dsn, autocommit=True) as connection:
-            connection.execute("CREATE DATABASE shop")
-            host = connection.info.host
-        project = Project(tmp_path / "project", host)
-        project.append("mysite/settings.py", SETTINGS.format(host=host))
-        project.append("mysite/urls.py", URLS)
-        project.append("mysite/wsgi.py", WSGI)
-        project.append("shop/__init__.py", "")
-        guide = (ROOT / "docs/guides/django.md").read_text(encoding="utf-8")
-        for name, text in re.findall(r'^```py title="(.+?)"\n(.*?)^```', guide, re.MULTILINE | re.DOTALL):
-            project.append(name, text)
-        yield project
+    with PostgresServer() as server:
+        yield server
+
+
+@pytest.fixture
+def project(server, tmp_path):
+    with psycopg.connect(server.dsn, autocommit=True) as connection:
+        connection.execute("CREATE DATABASE shop")
+        host = connection.info.host
+    project = Project(tmp_path / "project", host)
+    project.append("mysite/settings.py", SETTINGS.format(host=host))
+    project.append("mysite/urls.py", URLS)
+    project.append("mysite/wsgi.py", WSGI)
+    project.append("shop/__init__.py", "")
+    guide = (ROOT / "docs/guides/django.md").read_text(encoding="utf-8")
+    for name, text in re.findall(r'^```py title="(.+?)"\n(.*?)^```', guide, re.MULTILINE | re.DOTALL):
+        project.append(name, text)
+    return project
 
 
 def test_guides_tests_use_only_test_database(project):
@@ -132,6 +138,13 @@ def test_turns_have_their_own_connections(project, settings, tests):
     labels = [f"django_turn_checks.{name}" for name in tests.split()]
 
     assert re.search(r"Ran [1-9]", project.python("-m", "django", "test", *labels))
+
+
+async def test_turns_work_behind_pgbouncer(server, project):
+    shutil.copy(Path(__file__).with_name("django_turn_checks.py"), project.directory)
+
+    async with running_pgbouncer(server, 6432):
+        assert re.search(r"Ran [1-9]", project.python("-m", "django", "test", "django_turn_checks.PgBouncer"))
 
 
 @pytest.mark.parametrize(

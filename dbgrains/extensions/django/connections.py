@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import re
 import threading
 import time
@@ -13,9 +14,10 @@ from importlib import import_module
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
-from dbgrains.extensions.django.hooks import close_connections, log
+from dbgrains.extensions.django.hooks import close_connections
 from dbgrains.extensions.django.pool import Pool, Pooled
 from dbgrains.extensions.django.sql import SequenceUse, leaves_state
+from dbgrains.logger import get_logger
 
 RETRY_S: Final = 0.1
 SQLITE_WAIT_S: Final = 1.0
@@ -36,6 +38,8 @@ _BORROWERS: Final = threading.local()
 _HANDLER: Final = import_module("django.db").connections
 
 T = TypeVar("T")
+
+log = get_logger(__name__)
 
 
 class TurnConnections:
@@ -68,7 +72,7 @@ class TurnConnections:
 
     def end(self) -> None:
         for borrower in self._borrowers:
-            with suppress(Exception):  # a broken connection is closed below
+            with suppress(Exception):  # the connection is broken
                 borrower.end()
         close_connections()
 
@@ -80,7 +84,7 @@ class _Borrower:
         self._wrapper, self._pool = wrapper, pool
         self._held: Pooled | None = None
         self._released: Pooled | None = None
-        self._has_state = self._must_close = False
+        self._has_state = False
         self._cursors = WeakSet[object]()
         self._nextvals: set[int] = set()
         self._deadline = 0.0
@@ -89,11 +93,10 @@ class _Borrower:
         if self._is_postgres and settings["OPTIONS"].get("pool"):  # steps and web requests can empty Django's pool
             options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
             wrapper.settings_dict = settings | {"OPTIONS": options, "CONN_MAX_AGE": None}
-        self._connect, wrapper.get_new_connection = wrapper.get_new_connection, self._borrow
-        self._disconnect, wrapper._close = wrapper._close, self._close
+        wrapper.connect = partial(self._run_setup, self._connect, wrapper.connect)
+        wrapper._cursor = partial(self._open_cursor, wrapper._cursor)
+        wrapper._close = partial(self._close, wrapper._close)
         wrapper.execute_wrappers.append(self._execute)
-        for name in ("connect", "_cursor"):
-            setattr(wrapper, name, partial(self._run_setup, getattr(wrapper, name)))
         setattr(_BORROWERS, wrapper.alias, self)
 
     def resume(self, deadline: float) -> None:
@@ -106,7 +109,9 @@ class _Borrower:
 
     def release(self) -> bool:
         """Offer the connection to other turns, unless this turn would miss it."""
-        if self._held is not None and not self._has_state and not self._is_in_use():
+        if self._held is not None and self._wrapper.errors_occurred:
+            self._held.expires_at = 0.0  # after a failover, its server may be read-only
+        if self._held is not None and not self._has_state and not self._is_in_use(self._held):
             self._released, self._held, self._wrapper.connection = self._held, None, None
             self._pool.put(self._released, self)
         return self._held is None
@@ -114,53 +119,66 @@ class _Borrower:
     def end(self) -> None:
         _SEQUENCES.finished.extend(self._nextvals)
         self.resume(0.0)
-        if (held := self._held) is None:
-            return
-        if self._has_state and self._is_postgres:
-            with held.driver.cursor() as cursor:
+        if self._held is not None and self._has_state and self._is_postgres:
+            with self._held.driver.cursor() as cursor:
                 cursor.execute("SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()")
                 if cursor.fetchone():
                     hint = "unlock it in the turn that locks it, or pass django_single_thread=True"
-                    log.warning("advisory lock released at the end of its turn", database=held.alias, help=hint)
-        if not self._must_close and not self._is_in_use() and (not self._has_state or self._reset(held)):
-            self._held = self._wrapper.connection = None
-            self._pool.put(held, None)
+                    log.warning("advisory lock released at the end of its turn", database=self._held.alias, help=hint)
 
-    def observe(self, cursor: object, statement: object) -> None:
+    def adopt(self, cursor: object, driver: object) -> None:
+        """Track a new cursor of the driver. A connection that was released may have another tenant by now."""
+        if self._held is None or driver is not self._held.driver:
+            raise self._wrapper.Database.InterfaceError(
+                "this connection has returned to the pool. Get it from django.db.connection again after each await"
+            )
         self._cursors.add(cursor)
+
+    def observe(self, statement: object) -> None:
         sql = str(statement).lower()
         if _SEQUENCES.observe(sql):
             self._has_state = True
             self._nextvals.add(hash(sql))
         if leaves_state(sql):
             self._has_state = True
-            self._must_close |= not self._is_postgres or bool(_OUTLASTS_RESET.search(sql))
+            if self._held is not None and _OUTLASTS_RESET.search(sql):
+                self._held.expires_at = 0.0
 
-    def _is_in_use(self) -> bool:
+    def _is_in_use(self, held: Pooled) -> bool:
         """True during a transaction, with an open cursor, or with a mode that the driver stores."""
-        wrapper, driver = self._wrapper, self._wrapper.connection
-        if self._is_postgres and (
-            driver.info.transaction_status or _modes(driver) != (self._held and self._held.modes)
-        ):
+        if self._is_postgres and (held.driver.info.transaction_status or _modes(held.driver) != held.modes):
             return True
         has_cursor = any(not getattr(cursor, "closed", False) for cursor in self._cursors)
-        return has_cursor or wrapper.in_atomic_block or not wrapper.autocommit
+        return has_cursor or self._wrapper.in_atomic_block or not self._wrapper.autocommit
 
-    def _borrow(self, parameters: object) -> object:
+    def _connect(self, connect: Callable[[], None]) -> None:
+        """Only `connect` borrows. An application calls `get_new_connection` to get a second connection."""
+        self._held, open_new = None, self._wrapper.get_new_connection
+        if os.getpid() == self._pool.pid:  # a forked process must not use its parent's sockets
+            self._wrapper.get_new_connection = partial(self._borrow, open_new)
+        try:
+            connect()
+        finally:
+            self._wrapper.get_new_connection = open_new
+
+    def _borrow(self, open_new: Callable[[object], object], parameters: object) -> object:
         can_connect = True
-        while self._held is None:
-            if (found := self._pool.take(self._wrapper.alias, can_connect=can_connect)) is None:
-                self._held, can_connect = self._try_connect(parameters), False
-            elif found.parameters == parameters and time.monotonic() < found.expires_at and self._reset(found):
-                self._held, self._wrapper.isolation_level = found, found.isolation_level
+        while True:
+            self._held = found = self._pool.take(self._wrapper.alias, can_connect=can_connect)
+            if found is None:
+                self._held, can_connect = self._try_connect(open_new, parameters), False
+                if self._held is not None:
+                    return self._held.driver
+            elif found.parameters == parameters and not found.is_expired and self._reset(found):
+                self._wrapper.isolation_level = found.isolation_level
+                return found.driver
             else:
                 self._pool.close(found)
-        return self._held.driver
 
-    def _try_connect(self, parameters: object) -> Pooled | None:
+    def _try_connect(self, open_new: Callable[[object], Any], parameters: object) -> Pooled | None:
         wrapper = self._wrapper
         try:
-            driver = self._connect(parameters)
+            driver = open_new(parameters)
         except wrapper.Database.OperationalError as error:
             if not _AT_LIMIT.search(str(error)) or time.monotonic() >= self._deadline:
                 raise
@@ -169,7 +187,7 @@ class _Borrower:
         if self._is_postgres and isinstance(driver.cursor_factory, type):
             driver.cursor_factory = _observed(driver.cursor_factory, wrapper.alias)
         # Other databases have no reset, and a custom backend may connect differently for each tenant.
-        can_reset = self._is_postgres and self._connect.__module__.startswith("django.")
+        can_reset = self._is_postgres and open_new.__module__.startswith("django.")
         max_age = wrapper.settings_dict["CONN_MAX_AGE"]
         expires_at = math.inf if max_age is None or (can_reset and not max_age) else time.monotonic() + max_age
         level = getattr(wrapper, "isolation_level", None)
@@ -189,37 +207,61 @@ class _Borrower:
             return True
         return False
 
-    def _close(self) -> None:
-        held, self._held, self._has_state, self._must_close = self._held, None, False, False
+    def _close(self, disconnect: Callable[[], None]) -> None:
+        """Return the connection to the pool if possible. Channels closes it after each function."""
+        held = self._held
         try:
-            self._disconnect()
+            if held is not None and self._try_clean(held):
+                self._pool.put(held, None)
+            else:
+                disconnect()
         finally:
-            if held is not None:
-                self._pool.close(held)
+            self._held, self._has_state = None, False
 
-    def _run_setup(self, set_up: Callable[..., T], *args: object, **kwargs: object) -> T:
+    def _try_clean(self, held: Pooled) -> bool:
+        """True if another turn can have the connection. Resets any state now, because others may wait for a lock."""
+        if held.is_expired or self._wrapper.errors_occurred or self._is_in_use(held):
+            return False
+        return not self._has_state or (self._is_postgres and self._reset(held))
+
+    def _run_setup(self, set_up: Callable[..., T], *args: object) -> T:
         """Ignore SQL that would be repeated on another connection, such as django-tenants' `SET` for each cursor."""
-        before = self._has_state, self._must_close
+        had_state = self._has_state
         try:
-            return set_up(*args, **kwargs)
+            return set_up(*args)
         finally:
-            self._has_state, self._must_close = before
+            self._has_state = had_state
 
-    def _execute(self, execute: Callable[..., T], sql: object, values: object, many: bool, context: Any) -> T:
-        self.observe(context["cursor"], sql)
-        return execute(sql, values, many, context)
+    def _open_cursor(self, open_cursor: Callable[..., T], *args: object, **kwargs: object) -> T:
+        self._cursors.add(cursor := self._run_setup(partial(open_cursor, *args, **kwargs)))
+        return cursor
+
+    def _execute(self, execute: Callable[..., T], sql: object, params: object, many: bool, context: object) -> T:
+        self.observe(sql)
+        return execute(sql, params, many, context)
 
 
 @cache
 def _observed(cursor_class: Any, alias: str) -> type:
-    """Subclass psycopg's cursor, to see the SQL that bypasses Django."""
+    """Subclass psycopg's cursor, to see the cursors and SQL that bypass Django."""
+
+    def initialize(cursor: object, driver: object, *args: object, **kwargs: object) -> None:
+        cursor_class.__init__(cursor, driver, *args, **kwargs)
+        if borrower := getattr(_BORROWERS, alias, None):
+            borrower.adopt(cursor, driver)
 
     def execute(cursor: object, query: object, *args: object, **kwargs: object) -> object:
         if borrower := getattr(_BORROWERS, alias, None):
-            borrower.observe(cursor, query)
+            borrower.observe(query)
         return cursor_class.execute(cursor, query, *args, **kwargs)
 
-    return type(cursor_class.__name__, (cursor_class,), {"execute": execute})
+    def callproc(cursor: object, *args: object, **kwargs: object) -> object:
+        if borrower := getattr(_BORROWERS, alias, None):
+            borrower.observe("CALL")  # psycopg2 does not use `execute` for this
+        return cursor_class.callproc(cursor, *args, **kwargs)
+
+    methods = {"__init__": initialize, "execute": execute, "callproc": callproc}
+    return type(cursor_class.__name__, (cursor_class,), methods)
 
 
 def _modes(driver: object) -> list[object]:

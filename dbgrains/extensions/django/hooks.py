@@ -18,7 +18,7 @@ STEP_TASK: Final = ContextVar[weakref.ref[asyncio.Task[object]] | None]("dbgrain
 
 T = TypeVar("T")
 
-log = get_logger("dbgrains.cluster.django_connections")
+log = get_logger(__name__)
 
 
 def turn_context(cluster: CoreCluster, pool_size: int, single_thread: bool) -> Context:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
+from weakref import WeakSet
 
 IDLE_S: Final = 1.0
 """When an unused connection is closed. `DROP DATABASE`, at the end of `manage.py test`, waits 5 seconds for that."""
@@ -25,14 +27,19 @@ class Pooled:
     owner: object = None
     """Set while its last turn runs, which gets it back unless another turn needs it."""
 
+    @property
+    def is_expired(self) -> bool:
+        return time.monotonic() >= self.expires_at
+
 
 class Pool:
     """Thread-safe. It never waits: `Scheduler` limits the demand."""
 
     def __init__(self, size: int) -> None:
         self.size = size
+        self.pid = os.getpid()
         self._lock = threading.Lock()
-        self._open: set[Pooled] = set()
+        self._open = WeakSet[Pooled]()
         self._idle_since: dict[Pooled, float] = {}
         self._is_expiring = False
 

@@ -17,15 +17,18 @@ from typing import Any, Final
 from dbgrains.core.cluster.cluster import CoreCluster
 from dbgrains.core.cluster.internals import internals
 from dbgrains.extensions.django.connections import close_if_broken, share_if_in_memory
-from dbgrains.extensions.django.hooks import close_connections, log
+from dbgrains.extensions.django.hooks import close_connections
 from dbgrains.extensions.django.pool import IDLE_S
 from dbgrains.extensions.django.turns import TurnExecutor, awaited_tasks_of
+from dbgrains.logger import get_logger
 from dbgrains.util.daemon_threads import DaemonThreads
 
 STARTER_WAIT_S: Final = 2.0
 
 _SYNC: Final = import_module("asgiref.sync")
 _HANDLER: Final = import_module("django.db").connections
+
+log = get_logger(__name__)
 
 
 def turn_context(cluster: CoreCluster, pool_size: int, single_thread: bool) -> Context:

@@ -18,12 +18,17 @@ _HARMLESS: Final = re.compile(
     |union|intersect|except|when|then|else|i?like|between|over|filter|group|lateral|array|row|cast|extract|coalesce
     |nullif|greatest|least|count|sum|avg|min|max|(array|string|jsonb?)_agg|bool_(and|or)|row_number|(dense_)?rank|lag|lead
     |now|(clock|statement)_timestamp|date(_trunc|_part)?|upper|lower|length|concat|[lr]?trim|substr(ing)?|replace|md5
-    |left|right|abs|round|floor|ceil(ing)?|mod|power|random|gen_random_uuid|unnest|generate_series|unaccent|similarity
+    |left|right|abs|round|floor|ceil(ing)?|mod|power|random|gen_random_uuid|unnest|generate_series|unaccent|sign|pi
+    |sqrt|exp|ln|log|a?(sin|cos|tan2?)|cot|degrees|radians|(stddev|var|covar)_(pop|samp)|corr|regr_\w+|bit_(and|x?or)
+    |(first|last|nth)_value|ntile|percent_rank|cume_dist|percentile_(cont|disc)|ascii|chr|[lr]pad|repeat|reverse|strpos
+    |instr|split_part|concat_ws|regexp_(replace|match)|encode|digest|sha\d+|((strict_)?word_)?similarity|setweight|age
+    |ts_(headline|rank_cd)|array_(length|position|append|remove)|cardinality|akeys|avals|isempty|(lower|upper)_in[cf]
+    |jsonb?_(array|object|build_array|array_length|array_elements|typeof)|make_interval|host|st_[a-z0-9]+
     |jsonb?_(build_object|extract|set|type)|to_(char|jsonb?|tsvector)|(plain|phrase|websearch_)?to_tsquery|ts_rank|version
     |nextval|current_(setting|schema|database)|pg_(backend_pid|sleep|notify|(try_)?advisory_xact_lock)""",
     re.VERBOSE,
 )
-"""Keywords and built-in functions. Any other function may run `SET`."""
+"""Keywords, and functions of the database and PostGIS. Any other function may run `SET`."""
 
 
 @lru_cache(maxsize=32)  # few, because a bulk insert can be large

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
-import subprocess
 import sys
 import uuid
 from collections.abc import AsyncIterator, Iterator
@@ -35,7 +33,7 @@ from dbgrains.interfaces.state_store import KeyRange, MapWrite, ReminderWrite, W
 from dbgrains.model.identity import ClusterIdentity, shard_of
 from dbgrains.reminders.store import Place, ReminderChange
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from dbgrains.testing.waiting import until
+from tests.conformance.backends.postgres.pgbouncer import running_pgbouncer
 from tests.conformance.backends.postgres.till import Till, cluster_on
 from tests.conformance.support.activation import Activation
 
@@ -77,27 +75,9 @@ def store_on(dsn: str, **options: Any) -> PostgresStateStore:
 )
 async def pgbouncer(server: PostgresServer, request: Any) -> AsyncIterator[str]:
     """The address of a PgBouncer that gives each transaction one of three connections."""
-    program = shutil.which("pgbouncer", path="/usr/sbin:/usr/local/sbin:/usr/bin:/usr/local/bin")
-    if program is None:
-        pytest.skip("PgBouncer is not installed")
-    home, port = Path(server.dsn.partition("host=")[2]), 6432 + request.param_index
-    settings = home / f"pgbouncer-{port}.ini"
-    settings.write_text(
-        f"[databases]\n* = host={home} user=postgres\n"
-        f"[pgbouncer]\nlisten_port = {port}\nlisten_addr =\nunix_socket_dir = {home}\n"
-        f"auth_type = any\npool_mode = transaction\ndefault_pool_size = 3\n{request.param}\n"
-    )
-    if server.as_user:
-        shutil.chown(settings, "postgres", "postgres")
-    process = subprocess.Popen(  # noqa: ASYNC220  it does not wait
-        [program, settings], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, **server.as_user
-    )
-    try:
-        await until((home / f".s.PGSQL.{port}").exists)
+    port = 6432 + request.param_index
+    async with running_pgbouncer(server, port, request.param):
         yield f"&port={port}"
-    finally:
-        process.terminate()
-        process.wait()
 
 
 async def test_defaults_work_behind_pgbouncer(database: Any, pgbouncer: str):
