@@ -39,17 +39,19 @@ def turn_context(cluster: CoreCluster, pool_size: int, single_thread: bool) -> C
         executor = thread = _single_thread(os.getpid())
         thread.clusters.add(cluster)
         internals(cluster).hooks.on_close.append(partial(thread.leave, cluster))
-    return _context_with(executor, _executor_of_test())
+    return _context_with(_executor_of_test() or executor)
 
 
-def _context_with(executor: Executor, preferred: Executor | None = None) -> Context:
+def _context_with(executor: Executor) -> Context:
     context, scope = copy_context(), _SYNC.ThreadSensitiveContext()
     _SYNC.SyncToAsync.context_to_thread_executor[scope] = executor
     context.run(_SYNC.SyncToAsync.thread_sensitive_context.set, scope)
     # asgiref prefers the thread that waits in `async_to_sync`, which all turns would inherit. In 3.8, a copy of a
     # context shares that attribute with the original, so replace the variable that holds it.
-    scratch = Context()
-    scratch.run(setattr, _SYNC.AsyncToSync.executors, "current", preferred)
+    # Before 3.8, it belongs to the starting task, whatever the context, and must stay.
+    scratch, executors = Context(), _SYNC.AsyncToSync.executors
+    if hasattr(executors, "current") and not scratch.run(hasattr, executors, "current"):
+        scratch.run(setattr, executors, "current", None)
     for variable, value in scratch.items():
         context.run(variable.set, value)
     return context
@@ -80,8 +82,10 @@ def _probe() -> bool:
             submitted.append(function)
             raise asyncio.InvalidStateError  # ends the coroutine below
 
+    context, call = _context_with(Recorder()), _SYNC.sync_to_async(lambda: None)()
     with suppress(asyncio.InvalidStateError):
-        _context_with(Recorder()).run(_SYNC.sync_to_async(lambda: None)().send, None)
+        context.run(call.send, None)
+    context.run(call.close)  # or the garbage collector would copy its variables into whichever context is current
     return any(isinstance(awaited_tasks_of(function), list) for function in submitted)
 
 
