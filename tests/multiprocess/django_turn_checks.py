@@ -317,7 +317,7 @@ class Turns(Case):
         nested = [self.worker(n).read_after_calls("north", [f"{n}a", f"{n}b"]) for n in range(60)]
 
         assert self.gather(nested) == ["north"] * 60
-        assert max(counts) < 45  # turns with state exceed the pool, but nested calls go first and free them
+        assert max(counts) <= 5 * SLOTS  # usually 12, and one more for each 50 ms in which no caller ends
 
     def test_nested_call_is_not_stuck_behind_a_turn_that_waits_for_a_connection(self):
         nested = [self.worker(n).read_after_calls("north", ["shared"]) for n in range(30)]
@@ -483,6 +483,13 @@ class Turns(Case):
         self.gather(self.worker(n).bill() for n in range(150))  # more than max_connections
 
         assert len(results) == 150
+
+    def test_tenants_can_call_through_the_global_cluster(self):
+        async def read():
+            await aquery("SET search_path = north")
+            return await self.worker(uuid4()).read("south") + await aquery("SELECT name FROM customer")
+
+        assert set(self.gather(self.in_turn(read) for _ in range(150))) == {"southnorth"}  # more than max_connections
 
     def test_released_advisory_lock_is_logged(self):
         with self.assertLogs("dbgrains", "WARNING") as logs:

@@ -55,7 +55,7 @@ class Scheduler:
     * A session with state never waits, because the running functions may wait for its locks.
     * Each rank can always run one function. A nested call ranks above its caller.
     * A call through the global cluster does not name its caller, but arrives after it. So a function that waits in
-      `async_to_sync` lets the newest function run. The oldest would often be one more caller.
+      `async_to_sync`, or a session that stops counting, lets the newest call run. The oldest is often one more caller.
 
     A session that gains state still counts until it ends or `check` runs. Otherwise a burst of tenants would take
     all of the database's connections, and leave none for their nested calls.
@@ -89,8 +89,10 @@ class Scheduler:
     def check(self, min_stall_s: float) -> float | None:
         """Return for how long no function has started, or None if none waits and the checks can stop."""
         with self._lock:
+            is_stalled = time.monotonic() - self._moved_at >= min_stall_s
             self._stop_counting()
-            if time.monotonic() - self._moved_at >= min_stall_s:
+            self._start_queued(newest_first=True)
+            if is_stalled:
                 waiting = [session for queue in self._queues.values() for session in queue]
                 self._queues.clear()
                 for session in waiting:
@@ -99,7 +101,6 @@ class Scheduler:
                     self._advance(session)
                 for rank in self._queues:
                     self._start_newest(rank)
-            self._start_queued()
             self._is_checked = any(self._queues.values())
             return time.monotonic() - self._moved_at if self._is_checked else None
 
@@ -123,10 +124,11 @@ class Scheduler:
             session.inbox.put(None)
         self._start_queued()
 
-    def _start_queued(self) -> None:
+    def _start_queued(self, *, newest_first: bool = False) -> None:
         for rank, queue in sorted(self._queues.items(), reverse=True):
-            while queue and self._has_capacity(rank) and self._start(queue[0], rank):
-                queue.popleft()
+            index = -1 if newest_first and rank[0] == 1 else 0
+            while queue and self._has_capacity(rank) and self._start(queue[index], rank):
+                del queue[index]
             if queue and not self._is_checked:
                 self._is_checked, self._moved_at = True, time.monotonic()
                 self._start_checks()
