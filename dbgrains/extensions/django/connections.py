@@ -260,7 +260,7 @@ def _observed(cursor_class: Any, alias: str) -> type:
             borrower.observe("CALL")  # psycopg2 does not use `execute` for this
         return cursor_class.callproc(cursor, *args, **kwargs)
 
-    methods = {"__init__": initialize, "execute": execute, "callproc": callproc}
+    methods: dict[str, object] = {"__init__": initialize, "execute": execute, "callproc": callproc}
     return type(cursor_class.__name__, (cursor_class,), methods)
 
 
