@@ -16,7 +16,6 @@ from math import inf
 from typing import TYPE_CHECKING, Final, cast
 
 from dbgrains.actor.cells.queries import has_begun_to_stop, is_between_turns
-from dbgrains.actor.cells.urgent import run_next
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.logger import get_logger
@@ -244,7 +243,7 @@ class WriteBehind:
             del self._writes[session]
             if not has_begun_to_stop(cell):
                 self._waiting_for_turn.add(session)
-                run_next(cell, partial(self._write_after_turn, session))
+                cell.run_next(partial(self._write_after_turn, session))
             return None
 
         self._unmet_deadlines.setdefault(session, self._schedule.remove(session))

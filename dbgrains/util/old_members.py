@@ -102,7 +102,6 @@ OLD_MEMBERS: Final[Mapping[str, Mapping[str, OldMember | OldKeywords]]] = {
         "restart_children": OldMember("_supervisor.restart_children"),
         "resume_children": OldMember("_supervisor.resume_children"),
         "run_later": OldMethod("actor.cells.urgent:run_later"),
-        "run_next": OldMethod("actor.cells.urgent:run_next"),
         "stop_children": OldMember("_supervisor.stop_children"),
         "waits_for_worker": OldProperty("actor.cells.queries:waits_for_worker"),
     },

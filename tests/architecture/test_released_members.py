@@ -138,7 +138,7 @@ async def test_context_shows_only_its_api(objects):
 async def test_members_that_became_functions_work(objects):
     context, ran = objects["GrainCell"], asyncio.Event()
 
-    context.run_next(callback=ran.set)
+    context.run_later(seconds=0, callback=ran.set)
     await ran.wait()
 
     assert context.has_dependents is False

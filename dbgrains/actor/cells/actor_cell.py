@@ -23,7 +23,7 @@ from dbgrains.actor.cells.shared_requests import (
     share_request,
 )
 from dbgrains.actor.cells.status import ENDED, KEPT, RESPONDED, RUNNING
-from dbgrains.actor.cells.urgent import reenter_later
+from dbgrains.actor.cells.urgent import push_urgent, reenter_later
 from dbgrains.actor.cells.watching import Watching, key_of
 from dbgrains.actor.context import CapturedContext, Context
 from dbgrains.actor.fence import FencedHeaders
@@ -262,6 +262,12 @@ class ActorCell(LifecycleCell):
                 owns_task=done is not awaitable,
             ),
         )
+
+    def run_next(self, callback: Callable[[], Awaitable[None]]) -> None:
+        """Run `callback` in its own turn, after the current turn and ahead of queued messages."""
+        done = self._system.loop.create_future()
+        done.set_result(None)
+        push_urgent(self, Continuation(lambda _: callback(), done))
 
     def stop(self, target: PID) -> None:
         sending.stop(self._system, target)

@@ -26,13 +26,6 @@ if TYPE_CHECKING:
     from dbgrains.actor.cells.turns import TurnCell
 
 
-def run_next(cell: TurnCell, callback: Callable[[], Awaitable[None]]) -> None:
-    """Run `callback` in its own turn, after the current turn and ahead of queued messages."""
-    done = cell._system.loop.create_future()
-    done.set_result(None)
-    push_urgent(cell, Continuation(lambda _: callback(), done))
-
-
 def run_later(cell: TurnCell, seconds: float, callback: Callable[[], Awaitable[None]]) -> None:
     """Run `callback` in its own turn after a delay, unless the actor has stopped by then.
 
