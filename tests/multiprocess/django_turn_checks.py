@@ -657,6 +657,26 @@ class Starts(TransactionTestCase):
 
         call_command(Command())
 
+    def test_turn_that_waits_in_async_to_sync_lends_no_connection(self):
+        def wait_as_tenant():
+            query("SET search_path = north")
+            async_to_sync(gate.wait)()
+
+        @async_to_sync
+        async def command():
+            async with Cluster("test", kinds=[Worker]) as cluster:
+                waiting = asyncio.create_task(cluster.grain(Worker, "one").run("wait"))
+                await until(lambda: gate.arrived)
+                schema = await cluster.grain(Worker, "two").sql("SELECT current_schema()")
+                gate.opened.set()
+                await waiting
+                return schema
+
+        gate.__init__()
+        functions["wait"] = sync_to_async(wait_as_tenant)
+
+        assert command() == "public"
+
     def test_in_a_view_under_asgi(self):
         async def visit():
             response = await self.async_client_class().get("/")

@@ -43,17 +43,18 @@ def turn_context(cluster: CoreCluster, pool_size: int, single_thread: bool) -> C
 
 
 def _context_with(executor: Executor) -> Context:
-    context, scope = copy_context(), _SYNC.ThreadSensitiveContext()
+    # asgiref prefers the thread that waits in `async_to_sync`, so turns must not inherit the variable that holds it.
+    # In 3.8, they would also share its mutable value. Writing the attribute in an empty context reveals the variable.
+    excluded, executors = Context(), _SYNC.AsyncToSync.executors
+    if not excluded.run(hasattr, executors, "current"):  # before 3.8, it belongs to the starting task, and must stay
+        excluded.run(setattr, executors, "current", None)
+        excluded.run(delattr, executors, "current")
+    context, scope = Context(), _SYNC.ThreadSensitiveContext()
+    for variable, value in copy_context().items():
+        if variable not in excluded:
+            context.run(variable.set, value)
     _SYNC.SyncToAsync.context_to_thread_executor[scope] = executor
     context.run(_SYNC.SyncToAsync.thread_sensitive_context.set, scope)
-    # asgiref prefers the thread that waits in `async_to_sync`, which all turns would inherit. In 3.8, a copy of a
-    # context shares that attribute with the original, so replace the variable that holds it.
-    # Before 3.8, it belongs to the starting task, whatever the context, and must stay.
-    scratch, executors = Context(), _SYNC.AsyncToSync.executors
-    if hasattr(executors, "current") and not scratch.run(hasattr, executors, "current"):
-        scratch.run(setattr, executors, "current", None)
-    for variable, value in scratch.items():
-        context.run(variable.set, value)
     return context
 
 
