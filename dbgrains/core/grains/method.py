@@ -217,7 +217,7 @@ class GrainMethod:
         timeout_s: float | None = None,
         shared_counts: Iterable[int] = (),
         bare_results: frozenset[type] = frozenset(),
-        may_be_shared: Callable[[object], bool] | None = None,
+        may_be_shared: Callable[[Any], bool] | None = None,
         is_internal: bool = False,
     ) -> None:
         self.kind = kind

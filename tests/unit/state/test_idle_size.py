@@ -14,7 +14,7 @@ from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.session import session_of
 from tests.support.simulation import on_memory_database, run_on_member, topic_stage
 
-BASE = ["DeclaredValue", "Meter", "SaveHistory", "StateSession", "TypedCell", "ValueInMemory", "WaitingGrainActor"]
+BASE = ["DbgrainsStateField", "Meter", "SaveHistory", "StateSession", "TypedCell", "ValueInMemory", "WaitingGrainActor"]
 
 
 class Meter(Grain):

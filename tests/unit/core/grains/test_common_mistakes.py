@@ -114,6 +114,18 @@ async def test_state_field_that_leaves_its_method(method):
     assert str(raised.value).count("did you forget .value") == 1
 
 
+async def test_error_of_the_application_gets_no_hint():
+    class Parcel(Account):
+        async def insure(self) -> None:
+            raise ValueError("DeclaredValue must be positive")
+
+    async with Cluster("shop", kinds=[Parcel]) as cluster:
+        with pytest.raises(GrainError) as raised:
+            await cluster.grain(Parcel, "17").insure()
+
+    assert raised.value.text == "DeclaredValue must be positive"
+
+
 async def test_state_field_misused_in_a_hook():
     class Forgetful(Account):
         async def on_started(self) -> None:
