@@ -5,7 +5,7 @@ running code finds its block in a context variable, so tasks that the block star
 what reads see, and what a nested block means. A block does not know who has called it: `exactly_once` gives it a
 `Receipt`.
 
-Start with `Block.__aexit__`. docs/design/transactions.md has the steps of a commit.
+Start with `Block.__aexit__`. docs/design/transactions.md has the races that a commit prevents.
 """
 
 from __future__ import annotations
