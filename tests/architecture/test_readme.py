@@ -1,4 +1,4 @@
-"""The README's commands and the quickstart's workflow work as shown, and survive `kill -9`."""
+"""The README's commands and the quickstart's programs work as shown, and survive `kill -9`."""
 
 import os
 import re
@@ -60,9 +60,9 @@ class Terminal:
                 sys.stdout.write(process.communicate()[0])
 
 
-def transcript(containing):
+def transcript(containing, page=README):
     """The commands of a console block, and their output."""
-    [text] = [each.text for each in blocks(README) if each.language == "console" and containing in each.text]
+    [text] = [each.text for each in blocks(page) if each.language == "console" and containing in each.text]
     command = re.compile(r"^\$ (.*)\n", re.MULTILINE)
     return command.findall(text), command.sub("", text)
 
@@ -88,6 +88,30 @@ def test_balance_survives_kill_and_restart(tmp_path):
 
 
 @pytest.mark.thorough
+def test_shop_passes_its_test(tmp_path):
+    output = Terminal(tmp_path, QUICKSTART).run("pytest test_shop.py -o log_cli=true")
+
+    assert "1 passed" in output
+    assert "WARNING" not in output
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(180)
+def test_vouchers_survive_restart(tmp_path):
+    terminal = Terminal(tmp_path, QUICKSTART)
+    [start] = re.findall(r"`(dbgrains run shop .*?)`", QUICKSTART.read_text(encoding="utf-8"))
+    [export, issue, buy], output = transcript("shop/main", QUICKSTART)
+
+    with terminal.running(start, until=["Ready: 1 member"], stop=signal.SIGINT):
+        assert terminal.run(f"{export}; {issue}; {buy}") == output
+        terminal.run(f"{export}; {issue.replace('TEA', 'INK')}")
+
+    with terminal.running(start, until=["Ready: 1 member"], stop=signal.SIGINT):
+        assert terminal.run(f"{export}; {buy.replace('TEA', 'INK')} --timeout 60") == "25\n"
+        assert "used up" in terminal.run(f"{export}; {buy} 2>&1")
+
+
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("database", "shipment", "ending"),
     [
@@ -99,13 +123,13 @@ def test_balance_survives_kill_and_restart(tmp_path):
 def test_saga_resumes_after_kill(tmp_path, request, database, shipment, ending):
     terminal = Terminal(tmp_path, QUICKSTART)
     url = request.getfixturevalue(f"{database}_url")
-    saga = titled_files(QUICKSTART)["shop.py"].replace('os.getenv("DBGRAINS_REDIS")', repr(url))
+    saga = titled_files(QUICKSTART)["orders.py"].replace('os.getenv("DBGRAINS_REDIS")', repr(url))
     saga = saga.replace("redis=", f"{database}=").replace(STEP, STEP_WITH_REFUND)
-    saga = saga.replace('"shop"', repr(uuid4().hex))
+    saga = saga.replace('"orders"', repr(uuid4().hex))
     assert SHIPMENT in saga
-    (tmp_path / "shop.py").write_text(saga.replace(SHIPMENT, "await asyncio.Event().wait()"))
+    (tmp_path / "orders.py").write_text(saga.replace(SHIPMENT, "await asyncio.Event().wait()"))
 
-    with terminal.running("python shop.py", until=["shipping"], stop=signal.SIGKILL):
-        (tmp_path / "shop.py").write_text(saga.replace(SHIPMENT, shipment))
+    with terminal.running("python orders.py", until=["shipping"], stop=signal.SIGKILL):
+        (tmp_path / "orders.py").write_text(saga.replace(SHIPMENT, shipment))
 
-    assert terminal.run("python shop.py").splitlines() == ["shipping", ending]
+    assert terminal.run("python orders.py").splitlines() == ["shipping", ending]
