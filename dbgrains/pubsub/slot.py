@@ -12,7 +12,9 @@ if TYPE_CHECKING:
     from dbgrains.interfaces.plugins import PubSub
 
 PUBSUB: Final[Slot[PubSub]] = Slot(
-    "topics", "add them: Cluster(extensions=[Topics(RedisSubscriberStore(url))]), and Topics() in a client"
+    "topics",
+    "add them: Cluster(extensions=[Topics(RedisSubscriberStore(url))]), and Topics() in a client. "
+    "With `cluster_of`, pass topics=True",
 )
 
 

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
+from contextlib import closing
+from decimal import Decimal
 
 import pytest
 from fastapi.testclient import TestClient
 
-from dbgrains import GrainError, Outcome
+from dbgrains import ActorSystem, Cluster, GrainError, Outcome, Props
 from dbgrains.testing import Simulation, Stage, cluster_of
-from tests.architecture.pages import empty_module, examples
+from tests.architecture.pages import definitions, empty_module, examples
 from tests.architecture.source import ROOT
 
 
@@ -97,7 +100,7 @@ def test_payment_retried_after_a_stall(names, key, balance):
 
 
 async def test_each_member_uses_its_own_worker(names):
-    exec(source_of("recipes.md", "class Tokenizer").partition("\nasync def")[0], names)
+    exec(source_of("recipes.md", "class Tokenizer"), names)
     hosts = {}
 
     async def on_started(self):
@@ -114,7 +117,7 @@ async def test_each_member_uses_its_own_worker(names):
 
 async def test_client_calls_through_the_interface(names, monkeypatch):
     monkeypatch.setitem(sys.modules, "bank_api", sys.modules["guide"])
-    exec(source_of("recipes.md", 'kind="account"').partition("\nasync def")[0], names)
+    exec(source_of("recipes.md", 'kind="account"'), names)
 
     async with cluster_of(1, kinds=[names["StoredAccount"]], client=True) as cluster:
         account = cluster.client.grain(names["Account"], "ada")
@@ -123,3 +126,41 @@ async def test_client_calls_through_the_interface(names, monkeypatch):
         with pytest.raises(names["InsufficientFunds"]):
             await account.pay(70)
         assert await account.balance() == 30
+
+
+async def test_cache_loads_once(names, capsys):
+    exec("import time\n" + source_of("recipes.md", "class Price"), names)
+
+    async with Cluster("shop", kinds=[names["Price"]]) as cluster:
+        await asyncio.gather(*(cluster.grain(names["Price"], "tea").get() for _ in range(100)))
+
+    assert capsys.readouterr().out == "loading tea\n"
+
+
+async def test_provider_injects_the_price_list():
+    page = definitions(ROOT / "docs/guides/grains.md")
+
+    async with Cluster("shop", kinds=[page.products]) as cluster:
+        assert await cluster.grain(page.Product, "tea").price() == Decimal("2.50")
+
+
+async def test_actor_responds_later():
+    page = definitions(ROOT / "docs/guides/actors.md")
+
+    async with ActorSystem("demo") as system:
+        fetcher = system.root.spawn(Props.from_producer(page.Fetcher))
+        assert await system.root.request_async(fetcher, "/") == "contents of /"
+
+
+async def test_own_database_rejects_an_older_token():
+    page = definitions(ROOT / "docs/explanation/leases.md")
+
+    with closing(page.db) as db:
+        async with Cluster("shop", kinds=[page.Stock]) as cluster:
+            tea = cluster.grain(page.Stock, "tea")
+            await tea.add(3)
+            db.execute("UPDATE stock SET token = token + 1")
+
+            with pytest.raises(GrainError, match="newer activation"):
+                await tea.add(5)
+        assert db.execute("SELECT count FROM stock").fetchone() == (3,)

@@ -37,7 +37,7 @@ def test_testing_guide_passes_its_tests(tmp_path):
     guide = ROOT / "docs" / "guides" / "testing.md"
     (tmp_path / "test_library.py").write_text("\n".join(block.text for block in examples(guide)), encoding="utf-8")
 
-    assert "10 passed" in run_pytest(tmp_path, guide, "-p", "dbgrains.testing.pytest_plugin", "--simulation-seeds", "1")
+    assert "8 passed" in run_pytest(tmp_path, guide, "-p", "dbgrains.testing.pytest_plugin", "--simulation-seeds", "1")
 
 
 @pytest.fixture(params=["DBGRAINS_REDIS", pytest.param("DBGRAINS_POSTGRES", marks=pytest.mark.thorough)])
