@@ -6,13 +6,12 @@ Usage: python -m tests.architecture.page_types [PAGE...]. The default is README.
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.architecture.pages import compile_protos, examples, module_titles
+from tests.architecture.pages import compile_protos, examples, without_own_imports
 from tests.architecture.source import ROOT
 
 MANUAL = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
@@ -24,9 +23,7 @@ def as_one_file(page: Path) -> str:
     source = ""
     for block in examples(page):
         source += "\n" * (block.line - source.count("\n")) + block.text
-    for name in module_titles(page):  # what one block imports from another is already defined in the joined file
-        source = re.sub(rf"^from {name} import .*$", "", source, flags=re.MULTILINE)
-    return source
+    return without_own_imports(source, page)
 
 
 def type_errors(pages: list[Path]) -> list[str]:

@@ -92,13 +92,20 @@ def without_runs(source: str) -> str:
     return re.sub(r"^asyncio\.run\(.*\)$", "", source, flags=re.MULTILINE)
 
 
+def without_own_imports(source: str, page: Path) -> str:
+    """`source` without its imports from the page's other blocks, which are already defined once those are joined."""
+    for name in module_titles(page):
+        source = re.sub(rf"^from {name} import .*$", "", source, flags=re.MULTILINE)
+    return source
+
+
 def definitions(page: Path) -> ModuleType:
     """A module with the page's classes and functions, whose examples have not been run."""
     module = empty_module(f"definitions_{page.stem.replace('-', '_')}")
     sys.modules[module.__name__] = module
     for block in examples(page):
         if not has_top_level_await(block.text):
-            source = "\n" * block.line + without_runs(block.text)
+            source = "\n" * block.line + without_own_imports(without_runs(block.text), page)
             exec(compile(source, str(page), "exec", dont_inherit=True), module.__dict__)
     return module
 
