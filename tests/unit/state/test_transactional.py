@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import operator
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
@@ -468,3 +469,12 @@ async def test_a_deployment_adds_and_removes_the_option_and_keeps_unknown_fields
             replies = [await member.grain(cls, "main", idempotency_key=key).raise_all() for key in keys]
 
     assert replies == [[], ["12 gift"] * 3]
+
+
+@pytest.mark.parametrize(
+    "use", [operator.getitem, operator.delitem, operator.contains, lambda m, k: operator.setitem(m, k, 1)]
+)
+async def test_using_a_map_as_a_dict_names_its_methods(use):
+    async with open_shop() as (_, shop):
+        with pytest.raises(GrainError, match=r"Shop.vouchers is a StateMap.*put\(key, value\)"):
+            await shop.run(body(lambda self: use(self.vouchers, 1)))
