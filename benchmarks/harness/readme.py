@@ -12,7 +12,8 @@ from benchmarks.harness.catalog import describe
 README: Final = page.ROOT / "README.md"
 
 HEADLINES: Final = (
-    ("HTTP transactions per second, with fsync", "durable_http", "64 connections"),
+    ("HTTP transactions per second on one integer, with fsync", "durable_http", "64 connections"),
+    ("The same with a pydantic order of 3 KB", "durable_http", "64 connections, order"),
     ("Three-step workflows per second, with fsync", "workflows", "64 connections"),
     ("Background jobs per second", "outbox", "jobs completed"),
 )
