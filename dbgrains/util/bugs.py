@@ -9,11 +9,13 @@ from dbgrains.errors import (
     CallCycleError,
     ConfigError,
     DbgrainsError,
+    GrainError,
     MessageTooLargeError,
     SerializationError,
     StorageUnavailableError,
     WrongLoopError,
 )
+from dbgrains.util.subclasses import subclasses_of
 from dbgrains.util.tracebacks import application_lines
 
 REPORT_INTERVAL_S: Final = 3600.0
@@ -31,6 +33,16 @@ def is_bug(error: BaseException) -> bool:
     if isinstance(error, DbgrainsError):
         return isinstance(error, _MISUSES) and not isinstance(error, StorageUnavailableError)
     return isinstance(error, Exception)
+
+
+def is_deliberate(error: BaseException) -> bool:
+    """True for a GrainError that does not wrap another exception."""
+    if not isinstance(error, GrainError) or error.retryable:
+        return False
+    if error._class_record:  # this process lacks its class
+        return True
+    # A wrapper has the default code, and the `type_name` of the exception that it wraps.
+    return error.code != GrainError.code or any(cls.__name__ == error.type_name for cls in subclasses_of(GrainError))
 
 
 class RecentBugs:

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from dbgrains.util.backoff import backoff_s
-from dbgrains.util.bugs import RecentBugs, is_bug
-from dbgrains.util.failure_text import failure_fields, headline_of
+from dbgrains.util.bugs import RecentBugs, is_bug, is_deliberate
+from dbgrains.util.failure_text import failure_fields, headline_of, leaves_of
 
 if TYPE_CHECKING:
     from dbgrains.logger import Logger
@@ -81,9 +81,14 @@ class LogSummary:
         self._add("error", event, about, failure, same)
 
     def failure(self, event: str, about: Mapping[str, object], error: BaseException, /, **same: object) -> None:
-        """Log an exception of application code: a new bug as an error, and anything else as a warning."""
+        """Log an exception of application code: a new bug as an error, and anything else as a warning.
+
+        A deliberate `GrainError` is logged without a traceback.
+        """
         if self.report_bug(event, about, error, **same):
             self._count_repeats("warning", event, same)
+        elif all(map(is_deliberate, leaves_of(error))):
+            self._add("warning", event, {**about, "error": headline_of(error)}, None, same)
         else:
             self._add("warning", event, about, error, same)
 

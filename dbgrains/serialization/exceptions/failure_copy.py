@@ -29,12 +29,12 @@ from dbgrains.serialization.exceptions.failure_record import (
     name_of,
     script_name,
     slots_in,
-    subclasses_of,
 )
 from dbgrains.serialization.exceptions.kept_attributes import restore_attributes
 from dbgrains.serialization.exceptions.validation_errors import is_pydantic_error, new_pydantic_error
 from dbgrains.serialization.stored import decode_stored
 from dbgrains.util.failure_text import Placeholder, cut_text
+from dbgrains.util.subclasses import subclasses_of
 
 E = TypeVar("E", bound=BaseException)
 

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import PurePath
 from types import MemberDescriptorType
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
 from dbgrains.errors import Outcome
-
-E = TypeVar("E", bound=BaseException)
 
 NESTED: Final = 1
 """The MessagePack extension type of an exception in `Details`. Its data is a record."""
@@ -71,12 +68,6 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
 def without_printed(record: bytes) -> bytes:
     """The record from which this release makes the same copy as 0.6.0."""
     return msgspec.msgpack.encode(replace(msgspec.msgpack.decode(record, type=Failure), uses_printed=False))
-
-
-def subclasses_of(cls: type[E]) -> Iterator[type[E]]:
-    yield cls
-    for subclass in type.__subclasses__(cls):
-        yield from subclasses_of(subclass)
 
 
 def name_of(cls: type) -> str:

@@ -6,12 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
-from dbgrains.errors import GrainError
 from dbgrains.reminders.rules import PAUSE_MAX_S, PAUSE_MIN_S
-from dbgrains.serialization.exceptions.failure_record import subclasses_of
 from dbgrains.serialization.exceptions.recorder import encode_failure
 from dbgrains.util.backoff import backoff_s
-from dbgrains.util.bugs import is_bug
+from dbgrains.util.bugs import is_bug, is_deliberate
 from dbgrains.util.failure_text import headline_of, traceback_of
 from dbgrains.util.non_retryable import is_non_retryable
 from dbgrains.workflows.records import FAILING_ATTEMPTS, FAILING_BACKOFF_S, AttemptEnded, AttemptId
@@ -95,13 +93,3 @@ class Attempt:
 
 def keeps_failing(attempt: AttemptId, delay_s: float) -> bool:
     return attempt.attempt >= FAILING_ATTEMPTS or delay_s >= FAILING_BACKOFF_S
-
-
-def is_deliberate(error: BaseException) -> bool:
-    """True for a GrainError that does not wrap another exception."""
-    if not isinstance(error, GrainError) or error.retryable:
-        return False
-    if error._class_record:  # this process lacks its class
-        return True
-    # A wrapper has the default code, and the `type_name` of the exception that it wraps.
-    return error.code != GrainError.code or any(cls.__name__ == error.type_name for cls in subclasses_of(GrainError))

@@ -23,9 +23,10 @@ from sqlalchemy.exc import IntegrityError
 
 from dbgrains import GrainError
 from dbgrains.serialization.exceptions.failure_copy import decode_failure
-from dbgrains.serialization.exceptions.failure_record import subclasses_of, without_printed
+from dbgrains.serialization.exceptions.failure_record import without_printed
 from dbgrains.serialization.exceptions.recorder import DEPTH_MAX, encode_failure
 from dbgrains.util.failure_text import cut_text, text_of
+from dbgrains.util.subclasses import subclasses_of
 
 STANDARD_MODULES = """builtins asyncio concurrent.futures configparser decimal email.errors http.client json pickle re
 shutil smtplib socket sqlite3 ssl subprocess tarfile tomllib urllib.error xml.etree.ElementTree xmlrpc.client zipfile"""

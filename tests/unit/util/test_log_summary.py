@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
+from dbgrains import GrainError
 from dbgrains.logger import get_logger
 from dbgrains.util import log_summary
 from dbgrains.util.log_summary import LogSummary
@@ -86,3 +87,22 @@ async def test_only_first_failure_has_traceback(logs: list[Any], monkeypatch: py
     first, rest = logs
     assert (first["error"], first["stack"]) == ("ValueError: no 0", "ValueError: no 0")
     assert rest["examples"] == [{"grain": number, "error": f"ValueError: no {number}"} for number in (1, 2, 3)]
+
+
+@pytest.mark.parametrize(
+    ("error", "has_traceback"),
+    [
+        (GrainError("no tea"), False),
+        (ExceptionGroup("steps", [GrainError("no tea", code="sold_out")]), False),
+        (GrainError("no tea", type_name="KeyError"), True),
+        (KeyError("no tea"), True),
+    ],
+)
+async def test_deliberate_error_has_no_traceback(logs, error, has_traceback):
+    summary = LogSummary(get_logger("dbgrains.test"))
+
+    summary.failure("failed", {}, error)
+    summary.close()
+
+    assert "no tea" in logs[0]["error"]
+    assert ("stack" in logs[0]) == has_traceback
