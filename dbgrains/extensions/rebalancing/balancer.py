@@ -28,7 +28,7 @@ from dbgrains.extensions.rebalancing.rules import (
     JOINED_S,
     RELIEF_S,
     UNEVEN,
-    UNEVEN_MIN,
+    UNEVEN_MARGIN,
     MigrationWindow,
     StabilityTimer,
     adaptive_rate,
@@ -39,6 +39,7 @@ from dbgrains.extensions.rebalancing.rules import (
 )
 from dbgrains.interfaces.capabilities import capabilities_of, trouble_of
 from dbgrains.logger import get_logger
+from dbgrains.model.identity import is_system_kind
 from dbgrains.model.placement import weights_of
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.failure_text import failure_fields
@@ -209,7 +210,7 @@ class Balancer(NodePlugin):
             return window.has_capacity(now) and has_fewer(id_, window.uncounted(now) * (len(hosts) - 1))
 
         def report_stuck() -> None:
-            if len(hosted.active) >= UNEVEN_MIN and any(has_fewer(id_, by=UNEVEN) for id_ in fewer):
+            if not is_system_kind(name) and any(has_fewer(id_, UNEVEN_MARGIN, by=UNEVEN) for id_ in fewer):
                 self._report_unbalanced(hosted, counts)
             else:
                 self._report_balanced(hosted, uneven, counts)
@@ -276,8 +277,9 @@ class Balancer(NodePlugin):
     def _report_balanced(self, hosted: HostedKind, uneven: UnevenKind, counts: Mapping[str, int]) -> None:
         if migrated := uneven.migrated - uneven.reported:
             uneven.reported = uneven.migrated
-            text = f"{migrated} grains of kind {hosted.name} were migrated to members with fewer"
-            self._node.notify("load evened out", text)
+            if not is_system_kind(hosted.name):
+                text = f"{migrated} grains of kind {hosted.name} were migrated to members with fewer"
+                self._node.notify("load evened out", text)
             log.info(
                 "load evened out", member=self._node.member.id, kind=hosted.name, handed_over=migrated,
                 left=len(hosted.active), others=sorted(counts.values()),

@@ -34,8 +34,10 @@ UNEVEN: Final = 0.2
 identities leaves smaller differences by chance.
 """
 
-UNEVEN_MIN: Final = 10
-"""The number of grains below which no imbalance is reported. So few are rarely divided evenly."""
+UNEVEN_MARGIN: Final = 50
+"""An imbalance is reported only if it would remain with this many more grains on the other member. Small numbers are
+rarely divided evenly.
+"""
 
 TRIED_FIRST: Final = 5
 """The initial number of concurrent migrations to a member."""

@@ -152,14 +152,14 @@ def test_busy_grains_stay_and_are_reported(streams: bool):
             else:
                 await grain.work()
 
-        for number in range(10):
+        for number in range(70):
             client.spawn(use(str(number)))
-        await sim.until(lambda: len(first.active("working")) == 10)
+        await sim.until(lambda: len(first.active("working")) == 70)
         await sim.add_member("second")
 
         await sim.until(lambda: "load stays uneven" in events)
 
-        assert len(first.active("working")) == 10
+        assert len(first.active("working")) == 70
 
     with logged() as lines:
         Simulation(Stage(kinds=lambda sim: [Working], config=CONFIG)).run(scenario)
@@ -167,19 +167,19 @@ def test_busy_grains_stay_and_are_reported(streams: bool):
 
 
 @pytest.mark.slow
-def test_tiny_imbalance_is_not_reported():
+def test_small_imbalance_is_not_reported():
     async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         first = await sim.add_member("first")
         client, events = await sim.add_client("web"), events_of(first)
-        for number in range(3):
+        for number in range(30):
             client.spawn(client.cluster.grain(Working, str(number), timeout=100.0).work())
-        await sim.until(lambda: len(first.active("working")) == 3)
+        await sim.until(lambda: len(first.active("working")) == 30)
 
         await sim.add_member("second")
         await asyncio.sleep(40)
 
-        assert len(first.active("working")) == 3
+        assert len(first.active("working")) == 30
         assert "load stays uneven" not in events
 
     Simulation(Stage(kinds=lambda sim: [Working], config=CONFIG)).run(scenario)
