@@ -5,7 +5,8 @@ import { h } from "./elements.js";
 import { plots } from "./plots.js";
 import { healthRank, isHealthy, problemList } from "./problems.js";
 import { expandableList, sortRows, table } from "./tables.js";
-import { duration, grain, heading, member as memberLabel, number, rate, time } from "./texts.js";
+import { duration, grain, heading, member as memberLabel, nameOf, number, rate, time } from "./texts.js";
+import { isWorkflow, runLink } from "./workflows.js";
 
 export function clusterPage(view) {
   return [
@@ -14,7 +15,7 @@ export function clusterPage(view) {
     totals(view),
     plots(view),
     h("h2", {}, "Turns in progress"),
-    runningTable(view.running),
+    runningTable(view),
     h("h2", {}, "Members"),
     membersTable(view),
     h("h2", {}, "Recent events"),
@@ -23,7 +24,7 @@ export function clusterPage(view) {
 }
 
 function totals(view) {
-  const sum = (field) => view.members.reduce((total, member) => total + (member[field] ?? 0), 0);
+  const grains = Object.values(view.application.grains).reduce((total, count) => total + count, 0);
   const failed = view.lost.filter((member) => !member.is_replaced).length;
   const rows = [
     [
@@ -31,8 +32,8 @@ function totals(view) {
       `${view.members.length === 1 ? "member" : "members"}${failed ? `, ${failed} failed` : ""}`,
       failed,
     ],
-    [number(sum("activations")), "active grains"],
-    [number(view.running_count), "turns in progress"],
+    [number(grains), "active grains"],
+    [number(view.application.running_count), "turns in progress"],
   ];
   return h(
     "ul",
@@ -43,12 +44,17 @@ function totals(view) {
   );
 }
 
-function runningTable(rows) {
+function runningTable(view) {
+  const rows = view.application.running;
   if (!rows.length) return h("p", { class: "quiet" }, "No turn is in progress.");
   return table(
     [
-      ["grain", ({ row }) => grain(row.kind, row.identity)],
-      ["method", ({ row }) => row.method],
+      [
+        "grain",
+        ({ row }) =>
+          isWorkflow(view, row.kind) ? runLink(nameOf(row.kind, row.identity)) : grain(row.kind, row.identity),
+      ],
+      ["method", ({ row }) => (isWorkflow(view, row.kind) ? "(workflow)" : row.method)],
       ["running", ({ row }) => duration(row.runs_for_s), { number: true }],
       ["queued", ({ row }) => number(row.waiting), { number: true }],
       ["member", (entry) => memberLabel(entry.member_id), { extra: true }],
@@ -64,17 +70,14 @@ function drainButton({ id }) {
 }
 
 function membersTable(view) {
-  const ranks = new Map(view.members.map((member) => [member, healthRank(member, view.members)]));
-  const rows = sortRows(view.members, (a, b) => ranks.get(a) - ranks.get(b));
+  const members = view.members.map((member) => ({ ...member, grains: view.application.grains[member.id] }));
+  const ranks = new Map(members.map((member) => [member, healthRank(member, view.members)]));
+  const rows = sortRows(members, (a, b) => ranks.get(a) - ranks.get(b));
   const columns = [
     ["member", (member) => [memberLabel(member.id), h("div", { class: "quiet extra" }, member.address)]],
     ["state", (member) => h("span", { class: isHealthy(member, view.members) ? "state" : "state bad" }, member.state)],
     ["uptime", (member) => duration(member.up_s), { number: true, extra: true, by: "up_s" }],
-    [
-      "grains",
-      (member) => (member.state === "no answer" ? "" : number(member.activations)),
-      { number: true, by: "activations" },
-    ],
+    ["grains", (member) => (member.state === "no answer" ? "" : number(member.grains)), { number: true, by: "grains" }],
     ["calls/s", (member) => rate(member.calls_per_s), { number: true, by: "calls_per_s" }],
     ["errors/s", (member) => rate(member.errors_per_s), { number: true, extra: true, by: "errors_per_s" }],
     ["loop lag", (member) => duration(member.loop_lag_s), { number: true, extra: true, by: "loop_lag_s" }],

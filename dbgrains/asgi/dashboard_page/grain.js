@@ -24,21 +24,26 @@ export function grainPage(diagnosis) {
   ];
 }
 
+const PRESENCE = {
+  active: ["badge is-done", "active"],
+  stored: ["badge is-done", "has stored state"],
+  unknown: ["quiet", "could not be checked"],
+  absent: ["quiet", "not active, no stored state"],
+};
+
 // The user typed an identity without a kind.
-export function chooseKindPage(identity, view) {
-  const kinds = view.kinds
-    .map((kind) => kind.name)
-    .filter((name) => !name.startsWith("dbgrains."))
-    .sort();
+export function chooseKindPage(identity, { matches }) {
+  const status = ({ presence }) => {
+    const [style, text] = PRESENCE[presence];
+    return h("span", { class: style }, text);
+  };
+  const columns = [
+    ["grain", ({ kind }) => grain(kind, identity)],
+    ["status", status],
+  ];
   return [
     heading(`Which ${identity.slice(0, 100)}?`),
-    kinds.length
-      ? h(
-          "ul",
-          {},
-          kinds.map((kind) => h("li", {}, grain(kind, identity))),
-        )
-      : h("p", {}, "No member hosts a kind."),
+    matches.length ? table(columns, matches) : h("p", {}, "No member hosts a kind."),
   ];
 }
 

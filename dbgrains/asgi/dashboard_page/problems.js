@@ -3,7 +3,7 @@
 import { h } from "./elements.js";
 import { JOB_PROBLEMS } from "./reminders.js";
 import { duration, grain, member as memberLabel, number } from "./texts.js";
-import { runProblems } from "./workflows.js";
+import { isWorkflow, runProblems } from "./workflows.js";
 
 const LOOP_LAG_MAX_S = 0.25;
 
@@ -77,7 +77,8 @@ function memberProblems(members) {
 function mixedVersions(view) {
   const older = view.members.filter((member) => member.outdated_kinds.length);
   if (!older.length) return [];
-  const kinds = [...new Set(older.flatMap((member) => member.outdated_kinds))].sort();
+  const label = (kind) => (kind.startsWith("dbgrains.") ? "dbgrains" : kind);
+  const kinds = [...new Set(older.flatMap((member) => member.outdated_kinds.map(label)))].sort();
   const names = older.slice(0, 5).map((member, index) => [index ? ", " : "", memberLabel(member.id)]);
   return [
     h(
@@ -139,22 +140,27 @@ function bottleneck(blocker) {
   );
 }
 
+// The methods of a workflow's kind are internal, so their errors are reported together.
+function failingCalls(view) {
+  const methods = view.methods
+    .filter((row) => !isWorkflow(view, row.kind))
+    .map((row) => ({ ...row, name: `${row.kind}.${row.method}` }));
+  return [...methods, ...view.kinds.filter((kind) => isWorkflow(view, kind.name))]
+    .filter((row) => row.errors_per_s > 0.05 * row.calls_per_s)
+    .slice(0, 5)
+    .map((row) =>
+      h("li", {}, `${row.name} fails in ${number((100 * row.errors_per_s) / row.calls_per_s)}\u00a0% of its calls`),
+    );
+}
+
 export function problemList(view) {
   const problems = [
     ...mixedVersions(view),
     ...failedMembers(view),
     ...memberProblems(view.members),
     ...view.bottlenecks.map(bottleneck),
+    ...failingCalls(view),
   ];
-  for (const row of view.methods.filter((row) => row.errors_per_s > 0.05 * row.calls_per_s).slice(0, 5)) {
-    problems.push(
-      h(
-        "li",
-        {},
-        `${row.kind}.${row.method} fails in ${number((100 * row.errors_per_s) / row.calls_per_s)}\u00a0% of its calls`,
-      ),
-    );
-  }
   if (view.failed_reminders)
     problems.push(
       h(

@@ -1,4 +1,4 @@
-// The Reminders page: failed, overdue and upcoming reminders and jobs.
+// The Jobs page: failed, overdue and upcoming jobs and reminders.
 
 import { runAction } from "./actions.js";
 import { h } from "./elements.js";
@@ -9,7 +9,7 @@ export const JOB_PROBLEMS = { no_method: "Jobs whose method no member has", over
 
 export function remindersPage(view) {
   return [
-    heading("Failed reminders and jobs"),
+    heading("Failed jobs and reminders"),
     view.failed.length
       ? [
           h(

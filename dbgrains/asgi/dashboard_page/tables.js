@@ -52,12 +52,24 @@ function sortButton(title, field) {
 export function expandableList(key, rows, renderRows) {
   if (rows.length <= COLLAPSED_ROWS) return renderRows(rows);
   const isExpanded = expanded.has(key);
-  const toggle = () => {
-    isExpanded ? expanded.delete(key) : expanded.add(key);
-    document.dispatchEvent(new Event("tablechange"));
-  };
   return [
     renderRows(isExpanded ? rows : rows.slice(0, COLLAPSED_ROWS)),
-    h("p", {}, h("button", { onclick: toggle }, isExpanded ? "Show less" : `Show all ${rows.length}`)),
+    h(
+      "p",
+      {},
+      h("button", { onclick: () => toggleExpanded(key) }, isExpanded ? "Show less" : `Show all ${rows.length}`),
+    ),
   ];
+}
+
+// A button that shows or hides `content`.
+export function folded(title, content) {
+  const isExpanded = expanded.has(title);
+  const attributes = { "aria-label": title, "aria-expanded": String(isExpanded), onclick: () => toggleExpanded(title) };
+  return [h("p", {}, h("button", attributes, `${isExpanded ? "▾" : "▸"} ${title}`)), isExpanded ? content : null];
+}
+
+function toggleExpanded(key) {
+  if (!expanded.delete(key)) expanded.add(key);
+  document.dispatchEvent(new Event("tablechange"));
 }

@@ -3,7 +3,7 @@
 import { runAction } from "./actions.js";
 import { h } from "./elements.js";
 import { table } from "./tables.js";
-import { block, duration, grain, heading, nameOf, number, when } from "./texts.js";
+import { block, duration, grain, heading, nameOf, number, rate, when } from "./texts.js";
 import { axisOf, seconds, track } from "./timeline.js";
 
 const STATES = [
@@ -51,10 +51,29 @@ const COMMANDS = [
 
 const listUrl = (workflow, state = "", cursor = "") =>
   `#/workflows/${encodeURIComponent(nameOf(workflow, `${state === "unhosted" ? "" : state}/${cursor}`))}`;
-const runLink = (id) => h("a", { class: "name", href: `#/run/${encodeURIComponent(id)}`, title: id }, id);
+export const runLink = (id) => h("a", { class: "name", href: `#/run/${encodeURIComponent(id)}`, title: id }, id);
 const badge = (state) => (state ? h("span", { class: `badge is-${state}` }, state) : null);
 const date = (timestamp) => (timestamp ? when(seconds(timestamp) * 1e6) : "");
 const between = (from, to) => duration(seconds(to) - seconds(from));
+
+export const isWorkflow = (view, kind) => view.application.workflows.some(({ name }) => name === kind);
+
+// The section for the Kinds page. The counts arrive later than the rates.
+export function workflowRates({ application, run_problems: counts }) {
+  if (!application.workflows.length) return null;
+  const runs = (state) => [
+    `${state} runs`,
+    ({ name }) => (counts?.[name] ? h("a", { href: listUrl(name, state) }, number(counts[name][state])) : "…"),
+    { number: true },
+  ];
+  const columns = [
+    ["workflow", ({ name }) => h("a", { class: "name", href: listUrl(name) }, name)],
+    ["starts/s", (row) => rate(row.starts_per_s), { number: true }],
+    runs("declined"),
+    runs("failed"),
+  ];
+  return [h("h2", {}, "Workflows"), table(columns, application.workflows)];
+}
 
 // The lines for the Cluster page.
 export function runProblems(counts) {

@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from typing import Annotated, Any, Final
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Annotated, Any, Final, NoReturn
 
 import msgspec
 import typer
@@ -26,20 +29,29 @@ from dbgrains.cli.output import (
     show_json,
     table,
 )  # fmt: skip
+from dbgrains.errors import DbgrainsError
 from dbgrains.management.client.bottlenecks import Bottleneck
 from dbgrains.management.client.explanation import duration
 from dbgrains.management.client.lost_members import LostMember
+from dbgrains.management.client.shared_response import SharedResponse
 from dbgrains.management.client.survey import ClusterView, MemberView, Survey
+from dbgrains.model.identity import is_system_kind
+from dbgrains.workflows.listing.search import Counts
+from dbgrains.workflows.operations.client import ALARMS, PROBLEM_STATES, RunInspector
 
 FIRST_RATES_S: Final = 2.2
 """Delay until members can report rates. The first query starts the measurement."""
 
+COUNTS_FRESH_S: Final = 5.0
+
 ROWS: Final = 10
+
+TABLE_FRAME_LINES: Final = 5
 
 MEMBER_ROWS_MIN: Final = 3
 
 RESERVED_LINES: Final = 32
-"""Terminal lines set aside for titles, borders, turns and methods. Alerts and members share the rest."""
+"""Terminal lines set aside for titles, borders, turns and methods. Alerts, workflows and members share the rest."""
 
 
 @inspects_cluster()
@@ -50,15 +62,17 @@ def top(
 ) -> None:
     """Show live activity: call and error rates, the longest-running turns and the busiest methods.
 
-    Refreshes until Ctrl-C on a terminal, and prints once otherwise. Grain counts include topics and reminder queues.
+    Refreshes until Ctrl-C on a terminal, and prints once otherwise. Only --json includes the internal kinds.
     Exits with 1 if a member does not respond.
     """
     is_live = console().is_terminal and not as_json
-    view = carry_out(lambda: _watch(address, interval) if is_live else _look(address), as_json=as_json)
+    view, counts = carry_out(
+        lambda: _watch(address, interval) if is_live else _look(address, counts_runs=not as_json), as_json=as_json
+    )
     if as_json:
         show_json(msgspec.to_builtins(view))
     elif not is_live:
-        console().print(tables(view, None))
+        console().print(tables(view, None, counts))
     sys.exit(
         EXIT_GOOD
         if view.members and all(member.state != "no answer" for member in view.members)
@@ -66,32 +80,40 @@ def top(
     )
 
 
-async def _look(address: Address) -> ClusterView:
+async def _look(address: Address, *, counts_runs: bool) -> tuple[ClusterView, Mapping[str, Counts]]:
     async with observing(address) as observer:
-        survey = Survey(observer)
+        runs = RunInspector(observer.cluster, observer.timeout_s)
+        survey = Survey(observer, runs.workflows)
         await survey.look()
         await asyncio.sleep(FIRST_RATES_S)
-        return await survey.look()
+        view = await survey.look()
+        if counts_runs:
+            with suppress(DbgrainsError):  # only the counts need the database
+                return view, await runs.counts(PROBLEM_STATES)
+        return view, {}
 
 
-async def _watch(address: Address, interval_s: float) -> ClusterView:
+async def _watch(address: Address, interval_s: float) -> NoReturn:
     async with observing(address) as observer:
-        survey = Survey(observer)
+        runs = RunInspector(observer.cluster, observer.timeout_s)
+        survey = Survey(observer, runs.workflows)
+        counts = SharedResponse(partial(runs.counts, PROBLEM_STATES), COUNTS_FRESH_S)
         with Live(console=console(), screen=True, auto_refresh=False) as live:
             while True:
                 view = await survey.look()
-                live.update(tables(view, live.console.height), refresh=True)
+                live.update(tables(view, live.console.height, counts.latest), refresh=True)
                 await asyncio.sleep(interval_s)
 
 
-def tables(view: ClusterView, height: int | None) -> Group:
+def tables(view: ClusterView, height: int | None, run_counts: Mapping[str, Counts] | None = None) -> Group:
     """Render the alerts and tables for a terminal of `height` lines. None shows all members."""
-    rows = None
-    if height is not None:
-        alert_lines = len(view.lost[:ROWS]) + len(view.bottlenecks[:ROWS])
-        rows = max(MEMBER_ROWS_MIN, height - RESERVED_LINES - alert_lines)
     news = [*_versions(view), *map(_lost, view.lost[:ROWS]), *map(_bottleneck, view.bottlenecks[:ROWS])]
-    return Group(*(plain(line) for line in news), _members(view, rows), _running(view), _methods(view))
+    below, used_lines = [_running(view), _methods(view)], RESERVED_LINES + len(news)
+    if workflows := view.application.workflows:
+        below.append(_workflows(view, run_counts or {}))
+        used_lines += TABLE_FRAME_LINES + len(workflows[:ROWS])
+    rows = None if height is None else max(MEMBER_ROWS_MIN, height - used_lines)
+    return Group(*(plain(line) for line in news), _members(view, rows), *below)
 
 
 def _versions(view: ClusterView) -> list[str]:
@@ -99,7 +121,7 @@ def _versions(view: ClusterView) -> list[str]:
     older = [member for member in view.members if member.outdated_kinds]
     if not older:
         return []
-    kinds = sorted({kind for member in older for kind in member.outdated_kinds})
+    kinds = sorted({"dbgrains" if is_system_kind(kind) else kind for member in older for kind in member.outdated_kinds})
     what = ", ".join(kinds[:3]) + (" and others" if len(kinds) > 3 else "")
     names = ", ".join(short_id(member.id) for member in older[:ROWS]) + (", ..." if len(older) > ROWS else "")
     count = f"{len(older)} of {counted(len(view.members), 'member')}"
@@ -119,7 +141,7 @@ def _bottleneck(one: Bottleneck) -> str:
 
 def _members(view: ClusterView, rows: int | None) -> FittingTable:
     calls = sum(member.calls_per_s or 0.0 for member in view.members)
-    grains = sum(member.activations for member in view.members)
+    grains = sum(view.application.grains.values())
     calls_text = f"{calls:,.0f}" if view.measured_s else "…"
     title = f"{view.cluster}: {counted(len(view.members), 'member')}, {counted(grains, 'grain')}, {calls_text} calls/s"
     found = table(
@@ -131,7 +153,7 @@ def _members(view: ClusterView, rows: int | None) -> FittingTable:
             short_id(member.id),
             member.state,
             "" if member.up_s is None else duration(member.up_s),
-            f"{member.activations:,}",
+            f"{view.application.grains.get(member.id, 0):,}",
             rate(member.calls_per_s) if view.measured_s else "…",
             rate(member.errors_per_s) if view.measured_s else "…",
             "" if member.loop_lag_s is None else f"{member.loop_lag_s * 1000:.0f} ms",
@@ -152,23 +174,38 @@ def trouble_of(member: MemberView) -> str:
 
 
 def _running(view: ClusterView) -> FittingTable:
+    application = view.application
     found = table(
-        f"{counted(view.running_count, 'turn')} in progress", "grain", "method", ">running", ">queued", "member"
+        f"{counted(application.running_count, 'turn')} in progress", "grain", "method", ">running", ">queued", "member"
     )
-    for placed in view.running[:ROWS]:
+    for placed in application.running[:ROWS]:
         turn: Any = placed.row
         name = f"{turn.kind}/{turn.identity:.60}"
-        found.add_row(name, turn.method, duration(turn.runs_for_s), f"{turn.waiting:,}", short_id(placed.member_id))
+        method = "(workflow)" if turn.kind in application.internal_kinds else turn.method
+        found.add_row(name, method, duration(turn.runs_for_s), f"{turn.waiting:,}", short_id(placed.member_id))
     return found
 
 
 def _methods(view: ClusterView) -> FittingTable:
     title = "busiest methods" if view.measured_s else "busiest methods: collecting data"
     found = table(title, "method", ">calls/s", ">errors/s", "?>rejected/s", ">p50", ">p99")
-    for row in view.methods[:ROWS]:
+    methods = [row for row in view.methods if row.kind not in view.application.internal_kinds]
+    for row in methods[:ROWS]:
         rates = (rate(row.calls_per_s), rate(row.errors_per_s), rate(row.refusals_per_s))
         p50, p99 = f"{row.p50_s * 1000:,.1f} ms", f"{row.p99_s * 1000:,.1f} ms"
         found.add_row(f"{row.kind}.{row.method}", *rates, p50, p99)
+    return found
+
+
+def _workflows(view: ClusterView, run_counts: Mapping[str, Counts]) -> FittingTable:
+    def problems(name: str) -> str:
+        counts = run_counts.get(name, {})
+        return ", ".join(f"{counts[state]:,} {state}" for state in ALARMS if counts.get(state))
+
+    found = table("workflows", "workflow", ">starts/s", ">declined runs", "problem")
+    for one in sorted(view.application.workflows, key=lambda one: (not problems(one.name), -one.starts_per_s))[:ROWS]:
+        declined = f"{run_counts[one.name]['declined']:,}" if one.name in run_counts else "…"
+        found.add_row(one.name, rate(one.starts_per_s) if view.measured_s else "…", declined, problems(one.name))
     return found
 
 

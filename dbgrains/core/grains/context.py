@@ -138,6 +138,9 @@ class StateLoader(Protocol):
     async def jobs_with_steps(self, identity: ClusterIdentity, system: ActorSystem) -> Sequence[tuple[str, str]]:
         """Read the ids of such jobs from a grain's stored journal, without activating the grain."""
 
+    async def is_stored(self, identity: ClusterIdentity, system: ActorSystem) -> bool:
+        """True if the grain has a record in the state store. It is not activated."""
+
     async def look(
         self, cls: type, grain: GrainBase | None, identity: ClusterIdentity, system: ActorSystem
     ) -> StatesSeen:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from dbgrains.errors import ClusterStateError, DbgrainsError
@@ -51,9 +51,9 @@ class Inspector:
 
         return list(await asyncio.gather(*(ask(member) for member in members)))
 
-    async def ask_any(self, message: object, reply: type[T]) -> T:
-        """Send a request that any member can serve, and return the first successful reply."""
-        members = self.members
+    async def ask_any(self, message: object, reply: type[T], *, among: Sequence[Member] | None = None) -> T:
+        """Send a request that any member can serve, or any `among` these, and return the first successful reply."""
+        members = self.members if among is None else among
         if not members:
             raise ClusterStateError(f"cluster {self.cluster.name!r} has no members: is its name right?")
         asked = [asyncio.ensure_future(self.ask(member, message, reply)) for member in members[:HEDGED_REQUESTS]]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
@@ -27,6 +27,7 @@ from dbgrains.management.member.messages import (
     TopicRow,
     TurnRow,
 )
+from dbgrains.model.identity import is_system_kind
 from dbgrains.util.tasks import new_task
 
 if TYPE_CHECKING:
@@ -53,6 +54,8 @@ SAME_EVENT_S: Final = 60.0
 TELLERS_MAX: Final = 3
 """The number of reporting members listed for an event. With 100 members, full lists were most of the page's data."""
 
+START_METHODS: Final = ("start", "start_and_wait")
+"""The methods of a run's own grain that start the run."""
 
 Response: TypeAlias = ActivityReport | DbgrainsError
 
@@ -116,6 +119,27 @@ class SharedEvent(msgspec.Struct, frozen=True):
     tellers: int = 1
 
 
+class WorkflowView(msgspec.Struct, frozen=True):
+    name: str
+    starts_per_s: float
+
+
+class ApplicationView(msgspec.Struct, frozen=True):
+    """The application's part of a `ClusterView`. The grains behind queues, topics, limits and runs are internal."""
+
+    internal_kinds: list[str]
+    workflows: list[WorkflowView]
+    grains: dict[str, int]
+    """The number of active grains, by the ID of each member that responded."""
+
+    busiest: list[Placed]
+    slowest: list[Placed]
+    running: list[Placed]
+    """Includes the turns of runs, because they execute the application's workflows."""
+
+    running_count: int
+
+
 class ClusterView(msgspec.Struct, frozen=True):
     """A snapshot of all members."""
 
@@ -148,12 +172,15 @@ class ClusterView(msgspec.Struct, frozen=True):
     bottlenecks: list[Bottleneck]
     """The grains that have delayed other grains, or their own callers, for a long time."""
 
+    application: ApplicationView
+
 
 class Survey:
-    """Polls all members, and accumulates their events."""
+    """Polls all members, and accumulates their events. `workflows` returns the names of the cluster's workflows."""
 
-    def __init__(self, inspector: Inspector) -> None:
+    def __init__(self, inspector: Inspector, workflows: Callable[[], Sequence[str]] = tuple) -> None:
         self._inspector = inspector
+        self._workflows = workflows
         self._events: dict[str, list[EventRow]] = {}
         self._shared_events: list[SharedEvent] = []
         """The merged events of all members. Rebuilt only when new events arrive."""
@@ -198,7 +225,7 @@ class Survey:
         responses = {member: self._take_response(member) for member in members}
         self._record_events(responses)
         self._denial = next((one for one in responses.values() if isinstance(one, AccessDeniedError)), None)
-        return merged(self._inspector.cluster.name, time.time(), responses, self._shared_events)
+        return merged(self._inspector.cluster.name, time.time(), responses, self._shared_events, self._workflows())
 
     def _record_events(self, responses: Mapping[Member, object]) -> None:
         """Add the reported events to each member's history. That of departed members is retained, up to a limit."""
@@ -238,6 +265,7 @@ def merged(
     at: float,
     responses: dict[Member, Response],
     events: list[SharedEvent],
+    workflows: Sequence[str] = (),
 ) -> ClusterView:
     """Combine the members' replies into one view."""
     reports = [response for response in responses.values() if isinstance(response, ActivityReport)]
@@ -257,8 +285,8 @@ def merged(
         measured_s=max((report.measured_s for report in reports), default=0.0),
         kinds=_kinds(reports, methods),
         methods=sorted(methods, key=lambda row: row.calls_per_s, reverse=True)[:METHODS_MAX],
-        busiest=_top_rows((r.member_id, row, row.calls_per_s) for r in reports for row in r.busiest),
-        slowest=_top_rows((r.member_id, row, row.longest_s) for r in reports for row in r.slowest),
+        busiest=_busiest(reports),
+        slowest=_slowest(reports),
         running=_running(reports, bottlenecks),
         running_count=sum(report.running_count for report in reports),
         events=events,
@@ -266,6 +294,38 @@ def merged(
         topics=_top_rows((r.member_id, row, (row.unfinished, row.subscribers)) for r in reports for row in r.topics),
         lost=find_lost_members(events, {member.id for member in responses}, at),
         bottlenecks=[one for one in bottlenecks if one.longest_s > LONG_S][:GRAINS_MAX],
+        application=_application(reports, workflows, methods, bottlenecks),
+    )
+
+
+def _application(
+    reports: list[ActivityReport], workflows: Sequence[str], methods: list[MethodRow], bottlenecks: list[Bottleneck]
+) -> ApplicationView:
+    internal = {kind.name for report in reports for kind in report.kinds if is_system_kind(kind.name)} | {*workflows}
+    own = [_without_kinds(report, internal) for report in reports]
+    starts = [row for row in methods if row.method in START_METHODS]
+    return ApplicationView(
+        internal_kinds=sorted(internal),
+        workflows=[
+            WorkflowView(name, sum(row.calls_per_s for row in starts if row.kind == name)) for name in workflows
+        ],
+        grains={report.member_id: report.activations for report in own},
+        busiest=_busiest(own),
+        slowest=_slowest(own),
+        running=_running(own, bottlenecks),
+        running_count=sum(report.running_count for report in own),
+    )
+
+
+def _without_kinds(report: ActivityReport, internal: set[str]) -> ActivityReport:
+    running = [row for row in report.running if not is_system_kind(row.kind)]
+    return msgspec.structs.replace(
+        report,
+        activations=sum(kind.active for kind in report.kinds if kind.name not in internal),
+        busiest=[row for row in report.busiest if row.kind not in internal],
+        slowest=[row for row in report.slowest if row.kind not in internal],
+        running=running,
+        running_count=report.running_count - (len(report.running) - len(running)),  # the list may be truncated
     )
 
 
@@ -389,6 +449,14 @@ def _running(reports: list[ActivityReport], bottlenecks: list[Bottleneck]) -> li
 
     turns = [Placed(report.member_id, row) for report in reports for row in report.running]
     return sorted(turns, key=order)[:GRAINS_MAX]
+
+
+def _busiest(reports: list[ActivityReport]) -> list[Placed]:
+    return _top_rows((report.member_id, row, row.calls_per_s) for report in reports for row in report.busiest)
+
+
+def _slowest(reports: list[ActivityReport]) -> list[Placed]:
+    return _top_rows((report.member_id, row, row.longest_s) for report in reports for row in report.slowest)
 
 
 def _top_rows(rows: Iterable[tuple[str, GrainRow | TopicRow, Any]]) -> list[Placed]:

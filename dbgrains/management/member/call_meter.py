@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from heapq import nlargest
@@ -21,6 +21,8 @@ from dbgrains.core.activation.turns.job_attempt import JobSuspended
 from dbgrains.core.grains.kind import ClusterKind
 from dbgrains.errors import GrainError
 from dbgrains.management.member.messages import METHODS_MAX, ROWS_MAX, GrainRow, MethodRow
+from dbgrains.model.identity import is_system_kind
+from dbgrains.serialization.exceptions.kept_class import class_record_of
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -49,7 +51,7 @@ class MeasuredCall(NamedTuple):
     duration_s: float
     has_failed: bool
     was_rejected: bool = False
-    """True if the method raised a GrainError with a custom code, which is not counted as a failure."""
+    """True if the method raised a GrainError with a custom code or `keep_class`, which is not counted as a failure."""
 
 
 class SecondOfCalls:
@@ -81,9 +83,12 @@ class CallFigures(NamedTuple):
 
 
 class CallMeter:
-    def __init__(self, system: ActorSystem, kinds: Iterable[ClusterKind]) -> None:
+    def __init__(self, system: ActorSystem, kinds: Collection[ClusterKind]) -> None:
         self._system = system
         self._producers = [producer for kind in kinds if isinstance(producer := kind.props.producer, GrainProducer)]
+        self._internal_kinds = {kind.name for kind in kinds if is_system_kind(kind.name)} | {
+            workflow.full_name for kind in kinds if kind.contract for workflow in kind.contract.workflows.values()
+        }
         self._around: dict[MethodHandler, Around] = {}
         """The installed timer of each method."""
         self._seconds: deque[SecondOfCalls] = deque(maxlen=SECONDS_KEPT)
@@ -100,7 +105,7 @@ class CallMeter:
         if self._second is None:
             self._begin_second()
         if self._figures is None:
-            self._figures = summarize(self._seconds)
+            self._figures = summarize(self._seconds, self._internal_kinds)
         return self._figures
 
     def stop(self) -> None:
@@ -153,7 +158,7 @@ class CallMeter:
             return
         if isinstance(error, asyncio.CancelledError | GeneratorExit | JobSuspended):
             error = None
-        was_rejected = isinstance(error, GrainError) and error.code != GrainError.code
+        was_rejected = isinstance(error, GrainError) and (error.code != GrainError.code or bool(class_record_of(error)))
         has_failed = error is not None and not was_rejected
         second.calls.append(MeasuredCall(kind, identity, method, duration_s, has_failed, was_rejected))
         if len(second.calls) >= CALLS_MAX:
@@ -178,7 +183,7 @@ class Measured:
         self._record_call(self._stopwatch() - self._began_at, error)
 
 
-def summarize(seconds: Sequence[SecondOfCalls]) -> CallFigures:
+def summarize(seconds: Sequence[SecondOfCalls], internal_kinds: Collection[str] = ()) -> CallFigures:
     """Compute the rates and durations of these samples."""
     lasted_s = sum(second.lasted_s for second in seconds)
     if not lasted_s:
@@ -195,7 +200,10 @@ def summarize(seconds: Sequence[SecondOfCalls]) -> CallFigures:
             longest[grain] = max(longest[grain], call.duration_s)
 
     def rows(figures: Mapping[tuple[str, str], float]) -> list[GrainRow]:
-        shown = nlargest(ROWS_MAX, figures, key=figures.__getitem__)
+        # Ranked separately, or the long polls for the results of runs would displace the application's grains.
+        own = (grain for grain in figures if grain[0] not in internal_kinds)
+        internal = (grain for grain in figures if grain[0] in internal_kinds)
+        shown = [grain for group in (own, internal) for grain in nlargest(ROWS_MAX, group, key=figures.__getitem__)]
         return [GrainRow(*grain, counts[grain] / lasted_s, longest[grain]) for grain in shown]
 
     found = [_method_row(*method, calls, lasted_s) for method, calls in methods.items()]

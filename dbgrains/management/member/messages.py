@@ -46,7 +46,7 @@ class MethodRow(msgspec.Struct, frozen=True):
     p50_s: float
     p99_s: float
     refusals_per_s: float = 0.0
-    """Calls that raised a GrainError with a custom code, such as `sold_out`."""
+    """Calls that raised a GrainError with a custom code, such as `sold_out`, or with `keep_class=True`."""
 
 
 class GrainRow(msgspec.Struct, frozen=True):
@@ -131,6 +131,8 @@ class ActivityReport(msgspec.Struct, frozen=True):
     methods: list[MethodRow]
     busiest: list[GrainRow]
     slowest: list[GrainRow]
+    """Like `busiest`, it has up to `ROWS_MAX` of the application's grains, and as many internal ones."""
+
     running: list[TurnRow]
     """The longest turns, the longest that await no other grain, and those with the longest mailboxes: `ROWS_MAX` of
     each.
@@ -252,6 +254,17 @@ class StateReport(msgspec.Struct, frozen=True):
     """Empty if the class declares none."""
 
 
+class ReportStored(msgspec.Struct, frozen=True):
+    """Request a StoredReport from a member that hosts the kind. Since 0.7."""
+
+    kind: str
+    identity: str
+
+
+class StoredReport(msgspec.Struct, frozen=True):
+    is_stored: bool
+
+
 class ReportMetrics(msgspec.Struct, frozen=True):
     """Request a MetricsReport, which has the member's metrics if it serves this port."""
 
@@ -293,6 +306,8 @@ MESSAGES: Final = (
     ActivationReport,
     ReportState,
     StateReport,
+    ReportStored,
+    StoredReport,
     ReportMetrics,
     MetricsReport,
 )

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.management.member.json_form import JsonForm
-from dbgrains.management.member.messages import StateReport, StateRow
+from dbgrains.management.member.messages import StateReport, StateRow, StoredReport
 from dbgrains.model.identity import ClusterIdentity
 
 if TYPE_CHECKING:
@@ -31,6 +31,12 @@ async def report_state(hosted: HostedKind, identity: str, system: ActorSystem) -
     seen = await loader.look(cls, grain, ClusterIdentity(hosted.name, identity), system)
     characters = CHARACTERS_MAX // max(1, len(seen.states))
     return StateReport(seen.are_in_memory, [_row(state, characters) for state in seen.states])
+
+
+async def report_stored(hosted: HostedKind, identity: str, system: ActorSystem) -> StoredReport:
+    cls = hosted.kind.class_with_states
+    loader = None if cls is None else cls.__dbgrains_states__
+    return StoredReport(loader is not None and await loader.is_stored(ClusterIdentity(hosted.name, identity), system))
 
 
 def _row(state: StateSeen, characters: int) -> StateRow:

@@ -39,14 +39,14 @@ def report_of(member_id: str, **more: Any) -> ActivityReport:
     return ActivityReport(member_id=member_id, **{**told, **more})
 
 
-def view_of(*reports: ActivityReport, **more: Any) -> dict[str, Any]:
+def view_of(*reports: ActivityReport, workflows=(), **more: Any) -> dict[str, Any]:
     """The response of `api/cluster` for these member reports."""
     answers = {
         Member(one.member_id, "10.0.0.1:80", frozenset()): msgspec.structs.replace(one, members=len(reports))
         for one in reports
     }
     events = shared_events({one.member_id: one.events for one in reports})
-    view = merged("shop", time.time(), answers, events)
+    view = merged("shop", time.time(), answers, events, workflows)
     return {**msgspec.structs.asdict(view), "has_actions": False, "failed_reminders": 0, "history": [], **more}
 
 
@@ -73,6 +73,22 @@ async def test_crashes_and_stalls_alarm_but_rejections_do_not():
         await expect(problems).to_contain_text(["12 jobs or reminders have failed permanently"])
         await expect(problems.filter(has_text="take")).to_have_count(0)
         await expect(page.locator("tbody tr").first).to_have_text(re.compile(r"^bank/nordea"))
+
+
+async def test_turns_and_errors_of_runs_have_workflow_name():
+    turns = [TurnRow("order.fulfil", "7/a", "start_and_wait", 0.2, 0), TurnRow("dbgrains.reminders", "3", "x", 0.1, 0)]
+    methods = [MethodRow("order.fulfil", "start_and_wait", 10.0, 5.0, 0.1, 0.2)]
+    report = report_of("a.1", kinds=[KindRow("order.fulfil", 1, 0)], running=turns, running_count=2, methods=methods)
+
+    async with served({"cluster": view_of(report, workflows=["order.fulfil"])}) as url, browser_page() as page:
+        await page.goto(url)
+
+        await expect(page.locator(".news li")).to_have_text(["order.fulfil fails in 50 % of its calls"])
+        await expect(page.get_by_role("link", name="order.fulfil/7/a")).to_have_attribute(
+            "href", re.compile(r"^#/run/")
+        )
+        await expect(page.locator(".figures b")).to_have_text(["1", "0", "1"])
+        await expect(page.get_by_role("main")).not_to_contain_text(re.compile(r"dbgrains\.|start_and_wait"))
 
 
 async def test_plots_show_gaps_and_have_text_alternatives():
@@ -221,7 +237,7 @@ async def test_pages_fit_phone_width():
     }  # fmt: skip
     async with served(answers) as url, browser_page(**PHONE) as page:
         await page.goto(url)
-        for link, text in (("Cluster", "All members"), ("Kinds", "Busiest"), ("Reminders", "Retry")):
+        for link, text in (("Cluster", "All members"), ("Kinds", "Busiest"), ("Jobs", "Retry")):
             await page.get_by_role("navigation").get_by_role("link", name=link).click()
 
             await expect(page.get_by_role("main")).to_contain_text(text)
@@ -245,7 +261,7 @@ async def test_topics_and_kinds_link_to_details():
 
 
 async def test_members_expand_sort_and_drain_while_paused():
-    reports = [report_of(f"vm-{n:02}", activations=n) for n in range(13)]
+    reports = [report_of(f"vm-{n:02}", kinds=[KindRow("order", n, 0)]) for n in range(13)]
     answers = {"cluster": view_of(*reports, has_actions=True), "drain": {}}
     async with served(answers) as url, browser_page() as page:
         await page.goto(url)

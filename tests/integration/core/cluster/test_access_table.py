@@ -238,6 +238,7 @@ def requests(member: Cluster, client: Cluster, actor: PID) -> Iterator[Row]:
         (operator.InspectActivation("cart", "ada"), VIEWERS),
         (reports.ReportActivity(), VIEWERS),
         (reports.ReportActivation("cart", "ada"), VIEWERS),
+        (reports.ReportStored("cart", "ada"), VIEWERS),
         (reports.ReportDatabases(), VIEWERS),
         (reports.ReportMetrics(1), VIEWERS),
         (reports.ReportState("treasury", "main"), OPERATORS),

@@ -16,8 +16,13 @@ from dbgrains.management.member.messages import ActivityReport, EventRow, Report
 from tests.support.waiting import until
 
 
+class TooManyError(GrainError, keep_class=True): ...
+
+
 class Stock(Grain):
     async def take(self, count: int) -> float:
+        if count > 10:
+            raise TooManyError
         if count > 2:
             raise GrainError("none left", code="sold_out")
         return 1 / count
@@ -38,6 +43,17 @@ def test_sampled_calls_are_extrapolated():
     assert [row.identity for row in figures.busiest] == ["7", "8"]
     assert [row.longest_s for row in figures.slowest] == [3.0, 0.002]
     assert summarize([]).calls_per_s == 0
+
+
+def test_internal_grains_do_not_displace_others():
+    second = SecondOfCalls(0.0)
+    second.lasted_s = 1.0
+    second.calls = [MeasuredCall("order.fulfil", f"{n}/a", "result", 2.0, has_failed=False) for n in range(30)]
+    second.calls.append(MeasuredCall("order", "7", "pay", 0.002, has_failed=False))
+
+    figures = summarize([second], {"order.fulfil"})
+
+    assert Counter(row.kind for row in figures.slowest) == {"order.fulfil": 10, "order": 1}
 
 
 def test_rankings_span_all_seconds(seed: int):
@@ -67,7 +83,7 @@ async def test_rejected_call_is_not_an_error():
         inspector = Inspector(cluster, 5.0)
         member = inspector.members[0]
         await inspector.ask(member, ReportActivity(), ActivityReport)  # starts the measurement
-        for count in (1, 2, 3, 3, 0):
+        for count in (1, 2, 3, 11, 0):
             with suppress(GrainError):
                 await cluster.grain(Stock, "tea").take(count)
 

@@ -1,0 +1,74 @@
+"""The dashboard and `dbgrains top` show a healthy application in its own terms, also on the previous release."""
+
+import json
+import re
+
+import pytest
+from playwright.async_api import expect
+
+from dbgrains import GrainError
+from dbgrains.testing.member_process import MemberProcess
+from dbgrains.testing.redis_server import EmbeddedRedis
+from tests.multiprocess.asgi.bank import Account, bank
+from tests.multiprocess.asgi.dashboard_server import served
+from tests.multiprocess.support.commands import run_well
+from tests.released.packages import PREVIOUS, environment_of, unpack
+from tests.support.browser import PHONE, PHONE_WIDTH, browser_page, needs_chromium
+
+pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(240), needs_chromium]
+
+
+@pytest.fixture(params=["current", PREVIOUS])
+def release(request):
+    return request.param
+
+
+@pytest.fixture
+async def redis(release, tmp_path):
+    """The URL of a cluster with one member of `release`."""
+    environment = {} if release == "current" else environment_of(unpack(release, tmp_path))
+    with EmbeddedRedis(skip_quarantine=True) as server:
+        async with await MemberProcess.start(bank.__module__, server.url, environment=environment, ready_timeout_s=90):
+            yield server.url
+
+
+async def test_application_is_shown_without_internals(release, redis, tmp_path):
+    client = bank(redis, client=True)
+    async with served({}, cluster=client) as url, browser_page() as page:
+        main = page.get_by_role("main")
+        await client.grain(Account, "ada").pay(10)
+        await page.goto(f"{url}#/kinds")
+        await expect(main).to_contain_text("Calls completed")
+        with pytest.raises(GrainError):
+            await client.grain(Account, "ada").pay(1000)
+
+        await expect(main).to_contain_text("account.withdraw")
+        await expect(main.get_by_role("row", name="account.pay").get_by_role("cell").nth(1)).not_to_have_text("0")
+        await expect(main).not_to_contain_text(re.compile(r"dbgrains\.|start_and_wait|account\.pay/"), timeout=1000)
+        await expect(main.get_by_role("row", name="account.pay").get_by_role("link")).to_have_text(
+            ["account.pay", "1", "0"]
+        )
+        await page.get_by_role("button", name="Internal kinds").click()
+        await expect(main).to_contain_text("dbgrains.reminders")
+        await page.screenshot(path=tmp_path / "kinds.png", full_page=True)
+
+        await page.get_by_role("link", name="Cluster", exact=True).click()
+        await expect(main).to_contain_text("All members are healthy")
+        await expect(page.locator("li", has_text="active grain").locator("b")).to_have_text("1")
+        await page.screenshot(path=tmp_path / "cluster.png", full_page=True)
+
+        await page.set_viewport_size(PHONE["viewport"])
+        await page.get_by_role("searchbox").fill("ada")
+        await page.keyboard.press("Enter")
+        unused = "could not be checked" if release == "0.6.0" else "not active, no stored state"
+        await expect(main.get_by_role("cell")).to_have_text(["account/ada", "active", "loan/ada", unused])
+        await expect(page.locator("html")).to_have_js_property("scrollWidth", PHONE_WIDTH)
+        await page.screenshot(path=tmp_path / "search.png")
+
+    top = ("top", "--redis", redis, "--cluster", "bank", "--timeout", "30")
+    text, view = await run_well(*top), json.loads(await run_well(*top, "--json"))
+    assert "bank: 1 member, 1 grain," in text
+    assert re.search(r"account\.pay\W+[\d.]+\W+1\b", text), text
+    assert "start_and_wait" not in text
+    assert view["members"][0]["activations"] > 1
+    assert {"dbgrains.reminders", "account.pay"} < {kind["name"] for kind in view["kinds"]}
