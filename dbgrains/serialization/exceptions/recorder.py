@@ -200,5 +200,5 @@ def _is_plain(value: object) -> bool:
 
 if not TYPE_CHECKING:
     __getattr__ = moved_to_sibling(
-        __name__, decode_failure="failure_copy", has_recorded_class="failure_copy", subclasses_of="failure_record"
+        __name__, decode_failure="failure_copy", has_recorded_class="failure_copy", subclasses_of="failure_copy"
     )

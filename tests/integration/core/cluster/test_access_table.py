@@ -267,7 +267,7 @@ NOT_REQUESTS = {
     *("IdentityFound", "IndexProgress", "JobFound", "JobProblems", "JsonAnswer", "KeptMessages", "MemberDescription"),
     *("MetricsReport", "Missing", "PID", "Published", "QueueTended", "Redelivered", "ReminderGivenUp"),
     *("ReminderRetried", "ReminderRow", "ReminderRows", "RunChanged", "RunCounts", "RunPage", "StateReport"),
-    *("StreamItems", "StreamOpened", "SubscriptionChanged", "Timeline", "TopicView", "UnhostedCounts"),
+    *("StoredReport", "StreamItems", "StreamOpened", "SubscriptionChanged", "Timeline", "TopicView", "UnhostedCounts"),
     *("ChunkReply", "ClaimsReply", "Found", "Identities", "PullReply", "ReleasesReply", "SupersedeReply", "ViewTag"),
     *("Block", "Blocks", "Contracts", "Digest", "Entry", "GossipReply", "Heartbeat", "Member", "News", "ProbeReply"),
     *("Suspects", "Tokens", "Value"),
