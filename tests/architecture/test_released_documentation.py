@@ -36,10 +36,18 @@ def code_of(page: Path) -> list[tuple[str, str]]:
     return [(block.language, block.text) for block in blocks(page) if block.language in ("python", "protobuf", "text")]
 
 
+def stagger_purchases(page: Path) -> None:
+    """This page prints the order of two grains' jobs that are due together, which no release has guaranteed."""
+    text = page.read_text("utf-8").replace("seconds=30), self.fulfil", "seconds=10 * len(sku)), self.fulfil")
+    page.write_text(text, "utf-8")
+
+
 @pytest.mark.timeout(60)
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize(("version", "page"), PAGES)
 def test_examples_still_run(version, page, released, request):
     if (ROOT / page).exists() and code_of(ROOT / page) == code_of(released[version] / page):
         pytest.skip("test_documentation.py runs the same examples")
+    if (version, page) == ("0.2.0", "docs/recipes.md"):
+        stagger_purchases(released[version] / page)
     run_examples(released[version] / page, request)
