@@ -9,7 +9,7 @@ from typing import Any, TypeGuard, TypeVar
 T = TypeVar("T")
 
 
-def is_awaitable(result: object) -> TypeGuard[Awaitable[object]]:
+def is_awaitable(result: object) -> TypeGuard[Awaitable[Any]]:
     """A faster `inspect.isawaitable`, which ignores generator-based coroutines."""
     return hasattr(type(result), "__await__")
 
