@@ -269,6 +269,6 @@ def test_help_describes_the_commands_without_importing_them():
     assert b"import 'dbgrains.cli.catalog'" in listing.stderr
     assert b"import 'dbgrains.core" not in listing.stderr
     assert (
-        CliRunner().invoke(application_for(["--help"]), "--help").stdout
-        == CliRunner().invoke(application_for([]), "--help").stdout
+        CliRunner().invoke(application_for(["--help"]), "--help", prog_name="dbgrains").stdout
+        == CliRunner().invoke(application_for([]), "--help", prog_name="dbgrains").stdout
     )
