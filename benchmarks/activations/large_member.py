@@ -7,7 +7,7 @@ and shuts down with saves pending. Its successor checks every tenth grain for lo
 
 The member runs under `dbgrains run`, and with half as many grains embedded in an application.
 
-`python -m benchmarks.activations.large_member --help` shows how to choose the size, the duration and the host.
+`python -m benchmarks.activations.large_member --help` shows how to choose the state, size, duration and host.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ from redis.asyncio import Redis
 from rich.console import Console
 
 from benchmarks.fixtures import sized_member
+from benchmarks.fixtures.fleet import KINDS, TIMEOUT_S, Fleet
 from benchmarks.fixtures.sized_member import CLUSTER, REDIS_VARIABLE, SHUTDOWN_TIMEOUT_S, Report
 from benchmarks.fixtures.stopping_member import call_all
-from benchmarks.fixtures.vehicle import POSITIONS_PER_REPORT, SAVE_WITHIN_S, TIMEOUT_S, Fleet
+from benchmarks.fixtures.vehicle import SAVE_WITHIN_S
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target, print_table
 from dbgrains import Cluster, DbgrainsError
@@ -86,7 +87,7 @@ class Load:
         if self._random.random() < CHURN_FRACTION:
             replaced, self.oldest = self.oldest, self.oldest + 1
             try:
-                await self._fleet.vehicle(replaced).deactivate()
+                await self._fleet.grain(replaced).deactivate()
             except DbgrainsError:
                 self._fleet.failures += 1
             number = replaced + self._grains
@@ -95,7 +96,7 @@ class Load:
         await self._fleet.report(number)
 
 
-async def measure(host: str, grains: int, duration_s: float) -> list[Row]:
+async def measure(host: str, grains: int, duration_s: float, state: str = "vehicle") -> list[Row]:
     """The results for one member. Raises if the member is killed."""
     async with AsyncExitStack() as stack:
         server = await stack.enter_async_context(EmbeddedRedis(skip_quarantine=True))
@@ -107,13 +108,13 @@ async def measure(host: str, grains: int, duration_s: float) -> list[Row]:
 
         member = await start_member()
         client = await stack.enter_async_context(Cluster(CLUSTER, redis=server.url, client=True))
-        fleet = Fleet(client)
+        fleet = Fleet(client, KINDS[state])
         process, load = psutil.Process(member.pid), Load(fleet, grains)
 
         async def redis_bytes() -> int:
             return int((await redis.info("memory"))["used_memory"])
 
-        await fleet.vehicle(0).report_count()
+        await fleet.grain(0).report_count()
         empty_bytes, empty_redis_bytes = process.memory_info().rss, await redis_bytes()
         first_rate = await load.fill()
         first_reports = fleet.acknowledged.total()
@@ -155,7 +156,7 @@ async def measure(host: str, grains: int, duration_s: float) -> list[Row]:
         Row.of(f"{name}: memory per grain, one report", (resident[0] - empty_bytes) / grains, "B", Target()),
         Row.of(
             f"{name}: Redis memory per grain", stored_bytes, "B", Target(),
-            note=f"with {POSITIONS_PER_REPORT * reports / (grains + replaced):.1f} positions on average",
+            note=f"after {reports / (grains + replaced):.1f} reports on average",
         ),
         Row.of(f"{name}: idle CPU", idle_percent, "%", Target(at_most=5.0)),
         Row.of(f"{name}: first calls", first_rate, "/s", Target()),
@@ -177,12 +178,13 @@ def main() -> None:
     """The command line, for one host and one size."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.activations.large_member")
     parser.add_argument("--host", choices=sorted(HOSTS), default="run", help="default: %(default)s")
+    parser.add_argument("--state", choices=list(KINDS), default="vehicle", help="default: %(default)s")
     parser.add_argument("--grains", type=int, default=GRAINS, help="default: %(default)s")
     parser.add_argument("--duration", type=float, default=DURATION_S, help="seconds of churn; default: %(default)s")
     options = parser.parse_args()
     if options.grains < 1 or not options.duration > 0:
         parser.error("--grains and --duration must be more than 0")
-    results = uvloop.run(measure(options.host, options.grains, options.duration))
+    results = uvloop.run(measure(options.host, options.grains, options.duration, options.state))
     print_table(Console(width=120, highlight=False), "Large member", results, None)
 
 

@@ -21,6 +21,7 @@ from typing import Final
 import uvloop
 from rich.console import Console
 
+from benchmarks.fixtures.fleet import Fleet
 from benchmarks.fixtures.stopping_member import (
     DATABASES,
     TIMEOUT_S,
@@ -30,7 +31,6 @@ from benchmarks.fixtures.stopping_member import (
     start_member,
     wait_for_members,
 )
-from benchmarks.fixtures.vehicle import Fleet
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target, print_table
 from dbgrains import ClusterConfig
