@@ -775,6 +775,7 @@ async def test_openapi_has_all_method_types():
     referred = {part.partition('"')[0] for part in json.dumps(found).split('"#/components/schemas/')[1:]}
     assert referred <= found["components"]["schemas"].keys()
     assert "gateway.js" in page.text
+    assert {"etag", "last-modified"} <= page.headers.keys()
 
 
 def test_openapi_has_key_header_except_for_streams():
