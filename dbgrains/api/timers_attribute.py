@@ -44,6 +44,6 @@ def restore_timers_of_mixin(cls: type) -> None:
 
 @lru_cache(maxsize=1024)
 def _assigns_timers(cls: type) -> bool:
-    """True if a method has `self.timers = ...`."""
+    """True if a method assigns `self.timers`."""
     methods = (inspect.unwrap(one) for base in cls.__mro__ for one in vars(base).values() if type(one) is FunctionType)
     return any(inspect.isfunction(method) and assigns_to_self(method, "timers") for method in methods)

@@ -107,8 +107,14 @@ def uses_only_literals(function: FunctionType) -> bool:
 
 
 def assigns_to_self(method: FunctionType, attribute: str) -> bool:
-    """True if it has `self.ATTRIBUTE = ...`. Only Python 3.13 and later list that in `__static_attributes__`."""
-    return attribute in method.__code__.co_names and any(
+    """True if it has `self.ATTRIBUTE = ...`, or has the name as a string and can assign by name.
+
+    Only Python 3.13 and later list the first in `__static_attributes__`.
+    """
+    code = method.__code__
+    if attribute in code.co_consts and {"setattr", "__setattr__", "__dict__", "vars"}.intersection(code.co_names):
+        return True
+    return attribute in code.co_names and any(
         store.opname == "STORE_ATTR" and store.argval == attribute and load.argrepr.endswith("self")
         for load, store in pairwise(dis.get_instructions(method))
     )

@@ -204,6 +204,12 @@ class Lazy(Reader):
             self.timers = 3
 
 
+class ByName(Reader):
+    async def on_started(self) -> None:
+        if not hasattr(self, "timers"):
+            setattr(self, "timers", 3)  # noqa: B010
+
+
 @dataclass
 class Fields(Reader):
     timers: int
@@ -220,7 +226,8 @@ class Mixed(Grain, Mixin, transactional=True):
 
 
 async def test_classes_keep_their_own_timers():
-    async with Cluster("test", kinds=[Lazy, Fields.kind(lambda: Fields(3, 4)), Mixed]) as cluster:
+    async with Cluster("test", kinds=[Lazy, ByName, Fields.kind(lambda: Fields(3, 4)), Mixed]) as cluster:
         assert await cluster.grain(Lazy, "a").read() == 3
+        assert await cluster.grain(ByName, "a").read() == 3
         assert await cluster.grain(Fields, "a").read() == 3
         assert await cluster.grain(Mixed, "a").timers() == 3
