@@ -12,7 +12,7 @@ from functools import wraps
 from operator import attrgetter
 from pkgutil import resolve_name
 from types import MethodType
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 C = TypeVar("C", bound=type)
 
@@ -41,6 +41,15 @@ class OldMember:
         if instance is None:
             return self
         warnings.warn(self._warning, DeprecationWarning, stacklevel=2)
+        return self._bind(instance)
+
+    def __call__(self, /, *args: object, **kwargs: object) -> object:
+        """Call an old method through its class. `mock.create_autospec` also looks there for what is callable."""
+        warnings.warn(self._warning, DeprecationWarning, stacklevel=2)
+        method = cast("Callable[..., object]", self._bind(args[0]))
+        return method(*args[1:], **kwargs)
+
+    def _bind(self, instance: object) -> object:
         member = self._read(instance)
         if not self.keywords or not callable(member):
             return member

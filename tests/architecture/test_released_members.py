@@ -146,6 +146,15 @@ async def test_members_that_became_functions_work(objects):
     assert context.has_dependents is True
 
 
+async def test_old_method_is_callable_through_its_class(objects):
+    context, ran = objects["GrainCell"], asyncio.Event()
+
+    with pytest.deprecated_call(match="ActorCell.run_later"):
+        type(context).run_later(context, 0, callback=ran.set)
+
+    assert await ran.wait()
+
+
 async def test_old_keywords_work(objects):
     confirm, context = objects["DbIdentityLookup"].confirm, objects["GrainCell"]
     claim, fence = (context.cluster_identity, context.token), context.fence
