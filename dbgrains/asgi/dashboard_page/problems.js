@@ -85,7 +85,7 @@ function mixedVersions(view) {
       "li",
       {},
       h("b", {}, "Mixed versions"),
-      `: ${older.length} of ${view.members.length} members have an older version of `,
+      `: ${older.length} of ${view.members.length} members run an earlier deployment of `,
       `${kinds.slice(0, 3).join(", ")}${kinds.length > 3 ? " and others" : ""}: `,
       names,
       older.length > 5 ? ` and ${older.length - 5} more` : "",

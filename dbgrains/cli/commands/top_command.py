@@ -125,7 +125,7 @@ def _versions(view: ClusterView) -> list[str]:
     what = ", ".join(kinds[:3]) + (" and others" if len(kinds) > 3 else "")
     names = ", ".join(short_id(member.id) for member in older[:ROWS]) + (", ..." if len(older) > ROWS else "")
     count = f"{len(older)} of {counted(len(view.members), 'member')}"
-    return [f"mixed versions: {count} have an older version of {what}: {names}"]
+    return [f"mixed versions: {count} run an earlier deployment of {what}: {names}"]
 
 
 def _lost(member: LostMember) -> str:

@@ -272,7 +272,7 @@ async def test_operators_see_mixed_versions():
         console = Console(width=200)
         with console.capture() as shown:
             console.print(tables(view, None))
-        assert "mixed versions: 1 of 2 members have an older version of cart" in shown.get()
+        assert "mixed versions: 1 of 2 members run an earlier deployment of cart" in shown.get()
 
         await cluster.leave(older)
         view = await seen(lambda view: "one version again" in [event.what for event in view.events])
