@@ -9,11 +9,12 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from dbgrains import DbgrainsError, Grain, GrainError, Outcome, reentrant, workflow
+from dbgrains import ActorSystem, DbgrainsError, Grain, GrainError, Outcome, reentrant, workflow
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import OverloadedError, RequestTimeoutError
-from dbgrains.testing import virtual_clock
+from dbgrains.testing import cluster_fixture, virtual_clock
 from dbgrains.testing.cluster_fixture import cluster_of
+from dbgrains.testing.virtual_clock import VirtualClock
 
 CAPACITY = 25
 USERS = 200
@@ -82,6 +83,12 @@ def in_virtual_time(test):
         virtual_clock.run(test(**parameters))
 
     return run
+
+
+@pytest.fixture(autouse=True)
+def _virtual_leases(monkeypatch):
+    """`cluster_of` would measure leases in real time, where a busy machine can expire them."""
+    monkeypatch.setattr(cluster_fixture, "ActorSystem", functools.partial(ActorSystem, clock=VirtualClock()))
 
 
 @asynccontextmanager
