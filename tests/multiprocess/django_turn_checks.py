@@ -417,12 +417,7 @@ class Turns(Case):
         assert self.shop.grain(Worker, "one").count_on_another_loop() == 0
 
     def test_waiting_turns_share_the_pool(self):
-        query("CREATE SEQUENCE north.numbers")
-        first = "SELECT now(), nextval('north.numbers')"
-        self.enterContext(patch("dbgrains.extensions.django.connections._SEQUENCES._is_read", False))
-        for _ in range(3):
-            self.gather_around_gate([self.worker("first").sql_around_wait(first, "SELECT 1")])
-        calls = [self.worker(n).sql_around_wait(first, "SELECT pg_backend_pid()") for n in range(40)]
+        calls = [self.worker(n).sql_around_wait("SELECT now()", "SELECT pg_backend_pid()") for n in range(40)]
 
         assert len(set(self.gather_around_gate(calls))) <= 3 * SLOTS
 
@@ -430,9 +425,30 @@ class Turns(Case):
         query("CREATE SEQUENCE north.ids")
         statements = "SELECT nextval('north.ids')", "SELECT currval('north.ids')"
 
-        for start in (1, 13):
-            calls = [self.worker(n).sql_around_wait(*statements) for n in range(12)]
-            assert sorted(self.gather_around_gate(calls)) == list(range(start, start + 12))
+        for _ in range(3):  # nothing suggests that `currval()` will follow
+            self.shop.grain(Worker, "one").sql(statements[0])
+        calls = [self.worker(n).sql_around_wait(*statements) for n in range(12)]
+
+        assert sorted(self.gather_around_gate(calls)) == list(range(4, 16))
+
+    def test_lastval_follows_an_insert(self):
+        async def create():
+            invoice = await Invoice.objects.acreate(order=uuid4().hex)
+            await Invoice.objects.acount()
+            return await aquery("SELECT lastval()") - invoice.pk
+
+        self.enterContext(patch("dbgrains.extensions.django.sessions.FOLLOW_UP_S", 60))  # for slow machines
+
+        assert self.gather(self.in_turn(create) for _ in range(30)) == [0] * 30
+
+    def test_turns_that_insert_share_the_pool(self):
+        async def create():
+            for _ in range(10):
+                await Invoice.objects.acreate(order=uuid4().hex)
+            await gate.wait()
+            return await aquery("SELECT pg_backend_pid()")
+
+        assert len(set(self.gather_around_gate([self.in_turn(create) for _ in range(30)]))) <= 3 * SLOTS
 
     def test_setting_that_bypasses_django_stays_with_its_turn(self):
         calls = [self.worker(n).read_through_driver(tenant) for n, tenant in enumerate(TENANTS * 8)]
@@ -527,15 +543,25 @@ class Turns(Case):
         async def read():
             driver = await sync_to_async(lambda: query("SELECT 1") and connection.connection)()
             await gate.wait()
-            with suppress(connection.Database.InterfaceError):
-                cursor = await sync_to_async(driver.cursor)()
-                await sync_to_async(cursor.execute)("SELECT current_schema()")
-                return cursor.fetchone()[0]
+            cursor = await sync_to_async(driver.cursor)()
+            await sync_to_async(cursor.execute)("SELECT current_schema()")
+            return cursor.fetchone()[0]
 
         readers = [self.in_turn(read) for _ in range(SLOTS)]
         tenants = [self.worker(n).sql_around_wait("SET search_path = north", "SELECT 1") for n in range(15)]
 
-        assert "north" not in self.gather_around_gate(readers + tenants)
+        assert self.gather_around_gate(readers + tenants)[:SLOTS] == ["public"] * SLOTS
+
+    def test_driver_connection_that_outlasts_its_turn_is_not_reused(self):
+        def keep():
+            connection.ensure_connection()
+            kept.append(connection.connection)
+
+        kept = []
+        for _ in range(10):
+            self.run_in_turn(keep)
+
+        assert len(set(kept)) == 10
 
     def test_tenant_of_callproc_stays_with_its_turn(self):
         def enter():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 import re
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -16,7 +17,7 @@ from weakref import WeakSet
 
 from dbgrains.extensions.django.hooks import close_connections
 from dbgrains.extensions.django.pool import Pool, Pooled
-from dbgrains.extensions.django.sql import SequenceUse, leaves_state
+from dbgrains.extensions.django.sql import leaves_state
 from dbgrains.logger import get_logger
 
 RETRY_S: Final = 0.1
@@ -30,10 +31,10 @@ _RESET: Final = (
 """`DISCARD ALL` would drop the driver's prepared statements. Behind PgBouncer, `RESET ALL` loses Django's encoding."""
 
 _OUTLASTS_RESET: Final = re.compile(r"\b(prepare|listen|load)\b")
+_INSERT: Final = re.compile(r"\binsert\b")
 _AT_LIMIT: Final = re.compile("too many (clients|connections)|slots are reserved|max_(client|user)_conn", re.IGNORECASE)
 _SQLITE_LOCK: Final = threading.Lock()  # concurrent writers would fail with "database is locked"
 _IN_MEMORY: Final[dict[tuple[str, str], object]] = {}
-_SEQUENCES: Final = SequenceUse()
 _BORROWERS: Final = threading.local()
 _HANDLER: Final = import_module("django.db").connections
 
@@ -46,7 +47,7 @@ class TurnConnections:
     """Django's connections in the thread of one turn."""
 
     def __init__(self, pool: Pool) -> None:
-        self.has_state = self._uses_sqlite = False
+        self._uses_sqlite = False
         self._borrowers: list[_Borrower] = []
         with suppress(Exception):  # a query reports invalid settings
             for alias in _HANDLER:
@@ -67,8 +68,18 @@ class TurnConnections:
         finally:
             if is_locked:
                 _SQLITE_LOCK.release()
+
+    @property
+    def has_inserted(self) -> bool:
+        """True if a row was inserted since the last `release`."""
+        return any(borrower.has_inserted for borrower in self._borrowers)
+
+    def release(self) -> bool:
+        """Offer the connections to other turns. False if this turn keeps any."""
+        with suppress(Exception):  # a connection is broken, which its next query reports
             released = [borrower.release() for borrower in self._borrowers]
-            self.has_state = not all(released)
+            return all(released)
+        return False
 
     def end(self) -> None:
         for borrower in self._borrowers:
@@ -84,9 +95,10 @@ class _Borrower:
         self._wrapper, self._pool = wrapper, pool
         self._held: Pooled | None = None
         self._released: Pooled | None = None
-        self._has_state = False
+        self._has_state = self.has_inserted = False
         self._cursors = WeakSet[object]()
-        self._nextvals: set[int] = set()
+        self._own_references = 0
+        """The reference count of the driver's connection before the turn could store it."""
         self._deadline = 0.0
         self._is_postgres = wrapper.vendor == "postgresql"
         settings = wrapper.settings_dict
@@ -109,6 +121,7 @@ class _Borrower:
 
     def release(self) -> bool:
         """Offer the connection to other turns, unless this turn would miss it."""
+        self.has_inserted = False
         if self._held is not None and self._wrapper.errors_occurred:
             self._held.expires_at = 0.0  # after a failover, its server may be read-only
         if self._held is not None and not self._has_state and not self._is_in_use(self._held):
@@ -117,7 +130,6 @@ class _Borrower:
         return self._held is None
 
     def end(self) -> None:
-        _SEQUENCES.finished.extend(self._nextvals)
         self.resume(0.0)
         if self._held is not None and self._has_state and self._is_postgres:
             with self._held.driver.cursor() as cursor:
@@ -136,16 +148,17 @@ class _Borrower:
 
     def observe(self, statement: object) -> None:
         sql = str(statement).lower()
-        if _SEQUENCES.observe(sql):
-            self._has_state = True
-            self._nextvals.add(hash(sql))
+        self.has_inserted = self.has_inserted or bool(_INSERT.search(sql))
         if leaves_state(sql):
             self._has_state = True
             if self._held is not None and _OUTLASTS_RESET.search(sql):
                 self._held.expires_at = 0.0
 
     def _is_in_use(self, held: Pooled) -> bool:
-        """True during a transaction, with an open cursor, or with a mode that the driver stores."""
+        """True during a transaction, with an open cursor, or if the turn has stored the driver or changed its modes."""
+        # Django reads `connection.connection` just as an application does, so only the count shows who has kept it.
+        if sys.getrefcount(held.driver) > self._own_references:
+            return True
         if self._is_postgres and (held.driver.info.transaction_status or _modes(held.driver) != held.modes):
             return True
         has_cursor = any(not getattr(cursor, "closed", False) for cursor in self._cursors)
@@ -160,6 +173,7 @@ class _Borrower:
             connect()
         finally:
             self._wrapper.get_new_connection = open_new
+        self._own_references = sys.getrefcount(self._wrapper.connection)
 
     def _borrow(self, open_new: Callable[[object], object], parameters: object) -> object:
         can_connect = True

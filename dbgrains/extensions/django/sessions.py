@@ -9,11 +9,17 @@ from collections.abc import Callable, Sized
 from concurrent.futures import Future
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from dbgrains.extensions.django.connections import TurnConnections
 from dbgrains.extensions.django.pool import Pool
 from dbgrains.util.daemon_threads import run_into
+
+FOLLOW_UP_S: Final = 0.02
+"""For how long a turn that has inserted a row keeps its connection for its next function."""
+
+FOLLOW_UPS_MAX: Final = 8
+"""Limits how long a loop of inserts delays other turns."""
 
 
 class Call(NamedTuple):
@@ -65,6 +71,7 @@ class Scheduler:
         self._pool = pool
         self._start_checks = start_checks
         self._lock = threading.Lock()
+        self._session_changed = threading.Condition(self._lock)
         self._running: dict[Session, tuple[int, bool]] = {}
         self._keeping: dict[Session, tuple[int, bool]] = {}
         self._has_freed = False
@@ -78,11 +85,14 @@ class Scheduler:
             if len(session.calls) == 1:
                 self._advance(session)
                 self._start_newest(session.rank)
+            else:
+                self._session_changed.notify_all()
 
     def end(self, session: Session) -> None:
         """Stop the session's thread, after any call that a cancelled turn has left running."""
         with self._lock:
             session.is_over = True
+            self._session_changed.notify_all()
             if not session.calls:
                 session.inbox.put(None)
 
@@ -154,17 +164,31 @@ class Scheduler:
         session.inbox.put(session.calls[0])
         return True
 
+    def _run_follow_ups(self, session: Session, connections: TurnConnections) -> None:
+        """Run the functions that closely follow an insert on its connection, because they may read `lastval()`."""
+        for _ in range(FOLLOW_UPS_MAX):
+            with self._lock:
+                self._session_changed.wait_for(lambda: len(session.calls) > 1 or session.is_over, FOLLOW_UP_S)
+                if len(session.calls) == 1:
+                    return
+                session.calls.popleft()
+                call = session.calls[0]
+            run_into(partial(connections.run, call.function, call.deadline), call.result)
+
     def _serve(self, session: Session) -> None:
         this_thread.session = session
         connections = TurnConnections(self._pool)
         while call := session.inbox.get():
             run_into(partial(connections.run, call.function, call.deadline), call.result)
             del call  # a waiting stream must not keep its last result alive
+            if connections.has_inserted:
+                self._run_follow_ups(session, connections)
+            has_state = not connections.release()
             with self._lock:
                 rank = self._running.pop(session, None) or self._keeping.pop(session, None)
-                if rank and connections.has_state:
+                if rank and has_state:
                     self._keeping[session] = rank
-                session.has_state = connections.has_state
+                session.has_state = has_state
                 session.calls.popleft()
                 self._advance(session)
         connections.end()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections import deque
 from functools import lru_cache
 from typing import Final
 
@@ -25,7 +24,7 @@ _HARMLESS: Final = re.compile(
     |ts_(headline|rank_cd)|array_(length|position|append|remove)|cardinality|akeys|avals|isempty|(lower|upper)_in[cf]
     |jsonb?_(array|object|build_array|array_length|array_elements|typeof)|make_interval|host|st_[a-z0-9]+
     |jsonb?_(build_object|extract|set|type)|to_(char|jsonb?|tsvector)|(plain|phrase|websearch_)?to_tsquery|ts_rank|version
-    |nextval|current_(setting|schema|database)|pg_(backend_pid|sleep|notify|(try_)?advisory_xact_lock)""",
+    |current_(setting|schema|database)|pg_(backend_pid|sleep|notify|(try_)?advisory_xact_lock)""",
     re.VERBOSE,
 )
 """Keywords, and functions of the database and PostGIS. Any other function may run `SET`."""
@@ -35,20 +34,3 @@ _HARMLESS: Final = re.compile(
 def leaves_state(sql: str) -> bool:
     """`sql` is in lower case."""
     return bool(_STATEMENT.search(sql)) or any(name and not _HARMLESS.fullmatch(name) for name in _CALL.findall(sql))
-
-
-class SequenceUse:
-    """Predicts whether `currval()` follows a statement, because its value cannot move to another connection."""
-
-    def __init__(self) -> None:
-        self.finished = deque[int](maxlen=1000)
-        """Hashes of the statements with `nextval()` whose turns have ended."""
-        self._is_read = False
-
-    def observe(self, sql: str) -> bool:
-        """True if the turn may read a value that this statement generates."""
-        if "currval" in sql or "lastval" in sql:
-            self._is_read = True
-        if self._is_read:
-            return "nextval" in sql or ("insert" in sql and "returning" not in sql)
-        return "nextval" in sql and hash(sql) not in self.finished
