@@ -52,9 +52,9 @@ def main(wanted: list[str], packages: Path | None = None) -> int:
 
 
 def titled_files(path: Path) -> dict[str, str]:
-    """The Python files that a page shows, by name."""
+    """The Python and INI files that a page shows, by name."""
     page = path.read_text(encoding="utf-8")
-    return dict(re.findall(r'```python title="(.*?)"\n(.*?)```', page, flags=re.DOTALL))
+    return dict(re.findall(r'```(?:python|ini) title="(.*?)"\n(.*?)```', page, flags=re.DOTALL))
 
 
 def first_program() -> tuple[str, str]:
