@@ -1,6 +1,9 @@
 """Jobs that are stored concurrently, outside the transactions of grains, share one statement.
 
-As in `batch`, a locked queue delays only its own jobs, and a job that the statement cannot store gets a transaction.
+As in `batch`, a locked queue delays only its own jobs, and a job that the statement cannot store is stored alone.
+
+Unlike there, the COMMIT is a separate request. A save in doubt is settled by its version, but a job that is missing
+may have run already. So a connection that is lost before the COMMIT must store nothing, which lets callers retry.
 """
 
 from __future__ import annotations
@@ -71,15 +74,15 @@ class JobBatches:
         return GroupCommit("postgres", self._send, values_max=PAGE_MAX)
 
     async def try_store(self, job: NewJob) -> StoredReminder | None:
-        """Return the stored entry. None, with nothing written, if the job needs a transaction."""
-        if self._pool.reads_committed and pinned_epoch() is None:
+        """Return the stored entry. None, with nothing written, if the job needs its own transaction."""
+        if pinned_epoch() is None:
             for group in (self._all, self._by_queue[job.queue]):
                 if (stored := await group.write(job, values=1, size=len(job.plan))) is not None:
                     return stored
         return None
 
     async def _send(self, batch: Batch[NewJob]) -> Sequence[StoredReminder | None]:
-        async with self._pool.connection() as connection:
+        async with self._pool.transaction() as connection:
             jobs = batch.seal()
             # A statement can change a row only once, so it takes only the first job of each name.
             first = {(job.grain, job.name): job for job in reversed(jobs)}

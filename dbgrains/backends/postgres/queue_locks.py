@@ -1,4 +1,4 @@
-"""The advisory locks of the reminder queues, and statements that take one and commit without another round trip.
+"""The advisory locks of the reminder queues, and statements that take one and write without another round trip.
 
 A queue is read with a forward-only cursor. Transactions can commit out of order, so a slow one could insert a reminder
 behind the cursor, where it would be missed. To prevent that, a writer takes the queue's lock and only then reads the
@@ -107,11 +107,12 @@ class QueueStatements:
         """Return the rows of `result`, or one of NULLs. Empty if it was late, as after a jump of the server's clock."""
         deadline_us = self._clock.now_us + round(self._pool.timeout_s * SECOND_US)
         record_reply = self._clock.begin_request()
+        is_autocommit = not connection.is_in_transaction()
         try:
             with self._pool.translated(connection):
                 rows = await connection.fetch(sql, *self._lock_arguments(queues, lock_timeout, deadline_us), *arguments)
         except StorageUnavailableError as error:
-            error.was_sent = may_be_committed(error)
+            error.was_sent = is_autocommit and may_be_committed(error)
             raise
         record_reply(server_us := rows[0]["server_us"])
         return rows if server_us < deadline_us else ()

@@ -317,6 +317,22 @@ async def test_staged_job_can_be_removed(jobs, admin):
     assert await jobs.count("k/0") == 0
 
 
+@pytest.mark.parametrize("is_committing", [False, True])
+async def test_lost_connection_leaves_jobs_in_doubt_only_during_commit(jobs, admin, is_committing):
+    await admin.execute(f"""
+        CREATE FUNCTION disconnect() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(9); RETURN NULL; END';
+        CREATE CONSTRAINT TRIGGER disconnect AFTER INSERT ON dbgrains_reminders
+        INITIALLY {"DEFERRED" if is_committing else "IMMEDIATE"} FOR EACH ROW EXECUTE FUNCTION disconnect()
+    """)
+    keyed = jobs.add("k/2", "key", CALL, due_us=None, delay_us=0)
+
+    errors = await asyncio.gather(enqueue(jobs, 0), enqueue(jobs, 1), keyed, return_exceptions=True)
+
+    assert [(type(error), error.was_sent) for error in errors] == [(StorageUnavailableError, is_committing)] * 3
+    assert await admin.fetchval("SELECT count(*) FROM dbgrains_reminders") == 0
+
+
 async def test_bad_job_fails_alone(jobs):
     too_long = "".join(uuid.uuid4().hex for _ in range(300))
 
@@ -367,9 +383,8 @@ async def test_late_statements_change_nothing(store, jobs, monkeypatch):
     monkeypatch.setattr(store.pool, "timeout_s", 0)
     with monkeypatch.context() as patch:
         patch.setattr(store.pool, "transaction", Mock(side_effect=TimeoutError))  # the caller has given up
-        for request in (enqueue(jobs, 0, "late"), finish(jobs, stored)):
-            with pytest.raises(TimeoutError):
-                await request
+        with pytest.raises(TimeoutError):
+            await finish(jobs, stored)
     assert await jobs.of_grain("k/0") == [stored]
 
     await finish(jobs, stored)  # a caller that still waits, as after a jump of the clock
