@@ -12,6 +12,7 @@ from redis.crc import key_slot
 from structlog.testing import capture_logs
 
 from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.backends.redis.reminders import RedisReminderStore
 from dbgrains.cli.doctor.command import examine
 from dbgrains.cli.observer import Address
 from dbgrains.errors import StorageConfigError, StorageUnavailableError
@@ -25,6 +26,8 @@ from dbgrains.lookups.db.storage import (
     ReassertCode,
     SaveCode,
 )
+from dbgrains.model.identity import shard_of
+from dbgrains.reminders.store import ReminderChange
 from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, Redis62, RedisServer, embedded_binary
 from tests.integration.support.redis_storage import OPEN, once_available, storage_on
@@ -227,6 +230,27 @@ class TestCluster:
         primaries = [f"redis://127.0.0.1:{server.port}/0" for server in servers.servers]
         assert {one.check for one in findings if one.check.startswith("redis")} == examined(*primaries)
         assert all(one.status == "ok" for one in findings if one.check.endswith((" role", " version"))), findings
+
+    @pytest.mark.parametrize("has_failed", [False, True])
+    @pytest.mark.parametrize(("shards", "place"), [(1, 0), (1, 5), (1, 16), (64, 0), (64, 5)])
+    async def test_reminders_survive_loss_of_layout(self, servers: ClusterServers, shards, place, has_failed):
+        """Before 0.7.0, the partition lookup's default was one shard."""
+        cluster = f"lost-{shards}-{place}-{has_failed:d}"
+        grain = next(f"k/{number}" for number in range(999) if shard_of(f"k/{number}", 64) == place)
+        await (old := RedisReminderStore(servers.url, shards=shards)).start(cluster)
+        stored = await old.set(grain, "ring", "plan", due_us=1, delay_us=0, keep=False)
+        if has_failed:
+            await old.change(place % old.queues, [ReminderChange(stored, stored, at_us=None)])
+        await old.stop()
+        key = f"dg:{cluster}:cfg"
+        servers.server_of(key_slot(key.encode())).reply_to("DEL", key)
+
+        await (new := RedisReminderStore(servers.url)).start(cluster)
+        found = await new.of_grain(grain)
+        await new.stop()
+
+        assert [one.name for one in found] == ["ring"]
+        assert shards == 1 or new.queues == old.queues
 
     async def test_operations_work_across_primaries(self, servers: ClusterServers):
         async with storage_on(servers.url, cluster="spread", joined=False) as storage:
