@@ -588,6 +588,52 @@ def test_method_can_finish_its_change_after_another_write(placeholder):
     assert with_diary(scenario, Drafting) == []
 
 
+class Contended(Diary):
+    @reentrant
+    @transaction
+    async def hold_lock(self) -> None:
+        await asyncio.sleep(1)
+
+    async def draft(self, placeholder: str | None, seconds: float) -> None:
+        lines = self.lines.value
+        lines.append(placeholder)
+        await asyncio.sleep(seconds)
+        lines[-1] = "final"
+
+
+@pytest.mark.parametrize("placeholder", ["draft", None])
+def test_save_that_gets_the_lock_during_a_method_is_repeated_after_it(placeholder):
+    async def scenario(diary, writes):
+        await diary.add("a", within=0.2)
+        holding = asyncio.ensure_future(diary.hold_lock())
+        await asyncio.sleep(0.6)
+        await diary.draft(placeholder, 2)
+        await holding
+        await asyncio.sleep(0.5)
+
+        assert writes.count == 2
+        assert await stored(diary) == ["a", "final"]
+        assert writes.count == 2
+
+    assert with_diary(scenario, Contended) == []
+
+
+def test_overlapping_methods_and_transactions_do_not_starve_a_save():
+    async def scenario(diary, writes):
+        await diary.add("a", within=0.2)
+        holding = asyncio.gather(diary.hold_lock(), diary.hold_lock())
+        for _ in range(8):  # the lock is taken whenever no method runs, and changes hands only during one
+            await asyncio.sleep(0.5)
+            holding = asyncio.gather(holding, diary.hold_lock())
+            await asyncio.sleep(0.1)
+            await diary.draft("draft", 0.41)
+
+        assert writes.count > 0
+        await holding
+
+    assert with_diary(scenario, Contended) == []
+
+
 @pytest.mark.parametrize("within", [0, 60])
 def test_idle_timeout_stops_a_grain_that_keeps_changing_itself(within):
     counts = []
