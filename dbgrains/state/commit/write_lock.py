@@ -47,11 +47,6 @@ class WriteLock(msgspec.Struct, eq=False):
     waiters: deque[asyncio.Future[None]] | None = None
     """Oldest first. Each future completes when the lock has passed to its waiter."""
 
-    def end_replacement(self) -> None:
-        if self.replacement is not None:
-            self.replacement.end()
-            self.replacement = None
-
 
 async def acquire(writer: StateWriter, *, for_transaction: bool = False) -> None:
     """Take the write lock of `writer`. Raises StateError if a wait behind a transaction times out or would deadlock.
@@ -80,7 +75,8 @@ def release(writer: StateWriter) -> None:
     assert lock is not None
     lock.sending = None
     if lock.replacement is not None:  # the write has failed
-        lock.end_replacement()
+        lock.replacement.end()
+        lock.replacement = None
     if lock.is_in_transaction:
         lock.transactions -= 1  # `acquire` has counted this holder
         lock.is_in_transaction, lock.holder = False, None

@@ -264,7 +264,8 @@ class StateWriter:
         if self.on_first_save is not None:
             await self._report_first_save()
         if self.lock is not None and self.lock.replacement is not None:
-            self.lock.end_replacement()
+            self.lock.replacement.end()
+            self.lock.replacement = None
             await asyncio.sleep(0)  # the held calls go first, or a loop of commits would hold them forever
 
     async def _report_first_save(self) -> None:
