@@ -8,9 +8,10 @@ if TYPE_CHECKING:
     import asyncpg
     from asyncpg.pool import PoolConnectionProxy
 
-PooledConnection: TypeAlias = "PoolConnectionProxy[asyncpg.Record]"
-
-Connection: TypeAlias = "asyncpg.Connection[asyncpg.Record] | PooledConnection"
+    PooledConnection: TypeAlias = PoolConnectionProxy[asyncpg.Record]
+    Connection: TypeAlias = asyncpg.Connection[asyncpg.Record] | PooledConnection
+else:
+    PooledConnection = Connection = object  # for `typing.get_type_hints`
 
 
 async def fetch_one(connection: Connection, query: str, *arguments: object) -> asyncpg.Record:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, get_type_hints
 
 import pytest
 
+from dbgrains import PostgresStateStore
 from dbgrains.backends.postgres.pool import QUEUE_S, PostgresPool
 from dbgrains.backends.postgres.url import parse_url
 from dbgrains.errors import StorageUnavailableError
@@ -118,3 +119,7 @@ def test_cancelled_wait_keeps_application_quota():
         assert await pool.lend() is only
 
     virtual_clock.run(scenario())
+
+
+def test_connection_annotation_resolves_at_runtime():
+    assert get_type_hints(PostgresStateStore.reading).keys() == {"grain_key", "return"}
