@@ -19,7 +19,8 @@ from dbgrains.core.activation.methods.interceptor import begin_around, end_aroun
 from dbgrains.core.activation.methods.producer import GrainProducer
 from dbgrains.core.activation.turns.job_attempt import JobSuspended
 from dbgrains.core.grains.kind import ClusterKind
-from dbgrains.errors import GrainError
+from dbgrains.core.grains.method import InvalidValue
+from dbgrains.errors import FencedError, GrainError, Outcome
 from dbgrains.management.member.messages import METHODS_MAX, ROWS_MAX, GrainRow, MethodRow
 from dbgrains.model.identity import is_system_kind
 from dbgrains.serialization.exceptions.kept_class import class_record_of
@@ -154,7 +155,7 @@ class CallMeter:
         self, kind: str, identity: str, method: str, duration_s: float, error: BaseException | None
     ) -> None:
         second = self._second
-        if second is None or second.measured_s:
+        if second is None or second.measured_s or _is_redirect(error):
             return
         if isinstance(error, asyncio.CancelledError | GeneratorExit | JobSuspended):
             error = None
@@ -165,6 +166,12 @@ class CallMeter:
             # Keep it above 0 even if the clock has not advanced: 0 means that the sample is not full.
             second.measured_s = max(self._system.stopwatch() - second.began_at, 1e-6)
             self._remove_method_timers()
+
+
+def _is_redirect(error: BaseException | None) -> bool:
+    """True if an internal grain that is stopping leaves the call to its next activation."""
+    cause = error.error if isinstance(error, InvalidValue) else None
+    return isinstance(cause, FencedError) and cause.outcome is Outcome.NOT_STARTED
 
 
 class Measured:

@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 from dbgrains import ConfigError, GrainError, StorageUnavailableError, workflow
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.turns.queries import method_turns
+from dbgrains.management.member.call_meter import CallMeter
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.session import session_of
 from dbgrains.workflows.records import Ending
@@ -151,6 +152,8 @@ async def test_request_during_deletion_is_retried(cluster, monkeypatch):
     await holder.signal("leave")
     await until(lambda: paused.writes)
     assert paused.writes[0].forgets
+    meter = CallMeter(cluster.system, cluster.kinds.values())
+    meter.figures()
     for number in (1, 2):
         await arrive(cluster, paused, number)
 
@@ -159,6 +162,10 @@ async def test_request_during_deletion_is_retried(cluster, monkeypatch):
         await until(lambda: len(effects) == 2)
 
     assert [log for log in logs if log["log_level"] in ("warning", "error")] == []
+    measured_s = meter.figures().measured_s
+    await until(lambda: meter.figures().measured_s != measured_s)
+    assert {row.errors_per_s for row in meter.figures().methods if row.method == "request"} == {0}
+    meter.stop()
 
 
 async def test_names_are_independent(cluster):
