@@ -22,7 +22,8 @@ def log_new_state(summary: LogSummary, run: RunName, record: Record, error: Base
     if record.state in ("blocked", "failed") and error is not None and (is_bug(error) or is_deliberate):
         # The summary passes a new bug to error trackers, and logs a repeated or deliberate failure as a warning.
         event = "workflow blocked" if record.state == "blocked" else "workflow failed"
-        summary.failure(event, {"run": run.id}, error, kind=run.kind)
+        marker = {"declined": True} if is_deliberate else {}
+        summary.failure(event, {"run": run.id}, error, kind=run.kind, **marker)
     elif record.state == "blocked":  # one faulty deployment can block every run of a workflow
         summary.error("workflow blocked", {"run": run.id, "problem": record.problem}, kind=run.kind)
     elif record.state == "paused":
