@@ -153,6 +153,13 @@ function failingCalls(view) {
     );
 }
 
+// The counter includes dead letters that were redelivered long ago, so only a recent rise is a problem.
+function failingSubscribers({ history }) {
+  const hasRisen = history.some((point) => point.dead_lettered < history.at(-1).dead_lettered);
+  const link = h("a", { href: "#/extensions" }, "Subscribers have failed: there are new dead letters");
+  return hasRisen ? [h("li", {}, link)] : [];
+}
+
 export function problemList(view) {
   const problems = [
     ...mixedVersions(view),
@@ -160,6 +167,7 @@ export function problemList(view) {
     ...memberProblems(view.members),
     ...view.bottlenecks.map(bottleneck),
     ...failingCalls(view),
+    ...failingSubscribers(view),
   ];
   if (view.failed_reminders)
     problems.push(

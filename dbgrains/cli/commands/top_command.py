@@ -189,7 +189,7 @@ def _running(view: ClusterView) -> FittingTable:
 def _methods(view: ClusterView) -> FittingTable:
     title = "busiest methods" if view.measured_s else "busiest methods: collecting data"
     found = table(title, "method", ">calls/s", ">errors/s", "?>rejected/s", ">p50", ">p99")
-    methods = [row for row in view.methods if row.kind not in view.application.internal_kinds]
+    methods = [row for row in view.methods if row.errors_per_s or row.kind not in view.application.internal_kinds]
     for row in methods[:ROWS]:
         rates = (rate(row.calls_per_s), rate(row.errors_per_s), rate(row.refusals_per_s))
         p50, p99 = f"{row.p50_s * 1000:,.1f} ms", f"{row.p99_s * 1000:,.1f} ms"

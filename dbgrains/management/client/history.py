@@ -23,6 +23,8 @@ class Point(msgspec.Struct, frozen=True):
     calls_per_s: float
     errors_per_s: float
     backlog_age_s: float | None
+    dead_lettered: float = 0.0
+    """The topics' dead letters since these members started."""
 
 
 class History:
@@ -41,5 +43,6 @@ class History:
         if view.measured_s > 0:
             calls = sum(member.calls_per_s or 0.0 for member in view.members)
             errors = sum(member.errors_per_s or 0.0 for member in view.members)
-            points.append(Point(view.at, round(calls, 2), round(errors, 2), backlog_age_s))
+            dead_lettered = view.figures.get("Topics", {}).get("dead_lettered", 0.0)
+            points.append(Point(view.at, round(calls, 2), round(errors, 2), backlog_age_s, dead_lettered))
         return list(points)

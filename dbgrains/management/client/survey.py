@@ -122,6 +122,7 @@ class SharedEvent(msgspec.Struct, frozen=True):
 class WorkflowView(msgspec.Struct, frozen=True):
     name: str
     starts_per_s: float
+    """Starts that did not fail, including those whose key found an existing run."""
 
 
 class ApplicationView(msgspec.Struct, frozen=True):
@@ -307,7 +308,8 @@ def _application(
     return ApplicationView(
         internal_kinds=sorted(internal),
         workflows=[
-            WorkflowView(name, sum(row.calls_per_s for row in starts if row.kind == name)) for name in workflows
+            WorkflowView(name, sum(row.calls_per_s - row.errors_per_s for row in starts if row.kind == name))
+            for name in workflows
         ],
         grains={report.member_id: report.activations for report in own},
         busiest=_busiest(own),

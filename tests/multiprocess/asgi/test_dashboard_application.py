@@ -1,12 +1,13 @@
-"""The dashboard and `dbgrains top` show a healthy application in its own terms, also on the previous release."""
+"""The dashboard and `dbgrains top` show an application in its own terms, also on the previous release."""
 
 import json
 import re
 
 import pytest
 from playwright.async_api import expect
+from redis.asyncio import Redis
 
-from dbgrains import GrainError
+from dbgrains import Cluster, DbgrainsError, Grain, GrainError, Topics, TopicsConfig
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.asgi.bank import Account, bank
@@ -14,6 +15,7 @@ from tests.multiprocess.asgi.dashboard_server import served
 from tests.multiprocess.support.commands import run_well
 from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.support.browser import PHONE, PHONE_WIDTH, browser_page, needs_chromium
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(240), needs_chromium]
 
@@ -72,3 +74,39 @@ async def test_application_is_shown_without_internals(release, redis, tmp_path):
     assert "start_and_wait" not in text
     assert view["members"][0]["activations"] > 1
     assert {"dbgrains.reminders", "account.pay"} < {kind["name"] for kind in view["kinds"]}
+
+
+@pytest.mark.parametrize("release", ["current"])
+async def test_top_shows_failing_starts(redis):
+    top = ("top", "--redis", redis, "--cluster", "bank", "--timeout", "30")
+    async with bank(redis, client=True) as client, Redis.from_url(redis) as server:
+        await server.config_set("maxmemory", 1)
+
+        async def shows_errors():
+            with pytest.raises(DbgrainsError):
+                await client.grain(Account, "ada").pay.start(10)
+            return "account.pay.start" in await run_well(*top)
+
+        await until(shows_errors, timeout=60)
+        view = json.loads(await run_well(*top, "--json"))
+
+    assert view["application"]["workflows"] == [{"name": "account.pay", "starts_per_s": 0}]
+
+
+async def test_new_dead_letters_are_a_problem():
+    class Broken(Grain):
+        async def on_receive(self, message: str) -> None:
+            raise KeyError(message)
+
+    cluster = Cluster("shop", kinds=[Broken], extensions=[Topics(config=TopicsConfig(deliveries_max=1))])
+    async with served({}, cluster=cluster) as url, browser_page() as page:
+        await cluster.subscribe("sales", cluster.grain(Broken, "a"), guarantee="at_least_once")
+        await page.goto(url)
+        main = page.get_by_role("main")
+        await expect(main).to_contain_text("All members are healthy")
+
+        async def is_reported():
+            await cluster.publisher().publish("sales", "tea")
+            return "new dead letters" in await main.inner_text()
+
+        await until(is_reported, timeout=30)
