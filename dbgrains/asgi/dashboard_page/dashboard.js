@@ -27,21 +27,32 @@ function render(view) {
   hasNavigated = false;
 }
 
+function showStatus(text) {
+  status.className = "";
+  status.removeAttribute("role"); // announce only errors to screen readers
+  status.textContent = text;
+}
+
 async function refresh() {
   const requestId = ++lastRequestId; // responses can arrive out of order
+  const [page, name] = currentRoute();
   try {
-    const view = await request(apiPath(currentRoute()));
+    const view = await request(apiPath([page, name]));
     if (requestId !== lastRequestId) return;
+    if (view.redirect) {
+      location.replace(`#/${view.redirect}/${name}`);
+      return;
+    }
     lastResponseMs = Date.now();
     clusterName = view.cluster;
     updateTitle();
     document.body.classList.remove("stale");
-    status.className = "";
-    status.removeAttribute("role"); // do not announce the time to screen readers
     const hasSelection = lastView !== null && !getSelection().isCollapsed; // do not disturb a text selection
-    status.textContent = hasSelection
-      ? "Updates are paused while text is selected"
-      : `Cluster ${clusterName}, as of ${time(lastResponseMs / 1000)}`;
+    showStatus(
+      hasSelection
+        ? "Updates are paused while text is selected"
+        : `Cluster ${clusterName}, as of ${time(lastResponseMs / 1000)}`,
+    );
     if (!hasSelection) render(view);
   } catch (error) {
     if (requestId !== lastRequestId) return;
@@ -61,7 +72,7 @@ async function refresh() {
 function updateTitle() {
   const [page, name] = currentRoute();
   const link = document.querySelector("nav a[aria-current]");
-  const title = ["grain", "topic", "run"].includes(page)
+  const title = ["search", "grain", "topic", "run"].includes(page)
     ? decodeURIComponent(name).slice(0, 100)
     : page && link
       ? link.textContent
@@ -83,7 +94,7 @@ function updateHeader() {
       ? link.setAttribute("aria-current", "page")
       : link.removeAttribute("aria-current");
   }
-  document.getElementById("name").value = page === "grain" ? decodeURIComponent(name) : "";
+  document.getElementById("name").value = ["search", "grain"].includes(page) ? decodeURIComponent(name) : "";
   updateTitle();
 }
 
@@ -96,6 +107,7 @@ window.addEventListener("hashchange", () => {
   lastView = null;
   hasNavigated = true;
   main.replaceChildren();
+  showStatus("Loading …");
   actionResult.textContent = "";
   window.scrollTo(0, 0);
   refresh();
@@ -103,7 +115,7 @@ window.addEventListener("hashchange", () => {
 
 document.getElementById("find").addEventListener("submit", (event) => {
   event.preventDefault();
-  location.hash = `#/grain/${encodeURIComponent(document.getElementById("name").value.trim())}`;
+  location.hash = `#/search/${encodeURIComponent(document.getElementById("name").value.trim())}`;
 });
 
 document.getElementById("skip").addEventListener("click", () => (document.getElementById("heading") ?? main).focus());

@@ -4,6 +4,7 @@ import { runAction } from "./actions.js";
 import { h } from "./elements.js";
 import { table } from "./tables.js";
 import { block, duration, grain, heading, member as memberLabel, nameOf, number } from "./texts.js";
+import { badge, runLink } from "./workflows.js";
 
 export function grainPage(diagnosis) {
   const [first, ...others] = diagnosis.grains;
@@ -19,6 +20,7 @@ export function grainPage(diagnosis) {
     ),
     grainCard(first, diagnosis.has_actions),
     diagnosis.state ? stateSection(diagnosis.state) : null,
+    runsSection([diagnosis.runs]),
     others.length ? h("h2", {}, "Waiting for") : null,
     others.map((view) => grainCard(view, diagnosis.has_actions, h("h3", {}, grain(view.kind, view.identity)))),
   ];
@@ -27,6 +29,7 @@ export function grainPage(diagnosis) {
 const PRESENCE = {
   active: ["badge is-done", "active"],
   stored: ["badge is-done", "has stored state"],
+  runs: ["badge is-done", "has workflow runs"],
   unknown: ["quiet", "could not be checked"],
   absent: ["quiet", "not active, no stored state"],
 };
@@ -44,6 +47,24 @@ export function chooseKindPage(identity, { matches }) {
   return [
     heading(`Which ${identity.slice(0, 100)}?`),
     matches.length ? table(columns, matches) : h("p", {}, "No member hosts a kind."),
+    runsSection(matches.map((match) => match.runs)),
+  ];
+}
+
+// An entry is null if that grain's runs could not be read.
+function runsSection(runsByGrain) {
+  const rows = runsByGrain.flatMap((runs) => runs?.rows ?? []);
+  if (!rows.length) return null;
+  const columns = [
+    ["run", (run) => runLink(run.id)],
+    ["state", (run) => badge(run.cause || run.state)],
+  ];
+  return [
+    h("h2", {}, "Workflow runs"),
+    table(columns, rows),
+    runsByGrain.some((runs) => runs?.has_more)
+      ? h("p", { class: "quiet" }, "There are more runs. List them with dbgrains workflows NAME --identity ID.")
+      : null,
   ];
 }
 

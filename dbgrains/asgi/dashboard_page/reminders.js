@@ -17,7 +17,7 @@ export function remindersPage(view) {
             { class: "quiet" },
             "They have no attempts left. This command retries those without on_failure. Add your --redis or --postgres option:",
           ),
-          block("Command", view.retry_command),
+          block("Command", retryCommand(view)),
           reminderTable("failed", view.failed, view.has_actions),
         ]
       : h("p", { class: "quiet" }, "None."),
@@ -37,9 +37,15 @@ export function remindersPage(view) {
   ];
 }
 
+// `dbgrains jobs` skips reminders, so it is enough only if all failures are jobs, whose methods include a receiver.
+const retryCommand = ({ failed, retry_command: command }) =>
+  failed.every((row) => row.method.includes("/")) ? command.replace("dbgrains reminders", "dbgrains jobs") : command;
+
+const methodText = (row) => row.method.replace(/^dbgrains\.topic\/(.+)\.dbgrains\.publish$/, "publish to $1");
+
 // The method of a job includes its receiver, and its name is an id. A reminder's name is chosen by the application.
 const methodLabel = (row) => [
-  h("span", { class: "name" }, row.method),
+  h("span", { class: "name" }, methodText(row)),
   row.name === row.method ? null : h("div", { class: "name quiet" }, row.name),
 ];
 
@@ -59,7 +65,7 @@ const retryButton = (row) =>
         runAction(
           "retry",
           { name: nameOf(row.kind, row.identity), reminder: row.name },
-          `Retry ${row.method} of ${row.kind}/${row.identity.slice(0, 100)} now?`,
+          `Retry ${methodText(row)} of ${row.kind}/${row.identity.slice(0, 100)} now?`,
           `Retrying ${row.name} of ${row.kind}/${row.identity.slice(0, 100)}. If all attempts fail, it returns to this list.`,
         ),
     },

@@ -32,11 +32,11 @@ export function currentRoute() {
 
 export function apiPath([page, name]) {
   if (page === "grain") return `${name.includes("%2F") ? "grain" : "search"}?name=${name}`;
-  if (["grains", "topic", "workflows", "run"].includes(page)) return `${page}?name=${name}`;
+  if (["search", "grains", "topic", "workflows", "run"].includes(page)) return `${page}?name=${name}`;
   return page === "reminders" ? page : "cluster";
 }
 
 export function pageContent([page, name], view) {
-  if (page === "grain" && view.matches) return chooseKindPage(decodeURIComponent(name), view);
+  if (view.matches) return chooseKindPage(decodeURIComponent(name), view);
   return (PAGES[page] ?? clusterPage)(view);
 }

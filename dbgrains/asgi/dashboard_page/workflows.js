@@ -52,7 +52,7 @@ const COMMANDS = [
 const listUrl = (workflow, state = "", cursor = "") =>
   `#/workflows/${encodeURIComponent(nameOf(workflow, `${state === "unhosted" ? "" : state}/${cursor}`))}`;
 export const runLink = (id) => h("a", { class: "name", href: `#/run/${encodeURIComponent(id)}`, title: id }, id);
-const badge = (state) => (state ? h("span", { class: `badge is-${state}` }, state) : null);
+export const badge = (state) => (state ? h("span", { class: `badge is-${state}` }, state) : null);
 const date = (timestamp) => (timestamp ? when(seconds(timestamp) * 1e6) : "");
 const between = (from, to) => duration(seconds(to) - seconds(from));
 

@@ -63,7 +63,9 @@ async def test_application_is_shown_without_internals(release, redis, tmp_path):
         await page.get_by_role("searchbox").fill("ada")
         await page.keyboard.press("Enter")
         unused = "could not be checked" if release == "0.6.0" else "not active, no stored state"
-        await expect(main.get_by_role("cell")).to_have_text(["account/ada", "active", "loan/ada", unused])
+        matches = main.get_by_role("table").first
+        await expect(matches.get_by_role("cell")).to_have_text(["account/ada", "active", "loan/ada", unused])
+        await expect(main.get_by_role("link", name="account.pay/ada/")).to_have_count(2)
         await expect(page.locator("html")).to_have_js_property("scrollWidth", PHONE_WIDTH)
         await page.screenshot(path=tmp_path / "search.png")
 

@@ -196,6 +196,22 @@ async def test_jobs_show_method_and_problem():
             await expect(page.get_by_role("main")).to_contain_text(text)
 
 
+async def test_retry_command_covers_listed_failures():
+    def failed(*methods):
+        rows = [ReminderRow("order", "7", "1", method, 0, 0, "", "", 5, "expired", True) for method in methods]
+        view = msgspec.structs.asdict(RemindersView(rows, []))
+        return {**view, "cluster": "shop", "retry_command": "dbgrains reminders --retry-failed"}
+
+    answers = {"reminders": failed("dbgrains.topic/sales.dbgrains.publish")}
+    async with served(answers) as url, browser_page() as page:
+        await page.goto(f"{url}#/reminders")
+        await expect(page.get_by_text("publish to sales", exact=True)).to_be_visible()
+        await expect(page.get_by_label("Command")).to_have_text("dbgrains jobs --retry-failed")
+
+        answers["reminders"] = failed("order/7.ship", "renew")
+        await expect(page.get_by_label("Command")).to_have_text("dbgrains reminders --retry-failed")
+
+
 async def test_stale_page_is_announced_once():
     is_silent, questions = False, 0
 

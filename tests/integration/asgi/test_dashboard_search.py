@@ -2,11 +2,13 @@
 
 import httpx
 import pytest
+import trustme
 
-from dbgrains import Cluster, Grain, State, StateMap
+from dbgrains import AccessPolicy, Cluster, ClusterConfig, Grain, RemoteConfig, State, StateMap
 from dbgrains.asgi import dashboard
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
+from tests.support.certificates import tls, write
 from tests.support.parameters import thorough_after_first
 from tests.support.waiting import until
 
@@ -67,3 +69,25 @@ async def test_search_tells_active_stored_and_absent_apart(database):
         assert await search("value") == [("session", "active"), ("cart", "stored")]
         assert await search("nobody") == [("cart", "absent"), ("session", "absent")]
         assert (await api.get("search")).status_code == 400
+
+
+@pytest.mark.parametrize(("name", "status"), [("dev.shop", 200), ("web.shop", 403)])
+async def test_search_needs_viewer_rights(name, status, tmp_path):
+    authority = trustme.CA()
+    config = ClusterConfig(
+        access=AccessPolicy(members=["member.shop"], viewers=["dev.shop"], callers={"web.shop": ["cart"]})
+    )
+
+    def remote(name):
+        files = tls(tmp_path, authority, name)
+        write(files, authority, "127.0.0.1", name)
+        return RemoteConfig(tls=files)
+
+    with EmbeddedRedis(skip_quarantine=True) as redis:
+        member = Cluster("shop", kinds=[Cart], redis=redis.url, remote=remote("member.shop"), config=config)
+        client = Cluster("shop", client=True, redis=redis.url, remote=remote(name))
+        transport = httpx.ASGITransport(dashboard(client, login=lambda _: "ops", timeout_s=60))
+        async with member, client, httpx.AsyncClient(transport=transport) as api:
+            response = await api.get("http://127.0.0.1/api/search?name=ada")
+
+    assert response.status_code == status, response.text

@@ -1,0 +1,80 @@
+"""Finds the grains with a given identity without activating them, and lists their workflow runs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final, Literal, TypeAlias, get_args
+
+import msgspec
+
+from dbgrains.core.membership.releases import all_run
+from dbgrains.errors import AccessDeniedError, DbgrainsError
+from dbgrains.management.member.messages import ReportStored, StoredReport
+from dbgrains.management.member.operator import FindIdentity, IdentityFound
+from dbgrains.model.identity import check_name
+from dbgrains.workflows.names import RunName
+from dbgrains.workflows.operations.client import RunInspector
+from dbgrains.workflows.operations.messages import ListRuns, RunRow
+
+if TYPE_CHECKING:
+    from dbgrains.management.client.inspector import Inspector
+
+Presence: TypeAlias = Literal["active", "stored", "runs", "unknown", "absent"]
+
+RUNS_SHOWN: Final = 5
+
+
+class GrainRuns(msgspec.Struct, frozen=True):
+    rows: list[RunRow]
+    has_more: bool
+
+
+class Match(msgspec.Struct, frozen=True):
+    kind: str
+    presence: Presence
+    runs: GrainRuns | None
+
+
+async def search_grains(inspector: Inspector, kinds: Iterable[str], identity: str) -> list[Match]:
+    """One match per kind, starting with the grains that exist."""
+    check_name("identity", identity)
+    matches = await asyncio.gather(*(_match(inspector, kind, identity) for kind in kinds))
+    return sorted(matches, key=lambda match: (get_args(Presence).index(match.presence), match.kind))
+
+
+async def runs_of_grain(inspector: Inspector, kind: str, identity: str) -> GrainRuns | None:
+    """Up to `RUNS_SHOWN` runs of each of the grain's workflows, or None if they cannot be read."""
+    runs = RunInspector(inspector.cluster, inspector.timeout_s)
+    workflows = [name for name in runs.workflows() if RunName(name, "").owner_kind == kind]
+    try:
+        async with asyncio.timeout(inspector.timeout_s):
+            pages = [await runs.page(ListRuns(name, identity=identity, count=RUNS_SHOWN)) for name in workflows]
+    except (DbgrainsError, TimeoutError):
+        return None
+    return GrainRuns([row for page in pages for row in page.runs], has_more=any(page.next for page in pages))
+
+
+async def _match(inspector: Inspector, kind: str, identity: str) -> Match:
+    presence, runs = await asyncio.gather(
+        _presence(inspector, kind, identity), runs_of_grain(inspector, kind, identity)
+    )
+    if presence in ("active", "stored"):
+        return Match(kind, presence, runs)
+    if runs is None:
+        return Match(kind, "unknown", runs)
+    return Match(kind, "runs" if runs.rows else presence, runs)
+
+
+async def _presence(inspector: Inspector, kind: str, identity: str) -> Presence:
+    try:
+        if (await inspector.ask_any(FindIdentity(kind, identity), IdentityFound)).live:
+            return "active"
+        if hosts := [member for member in inspector.members if kind in member.kinds and all_run([member], (0, 7))]:
+            report = await inspector.ask_any(ReportStored(kind, identity), StoredReport, among=hosts)
+            return "stored" if report.is_stored else "absent"
+    except AccessDeniedError:
+        raise
+    except DbgrainsError:  # an outage, or a custom store that only activations can read
+        pass
+    return "unknown"
