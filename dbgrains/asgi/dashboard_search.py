@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final, Literal, TypeAlias, get_args
 
 import msgspec
 
-from dbgrains.core.membership.releases import all_run
 from dbgrains.errors import AccessDeniedError, DbgrainsError
 from dbgrains.management.member.messages import ReportStored, StoredReport
 from dbgrains.management.member.operator import FindIdentity, IdentityFound
@@ -70,7 +69,7 @@ async def _presence(inspector: Inspector, kind: str, identity: str) -> Presence:
     try:
         if (await inspector.ask_any(FindIdentity(kind, identity), IdentityFound)).live:
             return "active"
-        if hosts := [member for member in inspector.members if kind in member.kinds and all_run([member], (0, 7))]:
+        if hosts := [member for member in inspector.members if kind in member.kinds]:
             report = await inspector.ask_any(ReportStored(kind, identity), StoredReport, among=hosts)
             return "stored" if report.is_stored else "absent"
     except AccessDeniedError:

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.released.packages import ROOT, unpack
+from tests.released.packages import ROOT, releases_since, unpack
 
 pytestmark = pytest.mark.slow
 
@@ -18,7 +18,7 @@ def variables_in(tree):
     }
 
 
-@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", releases_since("0.5.0"))
 def test_examples_read_their_released_variables(version, tmp_path):
     released = variables_in(unpack(version, tmp_path))
 

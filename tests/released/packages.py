@@ -23,6 +23,7 @@ COMMITS = {
     "0.4.0": "31cd4e8726060ea045a23e466773ca0aabb482f5",
     "0.5.0": "781b629d2c8130539f690b10496abe20e8e07cee",
     "0.6.0": "260d0d6b658cc787fda6ae41fbc9bb461f8f1ae5",
+    "0.7.0": "8eae371d317f9868223d307d908f870d3afbe157",
 }
 
 VERSIONS = list(COMMITS)

@@ -9,7 +9,6 @@ from types import MemberDescriptorType
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import replace
 
 from dbgrains.errors import Outcome
 
@@ -63,11 +62,6 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     """In the outermost record: whether `printed` applies, there and in the records inside it."""
     kept: Kept | None = None
     """Since 0.7.0."""
-
-
-def without_printed(record: bytes) -> bytes:
-    """The record from which this release makes the same copy as 0.6.0."""
-    return msgspec.msgpack.encode(replace(msgspec.msgpack.decode(record, type=Failure), uses_printed=False))
 
 
 def name_of(cls: type) -> str:

@@ -115,7 +115,7 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
     @idempotent
     @transaction
     async def may_enter(self, ticket: Ticket) -> bool:
-        """False if a late grant would exceed the rate. It is then sent again. Members of 0.6.0 lack this method."""
+        """False if a late grant would exceed the rate. It is then sent again."""
         await self._follow_topology()
         due_us = self.usage.value.earliest_entry_us(ticket, self._unhosted_grants)
         now_us = self._now_us
@@ -154,7 +154,7 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
     @idempotent
     @reentrant
     async def oldest_holders(self) -> list[str]:
-        """The ids of the first runs that have a grant. Members of 0.6.0 lack this method."""
+        """The ids of the first runs that have a grant."""
         run_ids: list[str] = []
         async for _, holder in self.holders.items():
             run_ids.append(holder.run_id)

@@ -18,13 +18,10 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.grains.method import InvalidValue
-from dbgrains.core.membership.releases import all_run
 from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, StateError, StorageUnavailableError
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.store import idle_us_of
-from dbgrains.serialization.exceptions.failure_record import without_printed
 from dbgrains.util.full_database import freeing_memory, is_database_full
 from dbgrains.workflows.records import (
     AnyInput,
@@ -314,7 +311,9 @@ class Driver:
         """
         execution = self._execution
         finished = self._attempts.take()
-        received = [*map(self._accept_outcome, finished.outcomes), *inputs]
+        for ended in finished.outcomes:
+            self._host.ended_attempts[ended.outcome] += 1
+        received = [*finished.outcomes, *inputs]
         if not received and (self._is_timer_due or self._can_restore_signals):
             received = [Timer()]  # timers fire, and signals are restored, only as part of an input
         await self._run_workflow_code(partial(self._deliver, received, change))  # appends entries to `change`
@@ -336,16 +335,6 @@ class Driver:
             change = next_round(self._store, change, execution, execution.restart)
         change.abandoned_watches = self._take_abandoned_watches(execution)
         return change
-
-    def _accept_outcome(self, ended: AttemptEnded) -> AttemptEnded:
-        """Count an outcome for the metrics, and return it as the journal stores it."""
-        self._host.ended_attempts[ended.outcome] += 1
-        return replace(ended, payload=self._failure_for_replays(ended.payload)) if ended.outcome == "failed" else ended
-
-    def _failure_for_replays(self, failure: bytes) -> bytes:
-        """A member of 0.6.0 ignores printed values, so it would replay this run or its parent with another class."""
-        members = core_cluster(self._cell.system).member_list.topology.members
-        return failure if all_run(members, (0, 7)) else without_printed(failure)
 
     def _take_abandoned_watches(self, execution: Execution) -> list[tuple[str, str]]:
         """A blocked run keeps its watchers, because fixed code may decide to go on waiting."""
@@ -402,8 +391,6 @@ class Driver:
 
     def _ended(self, record: Record, ending: Ending) -> Record:
         """Return the record of a run that ends now. Its timer becomes the time at which the run is deleted."""
-        if ending.state == "failed":
-            ending = replace(ending, payload=self._failure_for_replays(ending.payload))
         now_us = self._store.now_us
         expires_us = self._host.expiry_us(ending.state, now_us)
         record = replace(record, ending=ending, has_notified=False, problem="", is_running=False, tickets=())
@@ -490,8 +477,7 @@ class Driver:
     # --- the execution --------------------------------------------------------------------------------------
 
     def _open_execution(self, record: Record) -> Execution:
-        is_upgraded = all_run(core_cluster(self._cell.system).member_list.topology.members, (0, 7))
-        self._execution = self._host.new_execution(self._cell, record, is_upgraded=is_upgraded)
+        self._execution = self._host.new_execution(self._cell, record)
         OPEN_EXECUTIONS.add(self._cell.system.loop, self._execution)
         return self._execution
 

@@ -79,19 +79,18 @@ class WorkflowHost:
         self._long_runs: dict[GrainCell, float] = {}
         """The time when each run may leave memory, the least recently used first."""
 
-    def new_execution(self, cell: GrainCell, record: Record, *, is_upgraded: bool = True) -> Execution:
+    def new_execution(self, cell: GrainCell, record: Record) -> Execution:
         """Wrap the workflow's method in an execution for one run. No code runs until that gets its first input.
 
         The wrapper decodes the arguments and encodes the result. After a mistake it blocks the run until the code is
-        fixed. `is_upgraded` is False while a member runs 0.6.0, whose rules a new run then keeps.
+        fixed.
         """
         method, context = self._method, WorkflowContext(cell, self.kind)
 
         async def body(arguments: bytes) -> bytes | StartRequest:
             CONTEXT.set(context)
             execution = require_execution(method.full_name)  # a closure would make a reference cycle
-            may_be_upgraded = execution.is_replaying or is_upgraded
-            context._has_legacy_identities = not (may_be_upgraded and execution.patched("dbgrains.identities"))
+            context._has_legacy_identities = not execution.patched("dbgrains.identities")
             present = names_of_parameters(method)
             # Arguments are stored by position, so a parameter may be renamed but not moved.
             if any(old != new and old in present for old, new in zip(record.parameters, present, strict=False)):

@@ -19,7 +19,6 @@ from dbgrains.core.activation.turns.job_attempt import SUSPENDED
 from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.grains.grain import idempotent, internal, reentrant
 from dbgrains.core.grains.method import InvalidValue
-from dbgrains.core.membership.releases import all_run
 from dbgrains.errors import DbgrainsError, GrainError, IdentityRefusedError, NonRetryableError, OverloadedError
 from dbgrains.jobs.preconditions import check_same_database
 from dbgrains.model.headers import CHAIN_HEADER
@@ -311,8 +310,6 @@ class RunGrain(StoredRun):
     async def _holders_of(self, limit: str) -> tuple[str, ...]:
         """Empty if the limit does not respond quickly, because a status must not depend on it."""
         cluster = core_cluster(self._cell.system)
-        if not all_run(cluster.member_list.topology.members, (0, 7)):
-            return ()
         try:
             run_ids = await self._cell.cluster.grain(LimitGrain, limit, timeout=HOLDERS_TIMEOUT_S).oldest_holders()
         except DbgrainsError:
@@ -326,8 +323,6 @@ class RunGrain(StoredRun):
     async def _fits_rate(self, ticket: Ticket) -> bool:
         """While no member hosted this run, the limit may have given its share of the rate to other runs."""
         if not ticket.per_second or ticket.since_us > self._host.started_us or ticket not in self._store.record.tickets:
-            return True
-        if not all_run(core_cluster(self._cell.system).member_list.topology.members, (0, 7)):
             return True
         timeout_s = self._store.reminders.call_timeout_s
         return await self._cell.cluster.grain(LimitGrain, ticket.limit, timeout=timeout_s).may_enter(ticket)

@@ -66,7 +66,7 @@ class WorkflowContext(GrainCalls):
         self.cluster_identity = ClusterIdentity(self.kind, self.identity)
         self.system = cell.system
         self._has_legacy_identities = False
-        """True in a run that 0.6.0 may execute. There, an identity must be a string, and `self` equals no reference."""
+        """True in a run from before 0.7.0. There, an identity must be a string, and `self` equals no reference."""
 
     def grain(
         self,

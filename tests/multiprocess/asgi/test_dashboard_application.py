@@ -34,7 +34,7 @@ async def redis(release, tmp_path):
             yield server.url
 
 
-async def test_application_is_shown_without_internals(release, redis, tmp_path):
+async def test_application_is_shown_without_internals(redis, tmp_path):
     client = bank(redis, client=True)
     async with served({}, cluster=client) as url, browser_page() as page:
         main = page.get_by_role("main")
@@ -62,7 +62,7 @@ async def test_application_is_shown_without_internals(release, redis, tmp_path):
         await page.set_viewport_size(PHONE["viewport"])
         await page.get_by_role("searchbox").fill("ada")
         await page.keyboard.press("Enter")
-        unused = "could not be checked" if release == "0.6.0" else "not active, no stored state"
+        unused = "not active, no stored state"
         matches = main.get_by_role("table").first
         await expect(matches.get_by_role("cell")).to_have_text(["account/ada", "active", "loan/ada", unused])
         await expect(main.get_by_role("link", name="account.pay/ada/")).to_have_count(2)

@@ -1,4 +1,4 @@
-"""Errors with `keep_class=True` cross a cluster with 0.6.0, and both releases continue each other's runs and keys."""
+"""Errors with `keep_class=True` cross a cluster of two releases, which continue each other's runs and keys."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pytest
 
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 
 pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
 
@@ -127,22 +127,19 @@ def bank(tmp_path, server):
     return Bank(tmp_path, server.dsn)
 
 
-@pytest.fixture(scope="module")
-def old(tmp_path_factory):
-    return environment_of(unpack("0.6.0", tmp_path_factory.mktemp("release")))
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_error_keeps_its_class_across_releases(bank, tmp_path, is_rollback):
+    previous = NEW | environment_of(unpack(PREVIOUS, tmp_path))
+    first, second = (NEW, previous) if is_rollback else (previous, NEW)
+    with bank.serving(first, MODULE):
+        assert bank.run(second, MODULE, "call") == ["1", KEPT, KEPT]
+
+    assert bank.run(second, MODULE, "resume") == ["1", KEPT, KEPT]
 
 
-def test_old_member_gets_the_plain_error_and_replays_the_same_branch(bank, old):
-    with bank.serving(NEW, MODULE):
-        assert bank.run(old, MODULE, "call") == ["1", PLAIN, PLAIN]
-        assert bank.run(NEW, SCRIPT, "call") == ["1", KEPT, KEPT]
-
-    assert bank.run(old, MODULE, "resume") == ["1", PLAIN, "Overdrawn overdrawn {'left': 1} too little None"]
-
-
-def test_error_of_an_old_member_stays_plain_in_calls_and_replays(bank, old):
-    with bank.serving(old, MODULE):
-        assert bank.run(NEW, MODULE, "call") == ["1", PLAIN, PLAIN]
+def test_error_that_was_recorded_without_its_class_replays_as_a_plain_one(bank, tmp_path):
+    with bank.serving(environment_of(unpack("0.6.0", tmp_path)), MODULE):
+        pass
 
     assert bank.run(NEW, MODULE, "resume") == ["1", KEPT, PLAIN]
 

@@ -39,7 +39,9 @@ def test_check_fails_if_waits_are_not_compared(monkeypatch):
 
 @pytest.mark.thorough
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("release", "programs"), [("0.4.0", "300"), ("0.5.0", "100"), ("0.6.0", "100")])
+@pytest.mark.parametrize(
+    ("release", "programs"), [("0.4.0", "300"), ("0.5.0", "100"), ("0.6.0", "100"), ("0.7.0", "100")]
+)
 def test_released_journals_replay_as_they_did(release, programs, tmp_path):
     command = [sys.executable, "-m", "tests.simulation.workflows.released_journals", programs]
     output = subprocess.check_output(command, env=os.environ | environment_of(unpack(release, tmp_path)))

@@ -15,6 +15,7 @@ from random import Random
 from urllib.error import URLError
 from uuid import UUID
 
+import msgspec
 import pydantic
 import pytest
 from django.core.exceptions import ValidationError
@@ -23,7 +24,7 @@ from sqlalchemy.exc import IntegrityError
 
 from dbgrains import GrainError
 from dbgrains.serialization.exceptions.failure_copy import decode_failure
-from dbgrains.serialization.exceptions.failure_record import without_printed
+from dbgrains.serialization.exceptions.failure_record import Failure
 from dbgrains.serialization.exceptions.recorder import DEPTH_MAX, encode_failure
 from dbgrains.util.failure_text import cut_text, text_of
 from dbgrains.util.subclasses import subclasses_of
@@ -124,7 +125,9 @@ def test_error_that_prints_objects_keeps_class_and_text(error):
 
     for one in (copy, copy_of(copy), decode_failure(record).exceptions[0]):
         assert (type(one), str(one)) == (type(error), str(error))
-    assert type(decode_failure(without_printed(record)).exceptions[0]) is not type(error)
+    # 0.7.0 stored this form while a member ran 0.6.0.
+    mixed = msgspec.structs.replace(msgspec.msgpack.decode(record, type=Failure), uses_printed=False)
+    assert type(decode_failure(msgspec.msgpack.encode(mixed)).exceptions[0]) is not type(error)
 
 
 def test_printed_enum_can_be_compared():

@@ -9,8 +9,7 @@ from uuid import UUID
 
 import pytest
 
-from dbgrains import GrainError, __version__, workflow
-from dbgrains.core.membership.releases import RELEASE_LABEL
+from dbgrains import GrainError, workflow
 from dbgrains.serialization.exceptions.failure_copy import decode_failure, has_recorded_class
 from dbgrains.serialization.exceptions.recorder import encode_failure
 from tests.unit.workflows.shop import Account, effects, evict, note, reaches, start
@@ -154,8 +153,7 @@ async def test_replay_keeps_text_and_cause(cluster):
     assert await run.result() == ["[Errno 2] missing: 'label.pdf'", "17"]
 
 
-@pytest.mark.parametrize(("release", "is_exact"), [("0.6.0", False), (__version__, True)])
-async def test_class_depends_on_release_of_members_at_the_failure(cluster, monkeypatch, release, is_exact):
+async def test_error_that_prints_an_object_replays_with_its_class(cluster):
     async def ship():
         raise KeyError(UUID(int=7))
 
@@ -167,12 +165,9 @@ async def test_class_depends_on_release_of_members_at_the_failure(cluster, monke
         await workflow.wait("continue")
         return seen
 
-    [member] = cluster.members
-    with monkeypatch.context() as patch:
-        patch.setitem(member.labels, RELEASE_LABEL, release)
-        run = await start(cluster, script)
-        await reaches(run, "waiting")
+    run = await start(cluster, script)
+    await reaches(run, "waiting")
     await evict(cluster)
     await run.signal("continue")
 
-    assert await run.result() == [is_exact, repr(UUID(int=7))]
+    assert await run.result() == [True, repr(UUID(int=7))]

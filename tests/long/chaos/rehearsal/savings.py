@@ -1,4 +1,4 @@
-"""The bank's savings department, whose grains and runs are the rehearsal's stored data. It also runs on 0.6.0.
+"""The bank's savings department, whose grains and runs are the rehearsal's stored data. It also runs on 0.7.0.
 
 The environment selects one of three versions of the code, and the retention of the data that is to expire.
 """

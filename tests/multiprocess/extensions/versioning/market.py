@@ -166,21 +166,6 @@ class Desk(Grain):
             await self.note(f"refunded {item.price}")
         return [first, await workflow.step("close", release)]
 
-    @workflow
-    async def inspect(self, is_noted: bool) -> str:
-        """Compute a value that differs between 0.6.0 and 0.7.0. The grain's identity selects it."""
-        values = {"equality": self == self.context.grain(Desk, self.context.identity)}
-        try:
-            await workflow.options(attempts=1).step("find", find_coupon)
-        except KeyError as error:
-            values |= {"type": type(error) is KeyError, "repr": repr(error)}
-        value = str(values[self.context.identity])
-        if is_noted:
-            await self.note(value)
-        await self.note("inspected")
-        await workflow.wait("close")
-        return value
-
 
 def market(*, client=False):
     return Cluster(

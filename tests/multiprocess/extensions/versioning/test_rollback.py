@@ -1,4 +1,4 @@
-"""The steps of UPGRADING.md, under calls: from 0.6.0 to the checkout and back, one process at a time."""
+"""The steps of UPGRADING.md, under calls: from 0.7.0 to the checkout and back, one process at a time."""
 
 import asyncio
 import json
@@ -100,11 +100,6 @@ async def finish_refunds(desk, runs, releases):
     assert await desk.noted() == REFUND_NOTES * 3
 
 
-async def close(runs):
-    await asyncio.gather(*(one.signal("close") for one in runs))
-    return [await one.result() for one in runs]
-
-
 async def check_customer(observer, name):
     customer = observer.grain(Customer, name)
     count = (await customer.statement()).total.count
@@ -145,18 +140,11 @@ async def test_rollback_fails_loses_and_duplicates_nothing(database, tmp_path, m
 
         desk = observer.grain(Desk, "rollback")
         refunds = await start_refunds(desk)
-        inspectors = [observer.grain(Desk, name) for name in ("equality", "type", "repr")]
-        noted = [await one.inspect.start(is_noted=True) for one in inspectors]
-        unnoted = [await one.inspect.start(is_noted=False) for one in inspectors]
-        for one in inspectors:
-            await wait_for_notes(one, 3)
 
-        assert await deployment.runs_that_would_block(PREVIOUS) == {one.id for one in noted}
-        assert await close(noted) == ["True", "True", repr(KeyError(COUPON))]
+        assert await deployment.runs_that_would_block(PREVIOUS) == set()
         await deployment.replace_all(PREVIOUS, observer)
         await deployment.stop_client()
 
         await finish_refunds(desk, refunds, [__version__, PREVIOUS])
-        assert await close(unnoted) == ["False", "False", repr(KeyError(repr(COUPON)))]  # no step has seen these values
         for name in CUSTOMERS:
             await check_customer(observer, name)

@@ -150,11 +150,12 @@ async def test_a_mixin_keeps_its_hash():
 
 @pytest.mark.parametrize(("is_upgraded", "names"), [(True, ["8"]), (False, ["7", "text"])])
 async def test_a_run_replays_under_the_rules_of_its_start(cluster, monkeypatch, is_upgraded, names):
-    monkeypatch.setattr("dbgrains.workflows.runs.driver.all_run", lambda *_: is_upgraded)
-    run = await cluster.grain(User, 7).greet.start()
-    await cluster.pass_time(1)
+    with monkeypatch.context() as patch:
+        if not is_upgraded:  # releases before 0.7.0 did not record the patch
+            patch.setattr("dbgrains.workflows.replay.execution.Execution.patched", lambda *_: False)
+        run = await cluster.grain(User, 7).greet.start()
+        await cluster.pass_time(1)
 
-    monkeypatch.setattr("dbgrains.workflows.runs.driver.all_run", lambda *_: not is_upgraded)
     await cluster.pass_time(60)
 
     assert await run.result() == names
