@@ -282,14 +282,14 @@ class TypedCell(GrainCell):
         self.hosted.overtaking.sample(self)
 
     def _may_shed(self, message: object) -> bool:
-        return self._activator.held.covers(self) or self._activator.shedder.covers(self.identity, message)
+        return self._activator.held.covers(self, message) or self._activator.shedder.covers(self.identity, message)
 
     def _try_shed(self, item: Queued, waited_s: float = 0.0) -> bool:
         return self._activator.shedder.try_shed(self.hosted, self.identity, item, waited_s=waited_s)
 
     def _try_shed_before_hold(self, item: Queued) -> bool:
-        held = self._activator.held
-        return self._system._load.is_shedding and held.covers(self) and self._try_shed(item, held.gauge.wait_s)
+        held, (call, *_) = self._activator.held, item
+        return self._system._load.is_shedding and held.covers(self, call) and self._try_shed(item, held.gauge.wait_s)
 
     def _expired(self, message: object, sender: Sender) -> None:
         self._activator.shedder.missed(self.identity, message)

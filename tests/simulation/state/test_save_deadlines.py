@@ -6,7 +6,7 @@ import itertools
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Grain, OverloadedError, RequestTimeoutError, State, StorageUnavailableError
+from dbgrains import Grain, OverloadedError, RequestTimeoutError, State, StorageUnavailableError, readonly
 from dbgrains.state import save_slots
 from dbgrains.telemetry.metrics import METRICS
 from tests.support.simulation import on_memory_database
@@ -23,6 +23,11 @@ class Sensor(Grain):
         return self.count.value
 
     async def read(self) -> int:
+        return self.count.value
+
+    @readonly
+    async def poll(self, sleep: float = 0) -> int:
+        await asyncio.sleep(sleep)
         return self.count.value
 
 
@@ -127,6 +132,39 @@ def test_nested_call_releases_the_held_calls_ahead_of_it():
         assert await asyncio.gather(*held) == [2] * 20
 
     on_memory_database(scenario, Sensor, Hub)
+
+
+def test_read_waits_only_behind_a_call_to_its_own_grain():
+    async def scenario(cluster, database):
+        Disk(database, 0.02)
+        await change(cluster, 300, within=0)
+        await asyncio.sleep(1.5)
+        held = [asyncio.ensure_future(cluster.grain(Sensor, str(number)).record()) for number in range(20)]
+        await asyncio.sleep(0.2)
+        assert await cluster.grain(Sensor, "20", timeout=0.01).poll() == 1
+        assert await cluster.grain(Sensor, "19", timeout=0.2).poll() == 2
+        assert not held[18].done()
+        await asyncio.gather(*held)
+
+    on_memory_database(scenario, Sensor)
+
+
+def test_polling_does_not_defeat_the_deadline():
+    async def scenario(cluster, database):
+        Disk(database, 0.02)
+        names, lags, until = map(str, itertools.count()), [], now() + 8
+
+        async def feed():
+            while now() < until:
+                sensor = cluster.grain(Sensor, next(names))
+                await sensor.poll()
+                assert await asyncio.gather(sensor.poll(0.1), sensor.record(), sensor.poll()) == [0, 1, 1]
+                lags.append(overdue_s(cluster))
+
+        await asyncio.gather(*(feed() for _ in range(10)))
+        assert max(lags) < 2.5
+
+    on_memory_database(scenario, Sensor)
 
 
 def test_held_calls_that_keep_timing_out_are_shed():
