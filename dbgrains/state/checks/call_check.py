@@ -19,13 +19,18 @@ from dbgrains.reminders.calls import is_acknowledged, is_queue_call
 from dbgrains.state.checks import mistakes
 from dbgrains.state.checks.call_record import CALL_RECORD, CallRecord
 from dbgrains.state.checks.mutation_watch import Entry
-from dbgrains.state.commit.sharing import ids_within, shares_objects
+from dbgrains.state.commit.sharing import parts_near, shares_objects, shares_parts
 from dbgrains.state.commit.value_in_memory import NO_OBJECT, ValueInMemory, is_mutable
 from dbgrains.state.commit.writer_state import CLEAN
 from dbgrains.state.session import StateSession
 
 VALUE_BYTES_MAX: Final = 256_000
 """Larger values are checked only in development, because encoding them would delay the call."""
+
+REFERENCES_MAX: Final = 2_000
+"""How many references a search for an object follows. A grain's attributes may lead to all of an application's data."""
+
+VALIDATIONS_MAX: Final = 200
 
 BACKGROUND_TRANSACTION_S: Final = 2.0
 
@@ -66,9 +71,12 @@ class CallCheck:
             self._report(mistakes.CALL_BEFORE_ROLLBACK, call=record.call_before_rollback)
         if record.has_written:
             self._check_receipt()
+        is_stream = self._method is not None and self._method.is_stream
+        if record.validations >= VALIDATIONS_MAX and not is_stream:
+            self._report(mistakes.SAVE_LATER_IN_LOOP)
         # A cancellation may have come just before the save. But that is also how an endless stream ends.
         is_cancelled = error is not None and not isinstance(error, Exception)
-        is_interrupted = is_cancelled and (self._method is None or not self._method.is_stream)
+        is_interrupted = is_cancelled and not is_stream
         if not (is_interrupted or self._grain.__dbgrains_is_forgotten__):
             if isinstance(error, Exception):
                 record.reads.discard_entries()
@@ -83,7 +91,7 @@ class CallCheck:
         """Let the grain's next checked call watch the map entries that it keeps in attributes."""
         by_identity = _cached_entries.setdefault(self._context.hosted.checks, {})
         if len(by_identity) < CACHING_GRAINS_MAX and (entries := self._record.reads.entries()):
-            kept = ids_within(vars(self._grain).values())
+            kept = parts_near(vars(self._grain).values(), REFERENCES_MAX)
             if cached := [(codec, key, entry) for codec, key, entry in entries if id(entry) in kept]:
                 by_identity[self._context.identity] = cached
 
@@ -135,7 +143,7 @@ class CallCheck:
         return any(_has_used(turn, value) for turn in others)
 
     def _is_cached(self, held: object) -> bool:
-        return shares_objects(held, vars(self._grain).values())
+        return shares_parts(held, parts_near(vars(self._grain).values(), REFERENCES_MAX))
 
     @property
     def _method(self) -> GrainMethod | None:

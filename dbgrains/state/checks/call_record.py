@@ -18,6 +18,8 @@ class CallRecord:
         """None once the call has ended. Its tasks may outlive it."""
         self.reads = MutationWatch(is_thorough=internals(context.system.cluster).is_development)
         self.has_written = False
+        self.validations = 0
+        """How often `save_later` has encoded a value."""
         self.call_before_rollback = ""
         """A call or publish that a transaction made before it was rolled back."""
 

@@ -57,6 +57,10 @@ CALL_BEFORE_ROLLBACK: Final = Mistake(
     "use `self.outbox.call` or `self.outbox.publish`, which commit with the state. If the called method only reads, "
     "mark it @readonly",
 )
+SAVE_LATER_IN_LOOP: Final = Mistake(
+    "a method called save_later hundreds of times, and each call validates the whole value",
+    "call `save_later` once, after the loop",
+)
 RETRY_IN_TRANSACTION: Final = Mistake(
     "a retry decorator runs inside its method's transaction, so a failed attempt is not rolled back",
     "add @transaction below that decorator, which gives each attempt its own transaction",

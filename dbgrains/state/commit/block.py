@@ -295,7 +295,7 @@ class Block:
         await self._begin()  # this may wait for the write lock and fail, so nothing is registered before it
 
         # The same object may be entered again after it has exited, so each entry resets it.
-        self._changes, self._receipt, self._nested_receipts = Changes(), None, []
+        self._changes, self._receipt, self._nested_receipts = Changes(is_commit=True), None, []
         self._sql = self._corrections_at_save = None
         self.acknowledges = self._must_write = False
         self._direct_call = ""

@@ -77,8 +77,8 @@ class Changes:
     """
 
     __slots__ = (
-        "_callbacks", "done_calls", "external", "forgets", "handled", "included", "index", "lists", "maps", "reminders",
-        "saves", "size", "values",
+        "_callbacks", "done_calls", "external", "forgets", "handled", "included", "index", "is_commit", "lists", "maps",
+        "reminders", "saves", "size", "values",
     )  # fmt: skip
 
     def __init__(
@@ -91,6 +91,7 @@ class Changes:
         index: Mapping[str, bytes | None] | None = None,
         saves: Iterable[ValueSave[Any]] = (),
         forgets: bool = False,
+        is_commit: bool = False,
         saved: Callable[[], None] | None = None,
     ) -> None:
         """The mappings are by name, and a None in them deletes. `saved` is called once the changes are stored."""
@@ -103,6 +104,8 @@ class Changes:
         """The saves that `values` come from. They update the grain's objects after the write."""
         self.forgets = forgets
         """True if the write deletes the grain's stored data, for `Grain.forget`."""
+        self.is_commit = is_commit
+        """True for the changes of a `transaction` or `atomic` block, and False for a plain save."""
         self.done_calls: Sequence[tuple[str, str]] = ()
         """The jobs to delete together with the grain, as (sender, number)."""
         self.external: list[Callable[[], Awaitable[None]]] = []

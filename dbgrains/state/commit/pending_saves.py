@@ -1,7 +1,8 @@
 """The rules that protect the changes of `save_later` until they are stored. `write_behind` only schedules their write.
 
-These changes are acknowledged but exist only in memory, so nothing may replace the value's object or make it invalid.
-docs/design/transactions.md lists the races.
+These changes are acknowledged but exist only in memory, so no commit or rollback may replace the value's object, and
+nothing may make it invalid. A plain `save(value)` or `clear()` is an assignment, which takes effect when its write is
+applied, and so comes after the changes until then. docs/design/transactions.md lists the races.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Final, TypeVar
 from dbgrains.core.activation.turns.effects import record_effect
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.errors import DbgrainsError, StateError, StorageUnavailableError
+from dbgrains.state.checks.call_record import record_of
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.value_in_memory import Encoded, ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind, ValidForm
@@ -39,12 +41,14 @@ def request_save(value: ValueInMemory[T]) -> None:
     save = value.new_save(value.current, SaveKind.MUTATION)
     if value.last_valid is None or len(value.last_valid.payload or b"") <= CHECKED_BYTES_MAX:
         value.record_valid(save, value.encode_save(save))
+        if session.context.hosted.checks.running and (record := record_of(session.context)) is not None:
+            record.validations += 1
     history.last_requested = save.number
     session.context.hosted.states_saved_later.add(value.storage_key)
 
 
 def _conflict_of(value: ValueInMemory[T]) -> DbgrainsError | None:
-    """The error for a `save_later` if a write that is already sent may replace the value's object."""
+    """The error for a `save_later` if a commit that is already sent may replace the value's object."""
     session = value.session
     if (doubt := session.in_doubt) is not None and doubt.was_sent and doubt.changes.will_replace(value):
         if not doubt.has_one_change:
@@ -53,7 +57,8 @@ def _conflict_of(value: ValueInMemory[T]) -> DbgrainsError | None:
                 "still overwrite this change. Retry the call"
             )
         doubt.supersede(value)
-    if session.lock is not None and session.lock.sending is not None and session.lock.sending.will_replace(value):
+    sending = None if session.lock is None else session.lock.sending
+    if sending is not None and sending.is_commit and sending.will_replace(value):
         return StateError(
             f"Cannot save {value.name} of {session.what} later: a concurrent write is replacing it. Retry the call, or "
             "make this change in a `transaction` too"

@@ -9,8 +9,9 @@ from __future__ import annotations
 import gc
 import sys
 from collections import deque
-from collections.abc import Container, Hashable, Iterable
+from collections.abc import Hashable, Iterable, Mapping
 from functools import lru_cache
+from itertools import islice
 from typing import Final, Protocol
 
 import msgspec
@@ -23,14 +24,29 @@ _RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_
 
 def shares_objects(value: object, others: Iterable[object]) -> bool:
     """True if a mutable object is part of both `value` and one of `others`, at any depth."""
-    theirs = _parts(list(others))
-    shared = theirs.keys() & _parts([value]).keys() if theirs else ()
-    return any(not isinstance(theirs[key], tuple | frozenset) for key in shared)
+    return shares_parts(value, _parts(list(others)))
 
 
-def ids_within(values: Iterable[object]) -> Container[int]:
-    """The ids of the collections and records in `values`, at any depth."""
-    return _parts(list(values))
+def shares_parts(value: object, parts: Mapping[int, object]) -> bool:
+    """True if `value` contains a mutable one of `parts`, which are by id."""
+    shared = parts.keys() & _parts([value]).keys() if parts else ()
+    return any(not isinstance(parts[key], tuple | frozenset) for key in shared)
+
+
+def parts_near(values: Iterable[object], references_max: int) -> dict[int, object]:
+    """The collections and records in `values` by id, the nearest first, until `references_max` have been followed.
+
+    A collection that would exceed the limit is included without its items, so it does not hide its smaller neighbors.
+    """
+    parts: dict[int, object] = {}
+    found = list(islice(values, references_max))
+    for one in found:  # grows during the loop
+        cls: type = type(one)
+        if _has_parts(cls) and id(one) not in parts:
+            parts[id(one)] = one
+            if len(found) + (len(one) if isinstance(one, _COLLECTIONS) else 1) <= references_max:
+                found += gc.get_referents(one)
+    return parts
 
 
 def _parts(level: list[object]) -> dict[int, object]:

@@ -373,14 +373,14 @@ class ValueInMemory(Generic[T]):
         context.system.summary.error(event, {"identity": context.identity}, error, state=self.name)
 
     def report_overwritten_changes(self) -> None:
-        """Log that a commit or a save has replaced the object on which a concurrent call had called `save_later`."""
+        """Log that `save(value)` or `clear()` has replaced an object that had a `save_later` during their write."""
         self.discard_pending_save()
         context = self.session.context
-        context.system.summary.error(
-            "changes are lost, because a concurrent write replaced the value before save_later could save it",
+        context.system.summary.warning(
+            "save(value) or clear() replaced changes that save_later accepted during its write",
             {"identity": context.identity},
             state=self.name,
-            help="change this state either with `save_later`, or with transactions and `save(value)`",
+            help="to apply such changes to the new value, assign it to `.value`, and then call `save()`",
         )
 
     def new_save(self, value: T, kind: SaveKind = SaveKind.REPLACEMENT) -> ValueSave[T]:

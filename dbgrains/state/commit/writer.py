@@ -192,7 +192,7 @@ class StateWriter:
             return
         replacing = [save for save in changes.saves if save.kind is SaveKind.REPLACEMENT]
         for save in replacing:
-            save.is_conflicting |= save.of.history.last_requested > save.number
+            save.is_conflicting |= changes.is_commit and save.of.history.last_requested > save.number
         # These changes may depend on the pending values, so a crash must not keep them without those.
         others = [value for value in self.values if value.storage_key not in changes.values]
         if (pending := pending_changes(others, is_final=False)) is not None:
@@ -230,7 +230,8 @@ class StateWriter:
             if save.is_conflicting:
                 raise StateError(
                     f"Cannot save {save.of.name} of {self.what}: a concurrent transaction changed it, or a call with "
-                    "`save_later` did. Nothing was written. Retry the call, or make both changes in transactions"
+                    "`save_later` did. Nothing was written. Make both changes in transactions, or give what "
+                    "`save_later` changes its own State, which no transaction changes"
                 )
         write = changes.to_write(self.index)
         return replace(write, values={**self.defaults, **write.values}) if self.defaults else write

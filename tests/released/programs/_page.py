@@ -4,7 +4,7 @@ import sys
 
 import structlog
 
-from dbgrains import ClusterConfig, Grain, State
+from dbgrains import ClusterConfig, Grain, State, readonly
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.testing import MemorySite, cluster_of, virtual_clock
 
@@ -31,6 +31,10 @@ class Page(Grain):
     async def view(self, within: float) -> int:
         self.views.value += 1
         self.views.save_later(within=within)
+        return self.views.value
+
+    @readonly
+    async def peek(self) -> int:
         return self.views.value
 
     async def count(self) -> int:

@@ -353,12 +353,61 @@ def test_running_call_fails_if_a_commit_would_overwrite_its_change():
     assert with_diary(scenario, Busy) == []
 
 
+class Following(Diary):
+    async def replace_beside_task(self, how: str) -> None:
+        """Replace the lines, while a task adds one 50 ms later."""
+
+        async def follow():
+            await asyncio.sleep(0.05)
+            await self.add("during")
+
+        task = asyncio.create_task(follow())
+        try:
+            if how == "assign":
+                self.lines.value = ["new"]
+                await self.lines.save()
+            else:
+                await (self.lines.clear() if how == "clear" else self.lines.save(["new"]))
+        finally:
+            await task
+
+
+@pytest.mark.parametrize(("how", "expected"), [("clear", []), ("save", ["new"]), ("assign", ["new", "during"])])
+@pytest.mark.parametrize("earlier_save", ["stored", "pending", "in flight"])
+def test_plain_write_fails_no_save_later(how, expected, earlier_save):
+    async def scenario(cluster, database):
+        diary, writes = cluster.grain(Following, "ada"), Writes(database)
+        writes.delay = 0.25
+        await (diary.add_now("a") if earlier_save == "stored" else diary.add("a", 5 * (earlier_save == "pending")))
+        await asyncio.sleep(0.3)
+        await diary.replace_beside_task(how)
+        assert await diary.read() == await stored(diary) == expected
+
+    with capture_logs() as logs:
+        on_memory_database(scenario, Following)
+
+    assert any("replaced changes" in entry["event"] for entry in logs) is (how != "assign")
+
+
+@pytest.mark.parametrize("how", ["clear", "save"])
+def test_failed_plain_write_leaves_the_old_value_with_its_later_changes(how):
+    async def scenario(diary, writes):
+        await diary.add("a")
+        writes.delay, writes.fail_at = 0.1, "request"
+        with pytest.raises(GrainError, match="no reply"):
+            await diary.replace_beside_task(how)
+        writes.fail_at = None
+        assert await stored(diary) == ["a", "during"]
+
+    assert with_diary(scenario, Following) == []
+
+
 def test_open_transaction_fails_if_it_would_overwrite_a_change():
     async def scenario(diary, _):
         committing = asyncio.ensure_future(diary.commit_slowly("a"))
         await asyncio.sleep(0.5)
         await diary.add("b")
-        with pytest.raises(GrainError, match="Nothing was written"):
+        with pytest.raises(GrainError, match=r"Nothing was written.*its own State"):
             await committing
         assert await stored(diary) == ["b"]
 

@@ -114,6 +114,16 @@ async def save_later(self):
     self.balance.save_later(within=60)
 
 
+async def save_later_in_loop(self):
+    for _ in range(200):
+        await save_later(self)
+
+
+async def mutate_cached_beside_catalog(self):
+    self.catalog = {number: [] for number in range(5000)}
+    await mutate_cached(self)
+
+
 async def commit(self):
     async with transaction(self):
         await assign(self)
@@ -160,6 +170,8 @@ def bob(self):
         (then_roll_back(lambda self: bob(self).run(body(fail))), None),
         (then_roll_back(lambda self: self.outbox.call(bob(self).top_up, 1)), None),
         (then_roll_back(mutate_entry), None),
+        (save_later_in_loop, mistakes.SAVE_LATER_IN_LOOP),
+        (mutate_cached_beside_catalog, mistakes.CACHED_OBJECT),
         (save, None),
         (save_later, None),
         (commit, None),
