@@ -10,7 +10,10 @@ import os
 import subprocess
 import sys
 import tarfile
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from unittest import SkipTest  # pytest honors it, and members that import this module need not load pytest
 
 ROOT = Path(__file__).parents[2]
@@ -34,7 +37,9 @@ PREVIOUS = VERSIONS[-1]
 
 NO_HISTORY = "old releases come from the git history: use a full clone, or run `git fetch --unshallow`"
 
-_SOURCES = ("CHANGELOG.md", "README.md", "dbgrains", "docs", ":!docs/images", "protos", "tests/typing/protos")
+_PACKAGES = ROOT / ".matrix" / "released"
+
+_SOURCES = ("CHANGELOG.md", "README.md", "docs", ":!docs/images", "protos", "tests/typing/protos")
 
 
 def releases_since(version: str) -> list[str]:
@@ -52,12 +57,29 @@ def has_history() -> bool:
 
 
 def unpack(version: str, folder: Path) -> Path:
-    """The source tree of `version`, below `folder`."""
+    """The source tree of `version`, below `folder`. Its package is shared between tests, so do not edit that."""
     tree = folder / f"dbgrains-{version}"
-    paths = _SOURCES if version == "0.1.0" else (*_SOURCES, "examples")
+    _extract(version, _SOURCES if version == "0.1.0" else (*_SOURCES, "examples"), tree)
+    with suppress(FileExistsError):
+        (tree / "dbgrains").symlink_to(_package_of(version))
+    return tree
+
+
+def _package_of(version: str) -> Path:
+    """Extracted once per checkout, because compiling a new copy takes each test several seconds of CPU time."""
+    package = _PACKAGES / version / "dbgrains"
+    if not package.exists():
+        package.parent.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(dir=_PACKAGES) as staging:
+            _extract(version, ["dbgrains"], Path(staging))
+            with suppress(OSError):  # another worker was faster
+                Path(staging, "dbgrains").rename(package)
+    return package.resolve(strict=True)
+
+
+def _extract(version: str, paths: Sequence[str], tree: Path) -> None:
     with tarfile.open(fileobj=io.BytesIO(_git("archive", _commit_of(version), *paths))) as archive:
         archive.extractall(tree, filter="data")
-    return tree
 
 
 def text_of(version: str, path: str) -> str:
