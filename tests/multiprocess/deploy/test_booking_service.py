@@ -96,6 +96,13 @@ def test_grace_periods_exceed_shutdown_time():
         assert grace_s > lame_duck_s + pages_s + ClusterConfig().shutdown_timeout_s
 
 
+@pytest.mark.smoke
+def test_ecs_container_has_the_memory_limit_of_its_task():
+    task = json.loads((ROOT / "deploy" / "ecs-task-definition.json").read_text(encoding="utf-8"))
+
+    assert [container["memory"] for container in task["containerDefinitions"]] == [int(task["memory"])]
+
+
 async def test_sells_seat_once_and_stops_within_grace(tmp_path: Path):
     """The members use TLS files in cert-manager's layout. One has a browser connected when it is asked to stop."""
     certificate = (authority := trustme.CA()).issue_cert("booking")
