@@ -11,13 +11,15 @@ from uuid import uuid4
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.management import BaseCommand, call_command
-from django.db import InternalError, close_old_connections, connection, transaction
+from django.db import DatabaseError, InternalError, close_old_connections, connection, transaction
 from django.db.backends.signals import connection_created
 from django.db.models.functions import Reverse, Sqrt, StrIndex
 from django.db.models.signals import post_save
 from django.http import HttpResponse
 from django.test import TestCase, TransactionTestCase, override_settings
 from django.urls import path
+from psycopg import OperationalError
+from psycopg.sql import SQL
 from shop.models import Invoice
 
 from dbgrains import Cluster, Grain, SyncCluster, reentrant, workflow
@@ -641,6 +643,79 @@ class Turns(Case):
 
         assert max(counts) <= 2 * SLOTS
 
+    def test_custom_setting_is_undefined_in_later_turns(self):
+        query("CREATE FUNCTION north.enter() RETURNS void AS 'SET app.tenant = north' LANGUAGE sql")
+        worker = self.shop.grain(Worker, "one")
+
+        for sql in ["SELECT north.enter()", b"SET app.tenant = north", SQL("SET {} = 1").format(SQL("app.tenant"))] * 2:
+            self.run_in_turn(partial(query, sql))
+            assert worker.sql("SELECT current_setting('app.tenant', true)") is None
+
+    def test_function_with_the_name_of_a_builtin_leaves_state(self):
+        query("CREATE FUNCTION initcap(int) RETURNS text STABLE RETURN set_config('search_path', 'north', false)")
+        self.addCleanup(query, "DROP FUNCTION initcap(int)")
+        calls = [self.worker(n).sql_around_wait("SELECT initcap(1)", "SELECT name FROM customer") for n in range(12)]
+
+        assert self.gather_around_gate(calls) == ["north"] * 12
+
+    def test_role_needs_no_access_to_the_catalog(self):
+        query("CREATE ROLE restricted LOGIN; REVOKE SELECT ON pg_proc FROM PUBLIC")
+        self.addCleanup(query, "GRANT SELECT ON pg_proc TO PUBLIC")
+        self.enterContext(patch.dict(connection.settings_dict, USER="restricted"))
+
+        assert self.shop.grain(Worker, "one").sql("SELECT initcap('north')") == "North"
+
+    def test_turns_that_handle_an_error_share_the_pool(self):
+        async def handle(fail):
+            try:
+                await sync_to_async(fail)()
+            except DatabaseError:
+                await gate.wait()
+            return await Invoice.objects.acount()
+
+        Invoice.objects.create(order="1")
+        query("CREATE TABLE north.seat (number int UNIQUE INITIALLY DEFERRED)")
+        counts = self.count_open_connections()
+        failures = {
+            "duplicate": lambda: Invoice.objects.create(order="1"),
+            "bulk": lambda: Invoice.objects.bulk_create(Invoice(order="1") for _ in range(3)),
+            "commit": transaction.atomic(lambda: query("INSERT INTO north.seat SELECT pg_backend_pid() FROM pg_am")),
+            "syntax": lambda: query("SELECT FROM"),
+        }
+        for name, fail in failures.items():
+            with self.subTest(name):
+                counts.clear()
+                assert self.gather_around_gate([self.in_turn(partial(handle, fail)) for _ in range(16)]) == [1] * 16
+                assert max(counts) <= 2 * SLOTS
+
+    def test_kept_driver_connection_survives_an_error(self):
+        def keep_and_fail(kept):
+            with connection.cursor() as cursor:
+                kept.append(cursor.connection)
+                cursor.execute("SELECT %s, %s, 1 / 0", [[1, 2], uuid4()])
+
+        async def read():
+            try:
+                await sync_to_async(keep_and_fail)(kept := [])
+            except DatabaseError:
+                await gate.wait()
+            return await sync_to_async(lambda: kept[0].execute("SELECT 7").fetchone()[0])()
+
+        assert self.gather_around_gate([self.in_turn(read) for _ in range(12)]) == [7] * 12
+
+    def test_turn_waits_at_the_limit_of_supabase(self):
+        def connect(*args, **kwargs):
+            if refusals:
+                raise OperationalError(refusals.pop())
+            return real_connect(*args, **kwargs)
+
+        refusals = ["FATAL: Max client connections reached", "FATAL: MaxClientsInSessionMode: max clients reached"]
+        real_connect = connection.Database.connect
+        self.enterContext(patch.object(connection.Database, "connect", connect))
+
+        assert self.shop.grain(Worker, "one").count() == 0
+        assert not refusals
+
 
 async def read_tenants(cluster):
     return tuple(await asyncio.gather(*(cluster.grain(Worker, str(n)).read(one) for n, one in enumerate(TENANTS * 5))))
@@ -674,6 +749,12 @@ class Starts(TransactionTestCase):
     def test_on_an_event_loop(self):
         with self.assertNoLogs("dbgrains.django"):  # the probe of asgiref passes
             assert asyncio.run(start_and_read()) == TENANTS * 5
+
+    def test_old_asgiref_is_logged(self):
+        with patch("asgiref.__version__", "3.8.0"), self.assertLogs("dbgrains", "WARNING") as logs:
+            assert asyncio.run(start_and_read()) == TENANTS * 5
+
+        assert "upgrade asgiref to 3.8.1" in str(logs.output)
 
     def test_in_a_management_command(self):
         class Command(BaseCommand):

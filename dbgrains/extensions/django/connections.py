@@ -8,6 +8,7 @@ import re
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
@@ -15,9 +16,10 @@ from importlib import import_module
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
+from dbgrains.extensions.django.drivers import count_references, modes_of, read_builtins, text_of
 from dbgrains.extensions.django.hooks import close_connections
 from dbgrains.extensions.django.pool import Pool, Pooled
-from dbgrains.extensions.django.sql import leaves_state
+from dbgrains.extensions.django.sql import Builtins, effects_of
 from dbgrains.logger import get_logger
 
 RETRY_S: Final = 0.1
@@ -30,9 +32,9 @@ _RESET: Final = (
 )
 """`DISCARD ALL` would drop the driver's prepared statements. Behind PgBouncer, `RESET ALL` loses Django's encoding."""
 
-_OUTLASTS_RESET: Final = re.compile(r"\b(prepare|listen|load)\b")
-_INSERT: Final = re.compile(r"\binsert\b")
-_AT_LIMIT: Final = re.compile("too many (clients|connections)|slots are reserved|max_(client|user)_conn", re.IGNORECASE)
+_AT_LIMIT: Final = re.compile(
+    "too many (clients|connections)|slots are reserved|max[_ ](client|user)[_ ]conn|max clients reached", re.IGNORECASE
+)
 _SQLITE_LOCK: Final = threading.Lock()  # concurrent writers would fail with "database is locked"
 _IN_MEMORY: Final[dict[tuple[str, str], object]] = {}
 _BORROWERS: Final = threading.local()
@@ -108,6 +110,7 @@ class _Borrower:
         wrapper.connect = partial(self._run_setup, self._connect, wrapper.connect)
         wrapper._cursor = partial(self._open_cursor, wrapper._cursor)
         wrapper._close = partial(self._close, wrapper._close)
+        wrapper._commit = partial(_commit, wrapper._commit)
         wrapper.execute_wrappers.append(self._execute)
         setattr(_BORROWERS, wrapper.alias, self)
 
@@ -125,6 +128,7 @@ class _Borrower:
         if self._held is not None and self._wrapper.errors_occurred:
             self._held.expires_at = 0.0  # after a failover, its server may be read-only
         if self._held is not None and not self._has_state and not self._is_in_use(self._held):
+            self._held.has_old_cursors = self._new_references(self._held) > 0
             self._released, self._held, self._wrapper.connection = self._held, None, None
             self._pool.put(self._released, self)
         return self._held is None
@@ -147,22 +151,29 @@ class _Borrower:
         self._cursors.add(cursor)
 
     def observe(self, statement: object) -> None:
-        sql = str(statement).lower()
-        self.has_inserted = self.has_inserted or bool(_INSERT.search(sql))
-        if leaves_state(sql):
-            self._has_state = True
-            if self._held is not None and _OUTLASTS_RESET.search(sql):
-                self._held.expires_at = 0.0
+        builtins = self._pool.builtins.get(self._wrapper.alias) or Builtins()
+        effects = effects_of(text_of(statement, self._wrapper.connection), builtins)
+        self.has_inserted |= effects.inserts
+        self._has_state |= effects.leaves_state
+        # After a reset, a custom setting is '' instead of NULL. Only users of persistent connections expect that.
+        needs_new_session = effects.may_define_setting and self._wrapper.settings_dict["CONN_MAX_AGE"] == 0
+        if self._held is not None and (effects.outlasts_reset or needs_new_session):
+            self._held.expires_at = 0.0
+
+    def _new_references(self, held: Pooled) -> int:
+        """Django reads `connection.connection` as an application does, so only the count shows who has kept it."""
+        return sys.getrefcount(held.driver) - self._own_references
 
     def _is_in_use(self, held: Pooled) -> bool:
         """True during a transaction, with an open cursor, or if the turn has stored the driver or changed its modes."""
-        # Django reads `connection.connection` just as an application does, so only the count shows who has kept it.
-        if sys.getrefcount(held.driver) > self._own_references:
+        if self._is_postgres and (held.driver.info.transaction_status or modes_of(held.driver) != held.modes):
             return True
-        if self._is_postgres and (held.driver.info.transaction_status or _modes(held.driver) != held.modes):
+        cursors = list(self._cursors)
+        has_cursor = any(not getattr(cursor, "closed", False) for cursor in cursors)
+        if has_cursor or self._wrapper.in_atomic_block or not self._wrapper.autocommit:
             return True
-        has_cursor = any(not getattr(cursor, "closed", False) for cursor in self._cursors)
-        return has_cursor or self._wrapper.in_atomic_block or not self._wrapper.autocommit
+        # The traceback of a failed query keeps its closed cursor alive.
+        return self._new_references(held) > count_references(cursors, held.driver)
 
     def _connect(self, connect: Callable[[], None]) -> None:
         """Only `connect` borrows. An application calls `get_new_connection` to get a second connection."""
@@ -183,7 +194,7 @@ class _Borrower:
                 self._held, can_connect = self._try_connect(open_new, parameters), False
                 if self._held is not None:
                     return self._held.driver
-            elif found.parameters == parameters and not found.is_expired and self._reset(found):
+            elif found.parameters == parameters and found.is_reusable and self._reset(found):
                 self._wrapper.isolation_level = found.isolation_level
                 return found.driver
             else:
@@ -193,6 +204,8 @@ class _Borrower:
         wrapper = self._wrapper
         try:
             driver = open_new(parameters)
+            if self._is_postgres and wrapper.alias not in self._pool.builtins:
+                self._pool.builtins[wrapper.alias] = read_builtins(driver)
         except wrapper.Database.OperationalError as error:
             if not _AT_LIMIT.search(str(error)) or time.monotonic() >= self._deadline:
                 raise
@@ -205,7 +218,7 @@ class _Borrower:
         max_age = wrapper.settings_dict["CONN_MAX_AGE"]
         expires_at = math.inf if max_age is None or (can_reset and not max_age) else time.monotonic() + max_age
         level = getattr(wrapper, "isolation_level", None)
-        self._pool.add(opened := Pooled(driver, wrapper.alias, parameters, level, _modes(driver), expires_at))
+        self._pool.add(opened := Pooled(driver, wrapper.alias, parameters, level, modes_of(driver), expires_at))
         return opened
 
     def _reset(self, connection: Pooled) -> bool:
@@ -226,6 +239,7 @@ class _Borrower:
         held = self._held
         try:
             if held is not None and self._try_clean(held):
+                held.has_old_cursors = False
                 self._pool.put(held, None)
             else:
                 disconnect()
@@ -234,7 +248,7 @@ class _Borrower:
 
     def _try_clean(self, held: Pooled) -> bool:
         """True if another turn can have the connection. Resets any state now, because others may wait for a lock."""
-        if held.is_expired or self._wrapper.errors_occurred or self._is_in_use(held):
+        if held.is_expired or self._wrapper.errors_occurred or self._new_references(held) > 0 or self._is_in_use(held):
             return False
         return not self._has_state or (self._is_postgres and self._reset(held))
 
@@ -278,8 +292,12 @@ def _observed(cursor_class: Any, alias: str) -> type:
     return type(cursor_class.__name__, (cursor_class,), methods)
 
 
-def _modes(driver: object) -> list[object]:
-    return [getattr(driver, name, None) for name in ("isolation_level", "read_only", "readonly", "row_factory")]
+def _commit(commit: Callable[[], T]) -> T:
+    try:
+        return commit()
+    except Exception as error:
+        traceback.clear_frames(error.__traceback__)  # the driver's frames would count as references of the turn
+        raise
 
 
 def share_if_in_memory(wrapper: Any) -> object:

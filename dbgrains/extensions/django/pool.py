@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from typing import Any, Final
 from weakref import WeakSet
 
+from dbgrains.extensions.django.sql import Builtins
+
 IDLE_S: Final = 1.0
 """When an unused connection is closed. `DROP DATABASE`, at the end of `manage.py test`, waits 5 seconds for that."""
 
@@ -26,6 +28,12 @@ class Pooled:
     expires_at: float
     owner: object = None
     """Set while its last turn runs, which gets it back unless another turn needs it."""
+    has_old_cursors: bool = False
+    """True if closed cursors of its owner still refer to it. Another turn then replaces it."""
+
+    @property
+    def is_reusable(self) -> bool:
+        return not self.is_expired and not self.has_old_cursors
 
     @property
     def is_expired(self) -> bool:
@@ -38,6 +46,8 @@ class Pool:
     def __init__(self, size: int) -> None:
         self.size = size
         self.pid = os.getpid()
+        self.builtins: dict[str, Builtins] = {}
+        """By alias, from its first connection."""
         self._lock = threading.Lock()
         self._open = WeakSet[Pooled]()
         self._idle_since: dict[Pooled, float] = {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import sys
 import time
 from collections.abc import Callable
@@ -24,6 +25,7 @@ from dbgrains.logger import get_logger
 from dbgrains.util.daemon_threads import DaemonThreads
 
 STARTER_WAIT_S: Final = 2.0
+ASGIREF_MIN: Final = (3, 8, 1)
 
 _SYNC: Final = import_module("asgiref.sync")
 _HANDLER: Final = import_module("django.db").connections
@@ -32,6 +34,10 @@ log = get_logger(__name__)
 
 
 def turn_context(cluster: CoreCluster, pool_size: int, single_thread: bool) -> Context:
+    version: str = import_module("asgiref").__version__
+    if tuple(map(int, re.findall(r"\d+", version))) < ASGIREF_MIN:
+        hint = "upgrade asgiref to {}.{}.{} or newer".format(*ASGIREF_MIN)
+        log.warning("grain calls under async_to_sync can time out with this asgiref", version=version, help=hint)
     if not _probe():
         log.warning("this asgiref may not keep turns apart", help="upgrade asgiref and dbgrains")
     executor: Executor = TurnExecutor(cluster.system, pool_size)

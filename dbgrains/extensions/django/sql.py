@@ -1,10 +1,27 @@
-"""Decides whether SQL leaves state in its connection. After a false match, a turn only keeps its connection longer."""
+"""Decides what SQL leaves in its connection. A false match costs a connection, but a miss gives wrong results."""
 
 from __future__ import annotations
 
 import re
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
+
+_QUOTED_OR_COMMENT: Final = re.compile(
+    r"""(?P<string> '[^']*+'? ) | "[^"]*+"? | `[^`]*+`? | (?<![\w$]) (?P<tag> \$\w*+\$ ) .*? ((?P=tag)|\Z)
+    | (?P<comment> --(?![\d(@])[^\r\n]*+ | /\*(?!m?!) ((?!/\*|\*/).)*+ \*/ ) | (--|/\*|\#(?![>-])) .*""",
+    re.VERBOSE | re.DOTALL,
+)
+"""The last branch takes the rest after what databases read differently: nested comments, `/*!`, `#` and `1--1`."""
+
+_NAME: Final = re.compile(r"'\w+'")
+_INSERT: Final = re.compile(r"\binsert\b")
+_OUTLASTS_RESET: Final = re.compile(r"\b(prepare|listen|load)\b")
+_CUSTOM_SETTING: Final = re.compile(
+    r"""\b(re)?set \s+ ((local|session)\s+)? [\w"$%]++ \s*\. | \bset_config \s*\( (?! \s*'\w+'\s*, )
+    | (\A|;|\*/) \s* (do|call|execute)\b""",
+    re.VERBOSE,
+)
+"""The name of a custom setting has a dot."""
 
 _STATEMENT: Final = re.compile(
     r"""(\A|;) (?! [\s(]* (select|insert|update|delete|with|show|savepoint|release|rollback|\Z) )
@@ -30,7 +47,41 @@ _HARMLESS: Final = re.compile(
 """Keywords, and functions of the database and PostGIS. Any other function may run `SET`."""
 
 
+class Builtins(NamedTuple):
+    """The names of PostgreSQL's own functions."""
+
+    volatile: frozenset[str] = frozenset()
+    non_volatile: frozenset[str] = frozenset()
+
+
+class Effects(NamedTuple):
+    inserts: bool
+    leaves_state: bool = False
+    outlasts_reset: bool = False
+    may_define_setting: bool = False
+    """PostgreSQL cannot list a session's custom settings, so this is true for any code that the SQL does not show."""
+
+
 @lru_cache(maxsize=32)  # few, because a bulk insert can be large
-def leaves_state(sql: str) -> bool:
-    """`sql` is in lower case."""
-    return bool(_STATEMENT.search(sql)) or any(name and not _HARMLESS.fullmatch(name) for name in _CALL.findall(sql))
+def effects_of(sql: str, builtins: Builtins) -> Effects:
+    code = sql.lower()
+    if "\\'" not in code and '\\"' not in code:  # whether such a quote ends a string depends on the database
+        code = _QUOTED_OR_COMMENT.sub(_without_text, code)
+    inserts = bool(_INSERT.search(code))
+    names = {name.removeprefix("pg_catalog.") for name in _CALL.findall(code) if name}
+    stateful = {name for name in names - builtins.non_volatile if not _HARMLESS.fullmatch(name)}
+    if not stateful and not _STATEMENT.search(code):
+        return Effects(inserts)
+    return Effects(
+        inserts,
+        leaves_state=True,
+        outlasts_reset=bool(_OUTLASTS_RESET.search(sql.lower())),  # `DO` can have its code in a string
+        may_define_setting=bool(stateful - builtins.volatile - {"set_config"} or _CUSTOM_SETTING.search(code)),
+    )
+
+
+def _without_text(token: re.Match[str]) -> str:
+    """Remove a comment, and empty a string unless it may name a built-in setting."""
+    if token["comment"]:
+        return " "
+    return "''" if token["string"] and not _NAME.fullmatch(token[0]) else token[0]

@@ -1,0 +1,64 @@
+"""Inspects the connections, cursors and statements of psycopg and psycopg2."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from dbgrains.extensions.django.sql import Builtins
+
+_BUILTINS: Final = """
+    SELECT lower(proname), bool_or(provolatile = 'v') FROM pg_catalog.pg_proc GROUP BY 1
+    HAVING bool_and(pronamespace = 'pg_catalog'::regnamespace AND oid < 16384)
+"""
+"""Omits a name that a user's function also has. PostgreSQL numbers the objects of users from 16384."""
+
+
+def read_builtins(driver: Any) -> Builtins:
+    """Query a new connection. Raises only if it is broken."""
+    rows: list[tuple[str, bool]] = []
+    with suppress(Exception), driver.cursor() as cursor:  # the role may not read the catalog
+        cursor.execute(_BUILTINS)
+        rows = cursor.fetchall()
+    driver.rollback()
+    return Builtins(
+        volatile=frozenset(name for name, is_volatile in rows if is_volatile),
+        non_volatile=frozenset(name for name, is_volatile in rows if not is_volatile),
+    )
+
+
+def text_of(statement: Any, driver: object) -> str:
+    if isinstance(statement, bytes):
+        return statement.decode(errors="replace")
+    if hasattr(statement, "as_string"):
+        with suppress(Exception):  # executing it reports the error
+            return str(statement.as_string(driver))
+    return str(statement)
+
+
+def modes_of(driver: object) -> list[object]:
+    return [getattr(driver, name, None) for name in ("isolation_level", "read_only", "readonly", "row_factory")]
+
+
+def count_references(cursors: Sequence[object], driver: object) -> int:
+    """How often the cursors refer to `driver`, directly or through the adapters of their parameters and columns.
+
+    Follows only psycopg's objects and their containers, so it counts no reference of the application.
+    """
+    count, pending, seen = 0, list(cursors), set[int]()
+    while pending:
+        found = pending.pop()
+        if found is driver:
+            count += 1
+        elif id(found) not in seen and _is_followed(type(found)):
+            seen.add(id(found))
+            pending += gc.get_referents(found)
+    return count
+
+
+def _is_followed(cls: type) -> bool:
+    if cls.__name__ == "AdaptersMap":  # large, and has only classes
+        return False
+    return any(base in (dict, list, tuple) or base.__module__.startswith("psycopg") for base in cls.__mro__)
