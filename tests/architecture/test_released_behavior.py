@@ -2,12 +2,14 @@
 
 import functools
 import os
+import re
 import subprocess
 import sys
 from contextlib import nullcontext
 
 import pytest
 
+from dbgrains.testing.postgres_server import binaries
 from tests.released.changes import CHECKOUT, PROGRAMS, Outcome, changes_in, check
 from tests.released.packages import PREVIOUS, ROOT, environment_of, unpack
 
@@ -35,6 +37,9 @@ def run(tmp_path_factory):
 @pytest.mark.slow
 @pytest.mark.parametrize("change", CHANGES, ids=[change.program.stem for change in CHANGES])
 def test_program_behaves_as_its_row_says(change, run):
+    if binaries() is None and re.search("PostgresServer|django_on_postgres", change.program.read_text("utf-8")):
+        pytest.skip("PostgreSQL is not installed")
+
     check(change, functools.partial(run, change.program))
 
 

@@ -1,30 +1,21 @@
 """More turns than the pool has connections each keep a temporary table while they wait."""
 
 import asyncio
-from tempfile import TemporaryDirectory
-
-import django
-from asgiref.sync import sync_to_async
-from django.conf import settings
-from django.db import connection
 
 from dbgrains import Cluster, Grain
+from tests.released.programs._django import POOL_SIZE, django_on_postgres, query
 
-REPORTS = 7
-all_started = asyncio.Barrier(REPORTS)
-
-
-@sync_to_async
-def query(sql):
-    with connection.cursor() as cursor:
-        return cursor.execute(sql).fetchall()
+REPORTS = POOL_SIZE + 2
+barrier = asyncio.Barrier(REPORTS)
 
 
 class Report(Grain):
     async def build(self, number: int) -> int:
         await query(f"CREATE TEMP TABLE draft AS SELECT {number}")
-        await all_started.wait()
-        return (await query("SELECT * FROM draft"))[0][0]
+        if await barrier.wait() == 0:
+            print("connections:", count_connections())
+        await barrier.wait()
+        return await query("SELECT * FROM draft")
 
 
 async def main():
@@ -32,7 +23,5 @@ async def main():
         print(await asyncio.gather(*(cluster.grain(Report, str(n), timeout=60).build(n) for n in range(REPORTS))))
 
 
-with TemporaryDirectory() as directory:
-    settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{directory}/shop.db"}})
-    django.setup()
+with django_on_postgres() as count_connections:
     asyncio.run(main())

@@ -1,11 +1,11 @@
-"""A management command starts the cluster through `async_to_sync`. Each turn stores its tenant in its thread."""
+"""A management command starts the cluster through `async_to_sync`. Turns store a tenant in thread and session."""
 
 import threading
 
 from asgiref.sync import async_to_sync, sync_to_async
-from django.conf import settings
 
 from dbgrains import Cluster, Grain
+from tests.released.programs._django import django_on_postgres, query
 
 current = threading.local()
 
@@ -14,7 +14,9 @@ class Shop(Grain):
     async def enter(self) -> str:
         previous = await sync_to_async(getattr)(current, "tenant", "no tenant")
         await sync_to_async(setattr)(current, "tenant", self.context.identity)
-        return previous
+        schema = await query("SHOW search_path")
+        await query(f"SET search_path = {self.context.identity}")
+        return f"{previous}, and the search path {schema}"
 
 
 async def main():
@@ -23,5 +25,5 @@ async def main():
             print(tenant, "finds", await cluster.grain(Shop, tenant).enter())
 
 
-settings.configure()
-async_to_sync(main)()
+with django_on_postgres():
+    async_to_sync(main)()

@@ -1,0 +1,42 @@
+"""Many turns run a statement that leaves no state, and then wait for each other."""
+
+import asyncio
+from contextlib import suppress
+
+from asgiref.sync import sync_to_async
+from django.db import IntegrityError, connection
+
+from dbgrains import Cluster, Grain
+from tests.released.programs._django import POOL_SIZE, django_on_postgres
+
+TURNS = 4 * POOL_SIZE
+STATEMENTS = {
+    "built-in function": "SELECT id, to_timestamp(id) FROM reading",
+    "comment": "SELECT id FROM reading /* from latest() */",
+    "caught error": "INSERT INTO reading VALUES (1)",
+}
+barrier = asyncio.Barrier(TURNS)
+
+
+@sync_to_async
+def execute(sql):
+    with suppress(IntegrityError), connection.cursor() as cursor:
+        cursor.execute(sql)
+
+
+class Sensor(Grain):
+    async def explain(self, name: str) -> None:
+        await execute(STATEMENTS[name])
+        if await barrier.wait() == 0:
+            print(f"{name}:", "one connection each" if count_connections() >= TURNS * 0.75 else "shared connections")
+        await barrier.wait()
+
+
+async def main():
+    async with Cluster("site", kinds=[Sensor]) as cluster:
+        for name in STATEMENTS:
+            await asyncio.gather(*(cluster.grain(Sensor, str(n), timeout=45).explain(name) for n in range(TURNS)))
+
+
+with django_on_postgres("CREATE TABLE reading (id int UNIQUE); INSERT INTO reading VALUES (1)") as count_connections:
+    asyncio.run(main())
