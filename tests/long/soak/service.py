@@ -37,7 +37,6 @@ from dbgrains import (
     transaction,
 )
 from dbgrains.model import placement
-from dbgrains.pubsub.engine import persistent_log
 from dbgrains.remote import link
 from dbgrains.telemetry.call_metrics import CallMetrics
 
@@ -185,7 +184,6 @@ def shrink_caches():
     for owner, name, smaller in (
         (link, "FrameEncoder", partial(link.FrameEncoder, names_max=CACHE_ENTRIES)),
         (placement, "Rendezvous", partial(placement.Rendezvous, slots=CACHE_ENTRIES)),
-        (persistent_log, "RECENT_COUNT_MAX", CACHE_ENTRIES),
     ):
         patch.object(owner, name, smaller).start()
 
