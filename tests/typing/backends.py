@@ -31,7 +31,14 @@ from dbgrains.lookups.db.storage import IdentityStorage, PagedIndexStorage
 from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.reminders.memory import MemoryReminderStore
-from dbgrains.reminders.store import AddsEntries, CreatesReminderStore, PassesTime, ReadsInBulk, StagesJobs
+from dbgrains.reminders.store import (
+    AddsEntries,
+    CountsFailed,
+    CreatesReminderStore,
+    PassesTime,
+    ReadsInBulk,
+    StagesJobs,
+)
 from dbgrains.state.database_store import DatabaseStateStore, PagedDatabaseStore, ReplicatedStorage
 from dbgrains.state.memory import MemoryStateStore
 
@@ -64,6 +71,7 @@ def identity_storages(storage: MemoryIdentityStorage | RedisIdentityStorage) -> 
 
 def reminder_stores(memory: MemoryReminderStore, postgres: PostgresReminderStore, redis: RedisReminderStore) -> None:
     _adding: list[AddsEntries] = [memory, postgres, redis]
+    _counting_failed: list[CountsFailed] = [postgres, redis]
     _bulk: list[ReadsInBulk] = [postgres, redis]
     _listed: list[ListedReminders] = [postgres, redis]
     _clocks: list[PassesTime] = [memory, postgres]

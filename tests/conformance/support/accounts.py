@@ -67,6 +67,9 @@ class Account(Grain):
             raise GrainError("the shop is closed")
         await self.receipt.save(receipt)
 
+    async def bounce(self) -> None:
+        raise GrainError("no such mailbox")
+
     async def has(self) -> int:
         return self.balance.value
 

@@ -28,7 +28,7 @@ from dbgrains.errors import (
     SerializationError,
     StorageUnavailableError,
 )
-from dbgrains.reminders import runtime
+from dbgrains.reminders import capacity
 from dbgrains.reminders.calls import headers_for
 from dbgrains.reminders.messages import REMINDERS_ID, CallReminded, GiveUpReminder
 from dbgrains.reminders.rules import Progress
@@ -230,8 +230,8 @@ async def test_invalid_call_is_rejected_early(cluster: Cluster):
 
 
 async def test_calls_per_grain_are_limited(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(runtime, "CALLS_MAX", 20)
-    monkeypatch.setattr(runtime, "CALLS_PER_COUNT", 1)
+    monkeypatch.setattr(capacity, "PENDING_MAX", 20)
+    monkeypatch.setattr(capacity, "JOBS_PER_COUNT", 1)
     ada = cluster.grain(Journal, "ada")
 
     with pytest.raises(OverloadedError, match=r"outbox of journal/ada: 20 jobs are pending"):
