@@ -97,7 +97,7 @@ def new_cluster() -> Cluster:
     topics = Topics(keep={topic_of("*"): LINES_KEPT})
     return Cluster(
         "chat",
-        kinds=[Room],
+        kinds=[Room.kind(idle_timeout_s=LINES_KEPT)],  # long, because only an active room notices that a page closes
         messages=[Line, People],
         extensions=[topics],
         postgres=os.environ.get("DBGRAINS_POSTGRES") or os.environ.get("CHAT_POSTGRES"),

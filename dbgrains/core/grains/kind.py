@@ -261,6 +261,12 @@ class GrainKind(ClusterKind):
             _warn_of_transactions(self._base)
         if self.forget_after is not None and not cluster._stores_reminders():
             raise ConfigError(f"kind {self.name!r}: forget_after needs reminders")
+        if self.forget_after is not None and self.idle_timeout_s is None:
+            log.warning(
+                "forget_after deletes only inactive grains, and this kind has no idle timeout",
+                kind=self.name,
+                help="also register the kind with idle_timeout_s=600",
+            )
         if self.forget_after is not None and self.keep_keys is not None and self.forget_after < self.keep_keys:
             log.warning(
                 "forget_after deletes idempotency keys before keep_keys expires, so a late retry is applied again",
