@@ -1,7 +1,7 @@
 # Long runs, included by the Makefile. `make long` lists them; `make long NAME=chaos` and `make chaos` start one.
 
-LONG_RUNS := bench-page chaos collector compose-test deposits fuzz matrix mutants orders packages peers proof registries \
-    rehearsal reminders rolling sim soak states stops twins workflows
+LONG_RUNS := age bench-page chaos collector compose-test deposits fuzz matrix mutants orders packages peers proof \
+    registries rehearsal reminders rolling sim soak states stops twins workflows
 PEERS ?= remote_peers durable_http workflows steady_state outbox
 PEERS_ENV ?= .matrix/peers
 OPTIMIZED := .matrix/optimized
@@ -84,7 +84,10 @@ sim: $(VENV)/.dev  ## simulate 142,000 fault schedules and 15,000 workflows; ARG
 	nice $(BIN)/python -m tests.simulation.state.keyed_calls $(ARGS)
 	DBGRAINS_RESTART_ROUNDS=10000 nice $(BIN)/python -m pytest -q tests/unit/workflows/test_restart.py -k storage
 
-soak: $(VENV)/.dev  ## look for leaks in a monitored deployment under load, for 30 minutes; ARGS="--store redis"
+age: $(VENV)/.dev  ## look for leaks in two weeks of virtual time; HOURS=24 shortens each week
+	$(BIN)/python -m tests.long.soak.age $(HOURS)
+
+soak: age  ## also look for leaks in a monitored deployment under load, for 30 minutes; ARGS="--store redis"
 	$(BIN)/python -m tests.long.soak $(ARGS)
 
 states: $(VENV)/.dev  ## compare each state store with a model in an hour of random programs; MINUTES=5 ARGS="-k redis"
