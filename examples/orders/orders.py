@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any
 
-from orders_grain import OrderBase
+from orders_grain import OrderActor, OrderBase
 from orders_pb2 import Details, Item
 
 from dbgrains import Cluster, Grain, GrainError, State, reentrant, transaction, workflow
@@ -166,7 +166,7 @@ def new_cluster() -> Cluster:
     port = int(os.environ.get("ORDERS_PORT", "50051"))
     return Cluster(
         "orders",
-        kinds=[Order.kind(idle_timeout_s=600), Stock, Payment.kind(idle_timeout_s=600)],
+        kinds=[OrderActor.kind(Order, idle_timeout_s=600), Stock, Payment.kind(idle_timeout_s=600)],
         postgres=os.environ.get("DBGRAINS_POSTGRES") or os.environ.get("ORDERS_POSTGRES"),
         redis=os.environ.get("DBGRAINS_REDIS") or os.environ.get("ORDERS_REDIS"),
         extensions=[GrpcServer([Order], GrpcServerConfig(port=port))],
