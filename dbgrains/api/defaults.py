@@ -19,6 +19,7 @@ from dbgrains.config.durability import Durability, check_durability
 from dbgrains.core.cluster.cluster import CoreCluster
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ConfigError
+from dbgrains.extensions.eviction.evictor import Evictor
 from dbgrains.extensions.json_api.calls import install_json_calls
 from dbgrains.extensions.json_api.host_service import HostService
 from dbgrains.extensions.rebalancing.always_running import AlwaysRunning
@@ -52,7 +53,7 @@ log = get_logger(__name__)
 
 def install_builtins(cluster: CoreCluster, report_metrics: MetricsReporter) -> None:
     """Plug in the capabilities that need no configuration. Call it after the extensions have added their kinds."""
-    internals(cluster).hooks.node_plugins += [Versioning, AlwaysRunning, Balancer, LossCheck]
+    internals(cluster).hooks.node_plugins += [Versioning, AlwaysRunning, Balancer, Evictor, LossCheck]
     install_database_health(cluster)
     install_operator_service(cluster, report_metrics)
     host_service = HostService(cluster)

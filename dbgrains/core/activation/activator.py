@@ -105,6 +105,8 @@ class Activator:
         """With `chain_id`, identifies each outgoing call of this member's grains in call chains."""
         self.count = 0
         """The number of activations, including those that are starting or stopping."""
+        self.rejected_count = 0
+        """The requests that were rejected because of `activations_max`."""
 
         # The state of a member that leaves the cluster. See `close` and `lifecycle/drain.py`.
         self.leaves_soon = False
@@ -245,6 +247,7 @@ class Activator:
 
         error: DbgrainsError | None = hosted.parked.rejection(hosted.name, identity)  # too many parked requests
         if error is None and self.count >= self.config.activations_max:
+            self.rejected_count += 1
             error = OverloadedError(
                 f"member {self.system.id} has {self.count} activations (activations_max); "
                 f"{hosted.name}/{identity:.80} was not started",

@@ -90,6 +90,8 @@ class HostedKind:
         self.success_began_at = defaultdict[str, float](lambda: -inf)
         """By method, the latest start of a turn that has succeeded. It has overtaken the older turns that still run."""
         self.shed_count = 0
+        self.evicted_count = 0
+        """Grains that were deactivated because the member was at a limit. This excludes `max_active`."""
         self.started_count = 0
         self.failed_count = 0
         self.failed_writes = {"error": 0, "fenced": 0, "conflict": 0, "lost": 0}

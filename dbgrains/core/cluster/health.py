@@ -62,7 +62,7 @@ class Heartbeat:
         """The duration and location of the last stall. Sent in the next heartbeat only."""
         self.busy = 0.0
         self.relief = 0.0
-        self.on_tick: Callable[[], None] | None = None
+        self.on_tick: list[Callable[[], None]] = []
         """Called after each lag measurement, for periodic work that should not wake an idle member by itself."""
         self._me = me
         self._kinds = kinds
@@ -112,8 +112,8 @@ class Heartbeat:
         self._lag_s = max(self._lag_s, now - self._due)
         self._due = now + LAG_INTERVAL_S
         self._timer = loop.call_at(self._due, self._measure, loop)
-        if self.on_tick is not None:
-            self.on_tick()
+        for callback in self.on_tick:
+            callback()
 
 
 @dataclass(frozen=True, slots=True)

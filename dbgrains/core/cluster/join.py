@@ -170,7 +170,8 @@ class JoinProcedure:
             watchdog.start()
             if config.manage_gc and not node.is_client:
                 gc_manager.start()
-                node.heartbeat.on_tick = gc_manager.tick
+                node.gc_manager = gc_manager
+                node.heartbeat.on_tick.append(gc_manager.tick)
         node.gossiper.start()
         node.cluster.gossip.attach(node.gossiper)
         if not node.is_client:

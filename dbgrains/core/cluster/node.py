@@ -58,6 +58,7 @@ if TYPE_CHECKING:
 
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.core.cluster.extensions import NodePlugin
+    from dbgrains.core.cluster.garbage_collection.manager import GcManager
     from dbgrains.core.messaging.dispatcher import Dispatcher
     from dbgrains.errors import DbgrainsError
     from dbgrains.interfaces.plugins import Activation, Answer
@@ -102,6 +103,7 @@ class Node:
         jobs = JOB_TRACKER.get(cluster)
         self.activator.around_job = None if jobs is None else jobs.run_attempt
         self.dispatcher: Dispatcher | None = None
+        self.gc_manager: GcManager | None = None
         self.heartbeat = Heartbeat(lambda: self.member, self.activator.kinds.values(), system.coarse)
         self.gossiper = Gossiper(
             cluster.name, self.member.id, system, config, self.remote, self.listener, is_client=cluster.is_client,

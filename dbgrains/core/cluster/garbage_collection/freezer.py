@@ -60,6 +60,11 @@ class Freezer:
         """True if it is time for `collect`."""
         return time.process_time() - self._collected_at >= COLLECT_INTERVAL_S
 
+    @property
+    def is_in_charge(self) -> bool:
+        """False if the application is known to manage the collector itself."""
+        return not throttle.has_application_settings() and not self._saw_application_freeze
+
     def collect(self, activations: int) -> Findings | None:
         """Collect the objects that are not frozen, and freeze the survivors if that was slow.
 

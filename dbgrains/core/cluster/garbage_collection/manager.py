@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import time
+from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.cluster.garbage_collection import rules
@@ -18,6 +20,9 @@ if TYPE_CHECKING:
     from dbgrains.core.cluster.node import Node
 
 WARNING_INTERVAL_S: Final = 600.0
+
+SLOWDOWN_MAX: Final = 4.0
+"""A pause counts as at most this many times its CPU time. Beyond that, the process was probably suspended."""
 
 _REMEDY: Final = "add members, deactivate idle grains sooner (idle_timeout_s), or raise LeaseConfig.ttl_s"
 _REMEDY_EMBEDDED: Final = f"start the member with `dbgrains run`, which freezes long-lived objects; or {_REMEDY}"
@@ -42,7 +47,10 @@ class GcManager:
         """The total duration of collections at the last tick."""
         self._warnings = LogThrottle(1, WARNING_INTERVAL_S)
         self._thaw_due_at: float | None = None
-        """Set while a thaw waits for the renewal of the lease."""
+        """Set while a collection of everything waits for the renewal of the lease."""
+        self._cpu_s = time.process_time()
+        self._full_count = _full_collection_count()
+        self._full_pauses_s = deque([0.0], maxlen=3)
 
     def start(self) -> None:
         throttle.add(self)
@@ -50,21 +58,39 @@ class GcManager:
     def stop(self) -> None:
         throttle.remove(self)
 
+    @property
+    def recurring_pause_s(self) -> float:
+        """The longest of the latest full collections. 0 if freezing keeps them short, or if no lease is at stake."""
+        is_freezing = self._freezer is not None and self._freezer.is_in_charge
+        if is_freezing or self._node.config.lease.tight or self._lease_left_s() is None:
+            return 0.0
+        return max(self._full_pauses_s)
+
+    def collect_soon(self) -> None:
+        """Collect everything, including frozen objects, after the next renewal of the lease."""
+        if self._thaw_due_at is None:
+            self._thaw_due_at = self._node.clock.boottime()
+            renew_leases_of(self._node.cluster.lookup)
+
     def tick(self) -> None:
         """Warn if collections since the last tick took long enough to threaten the lease, and run one if it is due."""
         throttle.tick()
         before_s, self._collecting_s = self._collecting_s, throttle.collecting_s()
-        if self._collecting_s > before_s:
-            self._check_pause(self._collecting_s - before_s, is_estimate=False)
+        cpu_before_s, self._cpu_s = self._cpu_s, time.process_time()
+        if (pause_s := self._collecting_s - before_s) > 0:
+            self._check_pause(pause_s, is_estimate=False)
+            full_before, self._full_count = self._full_count, _full_collection_count()
+            if self._full_count > full_before:
+                self._full_pauses_s.append(min(pause_s, SLOWDOWN_MAX * (self._cpu_s - cpu_before_s)))
         freezer = self._freezer
-        if freezer is None or self._node.phase is not Phase.JOINED:
+        if self._node.phase is not Phase.JOINED:
             return
         if self._thaw_due_at is not None:
             # A thaw blocks lease renewals. Start it just after one, when the lease has the most time left.
             waited_s = self._node.clock.boottime() - self._thaw_due_at
             if rules.is_renewed_within(waited_s, self._lease_left_s(), self._node.config.lease):
-                self._thaw(freezer)
-        elif freezer.is_due:
+                self._collect_everything()
+        elif freezer is not None and freezer.is_due:
             self._collect(freezer)
 
     def _collect(self, freezer: Freezer) -> None:
@@ -77,11 +103,16 @@ class GcManager:
         if should_thaw or found.growth >= rules.GROWTH_FOR_TOLERATED_THAW:  # low memory would force a postponed thaw
             self._check_pause(found.thaw_s, is_estimate=True)
         if should_thaw:
-            self._thaw_due_at = self._node.clock.boottime()
-            renew_leases_of(self._node.cluster.lookup)
+            self.collect_soon()
+
+    def _collect_everything(self) -> None:
+        self._thaw_due_at = None
+        if self._freezer is not None:
+            self._thaw(self._freezer)
+        elif not throttle.has_application_settings():
+            gc.collect()
 
     def _thaw(self, freezer: Freezer) -> None:
-        self._thaw_due_at = None
         activations, started_at = self._node.activator.count, time.monotonic()
         if (freed := freezer.try_thaw(activations)) is not None:
             pause_s = round(time.monotonic() - started_at, 2)
@@ -111,3 +142,8 @@ class GcManager:
         if left_s is None and registration is not None:
             return max(0.0, registration.valid_until - registration.boottime())
         return left_s
+
+
+def _full_collection_count() -> int:
+    count: int = gc.get_stats()[-1]["collections"]
+    return count
