@@ -21,6 +21,7 @@ from dbgrains.management.member.messages import TurnRow
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.messages import JobProblems
 from dbgrains.telemetry.call_metrics import CallMetrics, DurationHistogram
+from dbgrains.util.process_memory import tightest_limit
 from dbgrains.workflows.runs.hosting import Workflows
 
 Sample: TypeAlias = tuple[Mapping[str, str], float | DurationHistogram]
@@ -62,6 +63,18 @@ def read_activations(cluster: Cluster) -> Iterable[Sample]:
 
 def read_started(cluster: Cluster) -> Iterable[Sample]:
     return [({"kind": kind.name}, kind.started_count) for kind in _hosted(cluster)]
+
+
+def read_evicted(cluster: Cluster) -> Iterable[Sample]:
+    return [({"kind": kind.name}, kind.evicted_count) for kind in _hosted(cluster)]
+
+
+def read_memory_used(cluster: Cluster) -> Iterable[Sample]:
+    return [] if cluster.is_client or (memory := tightest_limit()) is None else [({}, memory.used_bytes)]
+
+
+def read_memory_limit(cluster: Cluster) -> Iterable[Sample]:
+    return [] if cluster.is_client or (memory := tightest_limit()) is None else [({}, memory.limit_bytes)]
 
 
 def read_saves_overdue(cluster: Cluster) -> Iterable[Sample]:

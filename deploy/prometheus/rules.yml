@@ -32,6 +32,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Redis of {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of maxmemory: raise it, or delete data"
+      - alert: DbgrainsMemberAlmostFull
+        expr: max without (member) (dbgrains_memory_used_bytes / dbgrains_memory_limit_bytes) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory: set idle_timeout_s, or add members"
+      - alert: DbgrainsGrainsEvicted
+        expr: sum by (cluster, namespace, kind) (increase(dbgrains_activations_evicted_total[1h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Full members of {{ $labels.cluster }} evict grains of kind {{ $labels.kind }}: set idle_timeout_s, or add members"
       - alert: DbgrainsWritesFail
         expr: sum without (kind) (increase(dbgrains_state_writes_failed_total{reason="error"}[2m])) > 0
         for: 3m  # longer than the range, so that one failover does not fire it

@@ -3,7 +3,7 @@
 import { runAction } from "./actions.js";
 import { h } from "./elements.js";
 import { plots } from "./plots.js";
-import { healthRank, isHealthy, problemList } from "./problems.js";
+import { healthRank, isHealthy, limitUsage, problemList } from "./problems.js";
 import { expandableList, sortRows, table } from "./tables.js";
 import { duration, grain, heading, member as memberLabel, nameOf, number, rate, time } from "./texts.js";
 import { isWorkflow, runLink } from "./workflows.js";
@@ -88,7 +88,10 @@ function membersTable(view) {
     ],
     [
       "memory",
-      (member) => (member.memory_bytes ? `${number(member.memory_bytes / 2 ** 20)} MB` : ""),
+      (member) => [
+        member.memory_bytes ? `${number(member.memory_bytes / 2 ** 20)} MB` : "",
+        h("div", { class: "quiet", title: "All processes of its container or host" }, limitUsage(member)),
+      ],
       { number: true, extra: true, by: "memory_bytes" },
     ],
     ["version", (member) => member.version, { extra: true }],

@@ -6,6 +6,14 @@ import { duration, grain, member as memberLabel, number } from "./texts.js";
 import { isWorkflow, runProblems } from "./workflows.js";
 
 const LOOP_LAG_MAX_S = 0.25;
+const MEMORY_RATIO_MAX = 0.8;
+
+// The usage includes all processes that share the member's limit.
+const memoryRatio = (member) => member.memory_used_bytes / (member.memory_limit_bytes || 1);
+export const limitUsage = (member) =>
+  member.memory_limit_bytes
+    ? `${Math.round(100 * memoryRatio(member))} % of ${number(member.memory_limit_bytes / 2 ** 20)} MB`
+    : "";
 
 const abbreviate = (names, count) =>
   names.length > count ? `${names.slice(0, count).join(", ")} and ${names.length - count} more` : names.join(", ");
@@ -42,6 +50,15 @@ const MEMBER_PROBLEMS = [
       member.members !== members.length &&
       `sees ${member.members} ${member.members === 1 ? "member" : "members"}, not ${members.length}`,
     "have a different membership view",
+  ],
+  [
+    (member) => memoryRatio(member) >= MEMORY_RATIO_MAX && `is near its memory limit: ${limitUsage(member)}`,
+    "are near their memory limits",
+  ],
+  [
+    (member) =>
+      member.evicted > 0 && `has evicted ${number(member.evicted)} of its grains: set idle_timeout_s, or add members`,
+    "have evicted grains",
   ],
 ];
 

@@ -30,6 +30,7 @@ from dbgrains.cli.output import (
     table,
 )  # fmt: skip
 from dbgrains.errors import DbgrainsError
+from dbgrains.extensions.eviction.rules import NEAR_FRACTION
 from dbgrains.management.client.bottlenecks import Bottleneck
 from dbgrains.management.client.explanation import duration
 from dbgrains.management.client.lost_members import LostMember
@@ -145,8 +146,9 @@ def _members(view: ClusterView, rows: int | None) -> FittingTable:
     calls_text = f"{calls:,.0f}" if view.measured_s else "…"
     title = f"{view.cluster}: {counted(len(view.members), 'member')}, {counted(grains, 'grain')}, {calls_text} calls/s"
     found = table(
-        title, "member", "state", "?>uptime", ">grains", ">calls/s", ">errors/s", "?>lag", "?>memory", "problem"
-    )
+        title, "member", "state", "?>uptime", ">grains", ">calls/s", ">errors/s", "?>lag", "?>memory", "?>limit used",
+        "problem",
+    )  # fmt: skip
     ordered = sorted(view.members, key=lambda member: (not trouble_of(member), -(member.calls_per_s or 0.0)))
     for member in ordered[:rows]:
         found.add_row(
@@ -158,6 +160,7 @@ def _members(view: ClusterView, rows: int | None) -> FittingTable:
             rate(member.errors_per_s) if view.measured_s else "…",
             "" if member.loop_lag_s is None else f"{member.loop_lag_s * 1000:.0f} ms",
             f"{member.memory_bytes / 2**20:,.0f} MB" if member.memory_bytes else "",
+            f"{_memory_ratio(member):.0%}" if member.memory_limit_bytes else "",
             trouble_of(member),
         )
     if rows is not None and len(ordered) > rows:
@@ -170,7 +173,20 @@ def trouble_of(member: MemberView) -> str:
         return member.error
     if member.unreachable:
         return f"cannot reach {', '.join(map(short_id, member.unreachable[:3]))}"
-    return member.storage
+    return member.storage or _capacity_trouble(member)
+
+
+def _capacity_trouble(member: MemberView) -> str:
+    found = []
+    if (ratio := _memory_ratio(member)) >= NEAR_FRACTION:
+        found.append(f"memory at {ratio:.0%} of {member.memory_limit_bytes / 2**20:,.0f} MB")
+    if member.evicted:
+        found.append(f"{counted(member.evicted, 'grain')} evicted")
+    return ", ".join(found)
+
+
+def _memory_ratio(member: MemberView) -> float:
+    return member.memory_used_bytes / max(1, member.memory_limit_bytes)
 
 
 def _running(view: ClusterView) -> FittingTable:

@@ -95,8 +95,8 @@ class ClusterKind:
     * `member_strategy` chooses the member for a new activation. The default is rendezvous hashing of the identity.
     * `local_affinity` activates a grain on the member that first calls it, if that member hosts the kind.
     * `idle_timeout_s` deactivates a grain that has received no message from others for that long. Topic messages and
-      messages from its children reset the time; its own timers do not. By default, grains are never deactivated for
-      being idle.
+      messages from its children reset the time; its own timers do not. By default, an idle grain stays active
+      unless its member is full and evicts it.
     * `max_active` limits the activations per member. Beyond it, the least recently used grain is deactivated.
     * `mailbox_count_max` limits the queued messages of one activation. None uses the cluster's setting.
     * `guarantee` applies while the database is unreachable and the lease cannot be confirmed. `"strict"` (default)
@@ -108,7 +108,8 @@ class ClusterKind:
       migrate them even if they hold data only in memory. During a rolling upgrade, the newest member's list applies.
     * `stays` controls rebalancing. True never migrates an activation, and False migrates it while it is idle, even if
       it has timers that `on_started` created. None (default) migrates it only if that loses nothing: it has no timers,
-      and its class declares state or `on_stopping`, or the object has no attributes.
+      and its class declares state or `on_stopping`, or the object has no attributes. A full member evicts by the same
+      rule, except that timers from `on_started` only make a grain the last choice.
     """
 
     copies_messages: ClassVar[bool] = True
@@ -193,7 +194,7 @@ class ClusterKind:
         return None
 
     def may_move(self, grain: object) -> bool:
-        """True if rebalancing may migrate an idle activation, given its grain object if it has one. See `stays`."""
+        """True if rebalancing or eviction may deactivate an idle activation, given its grain object. See `stays`."""
         return self.stays is False
 
     def deduplicates(self, actor: Any) -> bool:

@@ -14,10 +14,10 @@ from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.core.cluster.garbage_collection.rules import tolerated_pause_s
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.context import GrainBase
+from dbgrains.core.grains.internal_kinds import internal_kind_names
 from dbgrains.extensions.eviction import rules
 from dbgrains.extensions.eviction.candidates import Candidates
 from dbgrains.logger import get_logger
-from dbgrains.model.identity import is_system_kind
 from dbgrains.util.clock import SystemClock
 from dbgrains.util.process_memory import tightest_limit
 from dbgrains.util.time_slice import TURNS_PER_STEP, paced
@@ -42,7 +42,7 @@ class _WatchedKind:
     hosted: HostedKind
     candidates: Candidates
     ceiling: rules.Ceiling = field(default_factory=rules.Ceiling)
-    peak_demand: int = WATCHED_MIN
+    peak_demand: int = 0
     unfreed: WeakValueDictionary[int, GrainBase] = field(default_factory=WeakValueDictionary)
     """The evicted grains that are still in memory."""
 
@@ -67,8 +67,9 @@ class Evictor(NodePlugin):
     def joined(self) -> None:
         node = self._node
         pinned = internals(node.cluster).hooks.pinned
+        internal = internal_kind_names(node.cluster.kinds.values())  # a run looks idle while its steps execute
         for name, hosted in node.activator.kinds.items():
-            if not is_system_kind(name):
+            if name not in internal:
                 self._kinds[name] = _WatchedKind(hosted, Candidates(hosted, pinned))
         node.heartbeat.on_tick.append(self._tick)
 
@@ -154,7 +155,7 @@ class Evictor(NodePlugin):
 
     def _warn_of_growth(self, near: list[rules.Pressure]) -> None:
         for kind in self._kinds.values():
-            if (demand := kind.size.demand) > kind.peak_demand:
+            if (demand := kind.size.demand) > max(kind.peak_demand, WATCHED_MIN):
                 kind.peak_demand = demand
                 for pressure in near:
                     self._warn("member is near a limit", kind.hosted, pressure, "their number keeps growing")

@@ -88,6 +88,15 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
     outdated_kinds: list[str] = []
     """The kinds of which a newer member has another version, as during a rolling upgrade."""
 
+    memory_limit_bytes: int = 0
+    """The limit of its container, or else the memory of its host; 0 if unknown."""
+
+    memory_used_bytes: int = 0
+    """The usage of all processes that share that limit."""
+
+    evicted: int = 0
+    """The grains that it has evicted at a limit since it joined."""
+
 
 class KindView(msgspec.Struct, frozen=True):
     name: str
@@ -378,6 +387,9 @@ def _member_view(member: Member, response: Response) -> MemberView:
                 errors_per_s=response.errors_per_s,
                 loop_lag_s=response.loop_lag_s,
                 memory_bytes=response.memory_bytes,
+                memory_limit_bytes=response.memory_limit_bytes,
+                memory_used_bytes=response.memory_used_bytes,
+                evicted=response.evicted,
                 members=response.members,
                 unreachable=response.unreachable,
                 storage=response.storage,

@@ -18,7 +18,7 @@ from dbgrains.extensions.versioning.plugin import Versioning
 from dbgrains.interfaces.capabilities import renewal_latency_of, trouble_of
 from dbgrains.management.member.activation import awaited_by, last_awaited, turn_name, waiting_count
 from dbgrains.management.member.messages import KINDS_MAX, ROWS_MAX, ActivityReport, KindRow, TopicRow, TurnRow
-from dbgrains.util.process_memory import resident_bytes
+from dbgrains.util.process_memory import MemoryLimit, resident_bytes, tightest_limit
 from dbgrains.version import __version__
 
 if TYPE_CHECKING:
@@ -42,6 +42,7 @@ def report_activity(
     asked: ReportActivity, cluster: CoreCluster, node: Node, up_s: float, meter: CallMeter, events: EventLog
 ) -> ActivityReport:
     calls = meter.figures()
+    memory = tightest_limit() or MemoryLimit(0, 0)
     kinds = [
         KindRow(name, active=len(hosted.active), changing=len(hosted.pending))
         for name, hosted in node.activator.kinds.items()
@@ -53,6 +54,9 @@ def report_activity(
         up_s=up_s,
         loop_lag_s=node.heartbeat.loop_lag_s,
         memory_bytes=resident_bytes(),
+        memory_limit_bytes=memory.limit_bytes,
+        memory_used_bytes=memory.used_bytes,
+        evicted=sum(hosted.evicted_count for hosted in node.activator.kinds.values()),
         activations=node.activator.count,
         kinds=sorted(kinds, key=lambda kind: kind.active, reverse=True)[:KINDS_MAX],
         **calls._asdict(),

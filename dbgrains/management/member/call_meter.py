@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from dbgrains.core.activation.methods.interceptor import begin_around, end_around
 from dbgrains.core.activation.methods.producer import GrainProducer
 from dbgrains.core.activation.turns.job_attempt import JobSuspended
+from dbgrains.core.grains.internal_kinds import internal_kind_names
 from dbgrains.core.grains.kind import ClusterKind
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import FencedError, GrainError, Outcome
 from dbgrains.management.member.messages import METHODS_MAX, ROWS_MAX, GrainRow, MethodRow
-from dbgrains.model.identity import is_system_kind
 from dbgrains.serialization.exceptions.kept_class import class_record_of
 
 if TYPE_CHECKING:
@@ -87,9 +87,7 @@ class CallMeter:
     def __init__(self, system: ActorSystem, kinds: Collection[ClusterKind]) -> None:
         self._system = system
         self._producers = [producer for kind in kinds if isinstance(producer := kind.props.producer, GrainProducer)]
-        self._internal_kinds = {kind.name for kind in kinds if is_system_kind(kind.name)} | {
-            workflow.full_name for kind in kinds if kind.contract for workflow in kind.contract.workflows.values()
-        }
+        self._internal_kinds = internal_kind_names(kinds)
         self._around: dict[MethodHandler, Around] = {}
         """The installed timer of each method."""
         self._seconds: deque[SecondOfCalls] = deque(maxlen=SECONDS_KEPT)

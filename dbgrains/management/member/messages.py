@@ -163,6 +163,15 @@ class ActivityReport(msgspec.Struct, frozen=True):
     outdated_kinds: list[str] = []
     """The kinds of which the newest member has another version."""
 
+    memory_limit_bytes: int = 0
+    """The limit of its container, or else the memory of its host; 0 if unknown."""
+
+    memory_used_bytes: int = 0
+    """The usage of all processes that share that limit."""
+
+    evicted: int = 0
+    """The grains that it has evicted at a limit since it joined."""
+
 
 class ReportActivation(msgspec.Struct, frozen=True):
     """Request an ActivationReport on one of the member's grains."""

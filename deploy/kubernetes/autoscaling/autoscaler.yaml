@@ -14,7 +14,9 @@ spec:
   - type: Pods
     pods:
       metric: {name: dbgrains_activations}
-      target: {type: AverageValue, averageValue: 50k} # must fit the pod's memory limit
+      # With 3 KB of state, a grain takes 38 KB. Two pods of 512Mi can then host the grains of three, and stay below
+      # 80% of their limit. Raise this for smaller grains. Memory itself is a poor target, because it rarely falls.
+      target: {type: AverageValue, averageValue: 5k}
   - type: Pods
     pods:
       metric: {name: dbgrains_event_loop_lag_seconds}

@@ -127,6 +127,18 @@ async def test_only_unreachable_member_is_named():
         await expect(page.locator(".news li")).to_have_text([re.compile(r"^vm BAZ9 is unreachable from vm-A\.")])
 
 
+async def test_full_member_is_named():
+    full = report_of("a.1", memory_limit_bytes=2**29, memory_used_bytes=486 * 2**20, evicted=120)
+    roomy = report_of("b.1", memory_limit_bytes=2**29, memory_used_bytes=2**27)
+
+    async with served({"cluster": view_of(full, roomy, report_of("older.1"))}) as url, browser_page() as page:
+        await page.goto(url)
+
+        problems = [re.compile("near its memory limit: 95 % of 512 MB"), re.compile("has evicted 120 of its grains")]
+        await expect(page.locator(".news li")).to_have_text(problems)
+        await expect(page.get_by_role("cell", name="25 % of 512 MB")).to_be_visible()
+
+
 async def test_pages_are_distinct_and_keyboard_accessible():
     cluster = view_of(report_of("vm-a.01JG5ZZZZZZZZZZZZZZZZZAAAA"))
     async with served({"cluster": cluster}) as url, browser_page() as page:

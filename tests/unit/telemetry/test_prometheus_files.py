@@ -75,6 +75,9 @@ def test_alerts_fire_as_intended(tmp_path: Path):
         series('dbgrains_event_loop_lag_seconds{cluster="shop", instance="a"}', "0.1x10"),
         series('dbgrains_event_loop_lag_seconds{cluster="shop", instance="b"}', "0.4x10"),
         series('dbgrains_database_memory_ratio{cluster="shop", instance="a"}', "0.7x4 0.85x5"),
+        series('dbgrains_memory_limit_bytes{cluster="shop", instance="a"}', "100x15"),
+        series('dbgrains_memory_used_bytes{cluster="shop", instance="a"}', "70x6 90x8"),
+        series('dbgrains_activations_evicted_total{cluster="shop", instance="a", kind="cart"}', "0x6 9x8"),
         series('dbgrains_storage_available{cluster="shop", instance="a"}', "1 0x9"),
         *(
             series(f'dbgrains_jobs_{problem}{{cluster="shop", instance="{instance}"}}', "0 2x15")
@@ -133,6 +136,22 @@ def test_alerts_fire_as_intended(tmp_path: Path):
             7,
             "Redis of shop uses 85% of maxmemory: raise it, or delete data",
             severity="warning",
+        ),
+        alert("DbgrainsMemberAlmostFull", 6),
+        alert(
+            "DbgrainsMemberAlmostFull",
+            13,
+            "a uses 90% of its memory: set idle_timeout_s, or add members",
+            severity="warning",
+            instance="a",
+        ),
+        alert("DbgrainsGrainsEvicted", 6),
+        alert(
+            "DbgrainsGrainsEvicted",
+            8,
+            "Full members of shop evict grains of kind cart: set idle_timeout_s, or add members",
+            severity="warning",
+            kind="cart",
         ),
         alert("DbgrainsJobsOverdue", 9),
         alert("DbgrainsJobsOverdue", 12, "4 jobs of shop are overdue: see dbgrains doctor", severity="warning"),
