@@ -146,9 +146,8 @@ def _members(view: ClusterView, rows: int | None) -> FittingTable:
     calls_text = f"{calls:,.0f}" if view.measured_s else "…"
     title = f"{view.cluster}: {counted(len(view.members), 'member')}, {counted(grains, 'grain')}, {calls_text} calls/s"
     found = table(
-        title, "member", "state", "?>uptime", ">grains", ">calls/s", ">errors/s", "?>lag", "?>memory", "?>limit used",
-        "problem",
-    )  # fmt: skip
+        title, "member", "state", "?>uptime", ">grains", ">calls/s", ">errors/s", "?>lag", "?>memory", "problem"
+    )
     ordered = sorted(view.members, key=lambda member: (not trouble_of(member), -(member.calls_per_s or 0.0)))
     for member in ordered[:rows]:
         found.add_row(
@@ -159,8 +158,7 @@ def _members(view: ClusterView, rows: int | None) -> FittingTable:
             rate(member.calls_per_s) if view.measured_s else "…",
             rate(member.errors_per_s) if view.measured_s else "…",
             "" if member.loop_lag_s is None else f"{member.loop_lag_s * 1000:.0f} ms",
-            f"{member.memory_bytes / 2**20:,.0f} MB" if member.memory_bytes else "",
-            f"{_memory_ratio(member):.0%}" if member.memory_limit_bytes else "",
+            _memory(member),
             trouble_of(member),
         )
     if rows is not None and len(ordered) > rows:
@@ -183,6 +181,12 @@ def _capacity_trouble(member: MemberView) -> str:
     if member.evicted:
         found.append(f"{counted(member.evicted, 'grain')} evicted")
     return ", ".join(found)
+
+
+def _memory(member: MemberView) -> str:
+    """The size of the process, and how full its container or host is."""
+    size = f"{member.memory_bytes / 2**20:,.0f} MB" if member.memory_bytes else ""
+    return f"{size} ({_memory_ratio(member):.0%})" if member.memory_limit_bytes else size
 
 
 def _memory_ratio(member: MemberView) -> float:

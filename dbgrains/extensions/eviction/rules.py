@@ -27,8 +27,8 @@ RESERVE_MIN_BYTES: Final = 20 * 2**20
 RESERVE_MAX_BYTES: Final = 512 * 2**20
 RESERVE_MAX_ACTIVATIONS: Final = 5_000
 
-PAUSE_FULL_FRACTION: Final = 0.6
-"""Of the tolerated pause. The heap grows by a quarter between two full collections, and their speed varies."""
+PAUSE_FULL_FRACTION: Final = 0.5
+"""Of the tolerated pause. The heap grows by a quarter between two full collections, and fragmentation slows them."""
 
 SHRINK_MAX: Final = 0.5
 """A ceiling has fallen by this fraction when the whole reserve is used."""

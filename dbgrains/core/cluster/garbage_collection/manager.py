@@ -51,6 +51,7 @@ class GcManager:
         self._cpu_s = time.process_time()
         self._full_count = _full_collection_count()
         self._full_pauses_s = deque([0.0], maxlen=3)
+        self._activations_at_full = 0
 
     def start(self) -> None:
         throttle.add(self)
@@ -61,10 +62,11 @@ class GcManager:
     @property
     def recurring_pause_s(self) -> float:
         """The longest of the latest full collections. 0 if freezing keeps them short, or if no lease is at stake."""
+        return max(self._full_pauses_s) if self._pauses_limit_growth() else 0.0
+
+    def _pauses_limit_growth(self) -> bool:
         is_freezing = self._freezer is not None and self._freezer.is_in_charge
-        if is_freezing or self._node.config.lease.tight or self._lease_left_s() is None:
-            return 0.0
-        return max(self._full_pauses_s)
+        return not is_freezing and not self._node.config.lease.tight and self._lease_left_s() is not None
 
     def collect_soon(self) -> None:
         """Collect everything, including frozen objects, after the next renewal of the lease."""
@@ -82,6 +84,7 @@ class GcManager:
             full_before, self._full_count = self._full_count, _full_collection_count()
             if self._full_count > full_before:
                 self._full_pauses_s.append(min(pause_s, SLOWDOWN_MAX * (self._cpu_s - cpu_before_s)))
+                self._activations_at_full = self._node.activator.count
         freezer = self._freezer
         if self._node.phase is not Phase.JOINED:
             return
@@ -92,6 +95,16 @@ class GcManager:
                 self._collect_everything()
         elif freezer is not None and freezer.is_due:
             self._collect(freezer)
+        elif freezer is None and self._is_pause_outdated():
+            self.collect_soon()
+
+    def _is_pause_outdated(self) -> bool:
+        activations, lease = self._node.activator.count, self._node.config.lease
+        return (
+            rules.should_measure_pause(self._full_pauses_s[-1], self._activations_at_full, activations, lease)
+            and self._pauses_limit_growth()
+            and not throttle.has_application_settings()
+        )
 
     def _collect(self, freezer: Freezer) -> None:
         activations = self._node.activator.count

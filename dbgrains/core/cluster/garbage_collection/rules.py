@@ -44,6 +44,9 @@ GROWTH_FOR_TOLERATED_THAW: Final = 4.0
 WARN_FRACTION: Final = 1 / 3
 """Of the tolerated pause. The rest allows for growth until the next full collection, and for a busier machine."""
 
+MEASURED_FROM_ACTIVATIONS: Final = 5_000
+GROWTH_BETWEEN_MEASUREMENTS: Final = 1.25
+
 
 def thresholds_after(default: Thresholds, collected: int) -> Thresholds:
     """The thresholds after a collection that freed `collected` objects.
@@ -162,6 +165,17 @@ def tolerated_pause_s(lease: LeaseConfig) -> float:
 def threatens_lease(pause_s: float, lease: LeaseConfig) -> bool:
     """True if such a pause deserves a warning. The short leases of tests are exempt."""
     return not lease.tight and pause_s >= WARN_FRACTION * tolerated_pause_s(lease)
+
+
+def should_measure_pause(last_pause_s: float, activations_then: int, activations: int, lease: LeaseConfig) -> bool:
+    """True if the member has outgrown its last full collection, and the next one may threaten the lease.
+
+    While collections are postponed, the heap can triple between two full ones. A harmless pause would then be followed
+    by one that costs the lease. `activations_then` is 0 before the first.
+    """
+    if activations < max(MEASURED_FROM_ACTIVATIONS, GROWTH_BETWEEN_MEASUREMENTS * activations_then):
+        return False
+    return not activations_then or threatens_lease(last_pause_s * activations / activations_then, lease)
 
 
 def is_caused_by_collection(blocked_s: float, collecting_s: float) -> bool:

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import re
+import time
 import weakref
 
 import pytest
@@ -10,10 +11,11 @@ from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterConfig, Grain, OverloadedError, State
 from dbgrains.cli.commands.top_command import trouble_of
+from dbgrains.config import LeaseConfig
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.client.survey import Survey
 from dbgrains.telemetry.prometheus import page
-from dbgrains.testing import virtual_clock
+from dbgrains.testing import cluster_of, virtual_clock
 from dbgrains.util.process_memory import MemoryLimit
 from tests.support.waiting import until
 
@@ -164,9 +166,9 @@ async def test_operators_see_memory_and_evictions():
 
     assert trouble_of(view.members[0]) == f"memory at 95% of 512 MB, {evicted} grains evicted"
     assert "evicting idle grains" in {event.what for event in view.events}
-    assert float(metrics['dbgrains_activations_evicted_total']) == evicted
-    assert float(metrics['dbgrains_memory_used_bytes']) == 487 * 2**20
-    assert float(metrics['dbgrains_memory_limit_bytes']) == 512 * 2**20
+    assert float(metrics["dbgrains_activations_evicted_total"]) == evicted
+    assert float(metrics["dbgrains_memory_used_bytes"]) == 487 * 2**20
+    assert float(metrics["dbgrains_memory_limit_bytes"]) == 512 * 2**20
 
 
 @pytest.mark.slow
@@ -187,3 +189,26 @@ async def test_evicted_grains_with_cycles_are_freed():
 
         assert evicted
         await until(lambda: evicted.isdisjoint(grains))
+
+
+class SlowGarbage:
+    def __init__(self):
+        self.itself = self
+
+    def __del__(self):
+        until_s = time.process_time() + 0.4
+        while time.process_time() < until_s:
+            pass
+
+
+@pytest.mark.slow
+async def test_long_collection_stops_growth():
+    lease = LeaseConfig(ttl_s=60, renew_interval_s=1, gap_s=2, margin_s=57.8, quarantine_s=60)  # tolerates 1.2 s
+    async with cluster_of(1, kinds=[Order], config=ClusterConfig(lease=lease)) as fixture:
+        garbage = [SlowGarbage(), SlowGarbage()]
+        garbage.clear()
+        gc.collect()
+
+        await outgrow(fixture.members[0])
+
+        assert len(active(fixture.members[0])) <= 20

@@ -2,6 +2,8 @@
 
 import pytest
 
+from dbgrains.config import LeaseConfig
+from dbgrains.core.cluster.garbage_collection.rules import should_measure_pause
 from dbgrains.extensions.eviction.rules import ActivationSlots, Ceiling, KindSize, memory_pressure, pause_pressure
 
 ROOM = -1.0
@@ -22,9 +24,23 @@ def test_memory_thresholds(limit_mb, near_mb, full_mb):
     assert levels == ["room", "near", "near", "full"]
 
 
-@pytest.mark.parametrize(("pause_s", "level"), [(0.9, "room"), (1.1, "near"), (1.7, "near"), (1.9, "full")])
+@pytest.mark.parametrize(("pause_s", "level"), [(0.9, "room"), (1.1, "near"), (1.4, "near"), (1.6, "full")])
 def test_pause_thresholds(pause_s, level):
     assert level_of(pause_pressure(pause_s, tolerated_s=3.0)) == level
+
+
+@pytest.mark.parametrize(
+    ("pause_s", "then", "now", "expected"),
+    [
+        (0, 0, 4999, False),
+        (0, 0, 5000, True),
+        (0.1, 5000, 40_000, False),
+        (0.1, 5000, 60_000, True),
+        (2, 8000, 9000, False),
+    ],
+)
+def test_pause_is_measured_again_after_growth(pause_s, then, now, expected):
+    assert should_measure_pause(pause_s, then, now, LeaseConfig()) == expected
 
 
 CEILING_CASES = {  # each check: the change in active grains, the reserve used, and the expected evictions
