@@ -29,9 +29,6 @@ if TYPE_CHECKING:
 WATCHED_MIN: Final = 100
 """A kind with fewer grains is not named in a warning, and a member with fewer measures nothing."""
 
-CHECK_FRACTION: Final = 0.01
-"""Far from its limits, a member measures them again once this fraction of its grains is new."""
-
 WARNING_INTERVAL_S: Final = 3600.0
 
 log = get_logger(__name__)
@@ -58,8 +55,8 @@ class Evictor(NodePlugin):
         self._node = node
         self._kinds: dict[str, _WatchedKind] = {}
         self._slots = rules.ActivationSlots()
-        self._check_at_count = 0.0
-        """The next check is due once the member has started more activations than this."""
+        self._next_check_at = 0.0
+        self._started_count = 0
         self._rejected_count = 0
         self._is_evicting = False
         self._warned_at: dict[tuple[str, str, str], float] = {}
@@ -79,19 +76,19 @@ class Evictor(NodePlugin):
             return
         started_count = sum(hosted.started_count for hosted in activator.kinds.values())
         has_rejected = activator.rejected_count > self._rejected_count
-        if started_count > self._check_at_count or has_rejected:
-            self._rejected_count = activator.rejected_count
-            is_near = self._check(has_rejected=has_rejected)
-            self._check_at_count = started_count + (0 if is_near else CHECK_FRACTION * activator.count)
+        if has_rejected or (started_count > self._started_count and self._node.clock.now() >= self._next_check_at):
+            self._started_count, self._rejected_count = started_count, activator.rejected_count
+            self._check(has_rejected=has_rejected)
 
-    def _check(self, *, has_rejected: bool) -> bool:
-        """Warn, and start the evictions that are due. Returns True if the member is near a limit."""
+    def _check(self, *, has_rejected: bool) -> None:
+        """Warn, and start the evictions that are due."""
         activator, count_max = self._node.activator, self._node.config.activations_max
         count = activator.count - activator.stopping.count
         slots = rules.activation_pressure(count, count_max)
         measured = self._measure()
-        near = [pressure for pressure in (slots, *measured) if pressure.is_near]
-        self._warn_of_growth(near)
+        pressures = [slots, *measured]
+        self._next_check_at = self._node.clock.now() + rules.check_delay_s(pressures)
+        self._warn_of_growth([pressure for pressure in pressures if pressure.is_near])
 
         sizes = {name: kind.size for name, kind in self._kinds.items()}
         for_slots = self._slots.update(sizes, count, count_max, has_rejected=has_rejected)
@@ -106,7 +103,6 @@ class Evictor(NodePlugin):
         if due:
             self._is_evicting = True
             activator.run_until_closed(self._evict_all(due), "dbgrains eviction")
-        return bool(near)
 
     def _measure(self) -> list[rules.Pressure]:
         node = self._node

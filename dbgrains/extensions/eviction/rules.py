@@ -7,7 +7,7 @@ activations is exact, so `ActivationSlots` can wait until a call has been reject
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import ceil
 from typing import Final
@@ -19,6 +19,9 @@ KEPT_PER_KIND: Final = 1_000
 
 NEAR_FRACTION: Final = 0.8
 """A member warns at this fraction of its memory limit or of `activations_max`."""
+
+FAR_FRACTION: Final = 0.25
+FAR_CHECK_DELAY_S: Final = 2.0
 
 RESERVE_FRACTION: Final = 0.05
 """The part of those limits that eviction keeps free, for calls in flight and for the growth between two checks."""
@@ -73,6 +76,11 @@ def pause_pressure(pause_s: float, tolerated_s: float) -> Pressure:
 def activation_pressure(count: int, count_max: int) -> Pressure:
     reserve = min(RESERVE_FRACTION, RESERVE_MAX_ACTIVATIONS / count_max)
     return Pressure("activations_max", count / count_max, NEAR_FRACTION, 1 - reserve)
+
+
+def check_delay_s(pressures: Iterable[Pressure]) -> float:
+    """A check reads several files, so a member that is far from all its limits checks less often."""
+    return FAR_CHECK_DELAY_S if all(pressure.used < FAR_FRACTION for pressure in pressures) else 0.0
 
 
 @dataclass(frozen=True, slots=True)
