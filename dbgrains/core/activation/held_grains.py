@@ -36,7 +36,7 @@ class HeldGrains:
         self._is_holding = False
         self._cells: OrderedDict[GrainCell, None] = OrderedDict()
         self._cells_with_reads: OrderedDict[GrainCell, None] = OrderedDict()
-        """These are in `_cells` too. They get every second release, so that the others cannot starve."""
+        """A subset of `_cells`. It gets only every second release, so that other grains cannot starve."""
         self._calling_kinds: set[str] = set()
         self._released_count = 0
         self.gauge = QueueGauge(lambda: (len(self._cells), self._released_count))
