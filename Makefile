@@ -115,7 +115,7 @@ site: $(VENV)/.dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 ci:
-	bash .ci/run
+	bash .ci/run --matrix
 
 # --- Installation -----------------------------------------------------------------------------------------
 
