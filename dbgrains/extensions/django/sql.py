@@ -29,9 +29,18 @@ _STATEMENT: Final = re.compile(
     re.VERBOSE,
 )
 _CALL: Final = re.compile(r'(?:\binto\s+|\bas\s+|::)[\w."]+|(?<![\w."])([\w."]++)\s*\(')
+_COLUMN_LIST: Final = re.compile(
+    r"""\b\w++ \s*\( [\w\s,"]*+ \) (?= \s*as \s* ((not\s+)?materialized\s*)? \( \s* (select|values)\b )
+    | (?<=\)) \s*\w++ \s*\( [\w\s,"]++ \)""",
+    re.VERBOSE,
+)
+"""`WITH totals(amount) AS (...)` and `(VALUES ...) totals(amount)` only look like calls."""
+
+_DISTINCT_ON: Final = re.compile(r"\bdistinct\s+on\b")
 _HARMLESS: Final = re.compile(
     r"""select|from|join|on|using|where|and|or|not|in|any|all|exists|as|by|having|values|set|conflict|returning|distinct
     |union|intersect|except|when|then|else|i?like|between|over|filter|group|lateral|array|row|cast|extract|coalesce
+    |limit|offset|zone|rollup|cube|sets|grouping|varying|case|materialized
     |nullif|greatest|least|count|sum|avg|min|max|(array|string|jsonb?)_agg|bool_(and|or)|row_number|(dense_)?rank|lag|lead
     |now|(clock|statement)_timestamp|date(_trunc|_part)?|upper|lower|length|concat|[lr]?trim|substr(ing)?|replace|md5
     |left|right|abs|round|floor|ceil(ing)?|mod|power|random|gen_random_uuid|unnest|generate_series|unaccent|sign|pi
@@ -68,7 +77,8 @@ def effects_of(sql: str, builtins: Builtins) -> Effects:
     if "\\'" not in code and '\\"' not in code:  # whether such a quote ends a string depends on the database
         code = _QUOTED_OR_COMMENT.sub(_without_text, code)
     inserts = bool(_INSERT.search(code))
-    names = {name.removeprefix("pg_catalog.") for name in _CALL.findall(code) if name}
+    calls = code if _DISTINCT_ON.search(code) else _COLUMN_LIST.sub(" ", code)  # a call may follow `DISTINCT ON (a)`
+    names = {name.removeprefix("pg_catalog.") for name in _CALL.findall(calls) if name}
     stateful = {name for name in names - builtins.non_volatile if not _HARMLESS.fullmatch(name)}
     if not stateful and not _STATEMENT.search(code):
         return Effects(inserts)

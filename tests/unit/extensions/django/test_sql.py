@@ -14,6 +14,8 @@ BUILTINS = Builtins(volatile=frozenset({"nextval", "set_config", "random"}), non
         "/* the report's rows; see list() */ SELECT 1",
         "-- the report's rows\nSELECT 1; -- see list()",
         "SELECT 'it''s paid (in full); thanks'",
+        "WITH x(a) AS (SELECT 1) SELECT a FROM x, (VALUES (1)) v(b), generate_series(1, 2) g(i)",
+        "SELECT a::character varying(3), now() AT TIME ZONE (%s) FROM t GROUP BY ROLLUP(a) LIMIT (1)",
         "UPDATE customer SET address.city = 'Oslo'",
     ],
 )
@@ -44,6 +46,8 @@ def test_leaves_state_that_a_reset_clears(sql):
         "SET app.tenant = 1",
         'SET /* for now */ LOCAL "app.tenant" TO 1',
         "RESET app.tenant",
+        "SELECT DISTINCT ON (a) enter(a) FROM t",
+        "SELECT * FROM enter(1) AS (a int)",
         "SELECT pg_catalog.set_config('app.tenant', %s, true)",
         "SELECT set_config(%s, %s, true)",
         "SELECT set_config('app' || '.tenant', %s, true)",
