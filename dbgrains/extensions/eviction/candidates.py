@@ -5,6 +5,7 @@ Keeping activations in order of use would slow every call. Instead, one scan fin
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from heapq import heappush, heappushpop
 from math import inf
@@ -25,7 +26,7 @@ BACKOFF_PER_GRAIN_S: Final = 50e-6
 """The delay after a scan that found too few candidates. It limits futile scans to a few percent of the CPU."""
 
 
-class _Rank(NamedTuple):
+class Rank(NamedTuple):
     """The greatest is evicted first."""
 
     has_no_timers: bool
@@ -33,8 +34,12 @@ class _Rank(NamedTuple):
     identity: str
 
 
-def _rank_of(cell: GrainCell) -> _Rank:
-    return _Rank(not has_timers(cell), -cell.idle_since, cell.identity)
+def rank_of(cell: GrainCell) -> Rank:
+    return Rank(not has_timers(cell), -cell.idle_since, cell.identity)
+
+
+def _has_running_task(grain: object) -> bool:
+    return any(isinstance(one, asyncio.Task) and not one.done() for one in getattr(grain, "__dict__", {}).values())
 
 
 class Candidates:
@@ -43,32 +48,31 @@ class Candidates:
     def __init__(self, hosted: HostedKind, pinned: Sequence[Callable[[str], bool]]) -> None:
         self._hosted = hosted
         self._pinned = pinned
-        self._ranks: list[_Rank] = []
+        self._ranks: list[Rank] = []
         self._next_scan_at = -inf
 
-    async def take(self) -> GrainCell | None:
-        """The next grain to evict, if any. Deactivate it before the next `await`."""
-        if (cell := self._pop()) is not None:
-            return cell
-        if self._hosted.activator.system.clock.now() >= self._next_scan_at:
+    async def refill(self) -> None:
+        if self.first() is None and self._hosted.activator.system.clock.now() >= self._next_scan_at:
             await self._scan()
-        return self._pop()
 
-    def _pop(self) -> GrainCell | None:
-        """Skips the grains that have been used since the scan."""
+    def first(self) -> GrainCell | None:
+        """The next grain to evict, valid until the next `await`. Skips those that were used since the scan."""
         while self._ranks:
-            rank = self._ranks.pop()
-            cell = self._hosted.active.get(rank.identity)
-            if cell is not None and _rank_of(cell) == rank and self._may_evict(cell):
+            cell = self._hosted.active.get(self._ranks[-1].identity)
+            if cell is not None and rank_of(cell) == self._ranks[-1] and self._may_evict(cell):
                 return cell
+            self._ranks.pop()
         return None
+
+    def remove_first(self) -> None:
+        self._ranks.pop()
 
     async def _scan(self) -> None:
         cells = list(self._hosted.active.values())
         wanted = 1 + len(cells) // SCANNED_PER_CANDIDATE
-        best: list[_Rank] = []
+        best: list[Rank] = []
         async for cell in paced(cells, SCANS_PER_STEP):
-            rank = _rank_of(cell)
+            rank = rank_of(cell)
             if len(best) < wanted:
                 if self._may_evict(cell):
                     heappush(best, rank)
@@ -86,6 +90,7 @@ class Candidates:
             and cell.identity not in hosted.kind.always
             and hosted.kind.may_move(grain_in(cell))
             and not has_dependents(cell)
+            and (hosted.kind.stays is False or not _has_running_task(grain_in(cell)))
             and not has_unsaved_state(cell)
             and hosted.idempotency_caches.get(cell.identity) is None  # a retry would run twice
             and not any(pins(cell.id) for pins in self._pinned)

@@ -16,13 +16,14 @@ from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.internal_kinds import internal_kind_names
 from dbgrains.extensions.eviction import rules
-from dbgrains.extensions.eviction.candidates import Candidates
+from dbgrains.extensions.eviction.candidates import Candidates, rank_of
 from dbgrains.logger import get_logger
 from dbgrains.util.clock import SystemClock
 from dbgrains.util.process_memory import tightest_limit
 from dbgrains.util.time_slice import TURNS_PER_STEP, paced
 
 if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.hosted_kind import HostedKind
     from dbgrains.core.cluster.node import Node
 
@@ -127,27 +128,37 @@ class Evictor(NodePlugin):
                 kind.unfreed.clear()  # the survivors are no garbage: the application refers to them
 
     async def _evict_all(self, due: Mapping[str, tuple[int, rules.Pressure]]) -> None:
+        evictable = {name: kind.size.evictable for name, kind in self._kinds.items()}
         try:
             for name, (count, pressure) in due.items():
-                await self._evict(self._kinds[name], count, pressure)
+                growing = self._kinds[name]
+                sources = [kind for kind in self._kinds.values() if kind is growing or kind.ceiling.has_grown]
+                async for _ in paced(range(count), TURNS_PER_STEP):
+                    cell = await _choose([one for one in sources if evictable[one.hosted.name]], growing, pressure)
+                    if cell is None:
+                        if growing.size.active >= WATCHED_MIN:
+                            reason = "they are too few, in use, or hold data only in memory"
+                            self._warn("cannot evict grains", growing.hosted, pressure, reason)
+                        break
+                    evictable[cell.hosted.name] -= 1
+                    self._evict(cell, growing, pressure)
         finally:
             self._is_evicting = False
 
-    async def _evict(self, kind: _WatchedKind, count: int, pressure: rules.Pressure) -> None:
-        hosted = kind.hosted
-        async for _ in paced(range(count), TURNS_PER_STEP):
-            if (cell := await kind.candidates.take()) is None:
-                self._warn("cannot evict grains", hosted, pressure, "they are in use, or hold data only in memory")
-                return
-            if has_timers(cell):
-                effect = "they lose their attributes, and their timers stop until their next call"
-                self._warn("evicting grains with timers", hosted, pressure, effect)
-            else:
-                self._warn("evicting idle grains", hosted, pressure, "they keep their state, but lose their attributes")
-            if isinstance(grain := grain_in(cell), GrainBase):
-                kind.unfreed[id(grain)] = grain
-            hosted.evicted_count += 1
-            self._node.activator.passivate(cell)
+    def _evict(self, cell: GrainCell, growing: _WatchedKind, pressure: rules.Pressure) -> None:
+        hosted, kind = cell.hosted, self._kinds[cell.hosted.name]
+        kind.candidates.remove_first()
+        if kind is not growing:
+            kind.ceiling.cede()
+        if has_timers(cell):
+            effect = "they lose their attributes, and their timers stop until their next call"
+            self._warn("evicting grains with timers", hosted, pressure, effect)
+        else:
+            self._warn("evicting idle grains", hosted, pressure, "they keep their state, but lose their attributes")
+        if isinstance(grain := grain_in(cell), GrainBase):
+            kind.unfreed[id(grain)] = grain
+        hosted.evicted_count += 1
+        self._node.activator.passivate(cell)
 
     def _warn_of_growth(self, near: list[rules.Pressure]) -> None:
         for kind in self._kinds.values():
@@ -167,6 +178,16 @@ class Evictor(NodePlugin):
         text = f"{len(hosted.active):,} grains of kind {hosted.name} are active; {detail}. {_remedy(hosted)}"
         log.warning(event, **node.log_fields, kind=hosted.name, limit=pressure.limit, used=used, help=text)
         node.notify(event, f"{pressure.limit} at {used}: {text}")
+
+
+async def _choose(sources: list[_WatchedKind], growing: _WatchedKind, pressure: rules.Pressure) -> GrainCell | None:
+    """The grain to evict for a new one of the `growing` kind."""
+    for kind in sources:
+        await kind.candidates.refill()
+    cells = [cell for kind in sources if (cell := kind.candidates.first()) is not None]
+    if pressure.reserve_used >= rules.OWN_KIND_FROM_RESERVE:
+        cells = [cell for cell in cells if cell.hosted is growing.hosted] or cells
+    return max(cells, key=rank_of, default=None)
 
 
 def _remedy(hosted: HostedKind) -> str:

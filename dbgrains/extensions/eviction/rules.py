@@ -39,6 +39,9 @@ SHRINK_MAX: Final = 0.5
 EVICTIONS_PER_NEW_GRAIN: Final = 2
 """The pace at which a kind shrinks to its ceiling."""
 
+OWN_KIND_FROM_RESERVE: Final = 0.5
+"""From this use of the reserve, a new grain replaces one of its own kind, because older ones may be much smaller."""
+
 UNFREED_FRACTION: Final = 0.02
 """Evicted grains that are still in memory are worth a full collection once they are this fraction of their kind."""
 
@@ -109,6 +112,8 @@ class Ceiling:
     def __init__(self) -> None:
         self._active_when_full: int | None = None
         self._peak_demand = 0
+        self.has_grown = False
+        """True once the kind has grown on a full member. Its grains may then also be evicted for other kinds."""
 
     def update(self, size: KindSize, reserve_used: float) -> int:
         """Record a check, and return the number of grains to evict. That is 0 unless the kind has grown while full."""
@@ -119,8 +124,14 @@ class Ceiling:
             self._active_when_full, self._peak_demand = size.active, size.demand
         growth = max(0, size.demand - self._peak_demand)
         self._peak_demand += growth
+        self.has_grown |= growth > 0
         ceiling = ceil(self._active_when_full * (1 - SHRINK_MAX * reserve_used))
-        return max(0, min(size.active - ceiling, EVICTIONS_PER_NEW_GRAIN * growth, size.evictable))
+        return max(0, min(size.active - ceiling, EVICTIONS_PER_NEW_GRAIN * growth))
+
+    def cede(self) -> None:
+        """Record that a grain was evicted for another kind, which now uses its memory."""
+        if self._active_when_full:
+            self._active_when_full -= 1
 
     def needs_collection(self, active: int, unfreed: int) -> bool:
         """True if the kind keeps growing in memory, because `unfreed` evicted grains are part of reference cycles."""

@@ -59,6 +59,9 @@ class Order(Grain):
 
     async def on_receive(self, message: str) -> None: ...
 
+    async def watch(self) -> None:
+        self.task = asyncio.create_task(self.work())
+
     async def work(self) -> None:
         await asyncio.sleep(20)
 
@@ -109,12 +112,13 @@ def test_grains_with_something_to_lose_stay():
             await cluster.grain(Order, "alarm").set_timer()
             await cluster.grain(Order, "subscriber").follow()
             await cluster.grain(Order, "keyed", idempotency_key="once").place()
+            await cluster.grain(Order, "watcher").watch()
             working = asyncio.ensure_future(cluster.grain(Order, "busy", timeout=30).work())
 
             await place(cluster, ["timed", "plain", *range(70)])
 
             named = set(filter(str.isalpha, active(cluster)))
-            assert named == {"always", "unsaved", "alarm", "subscriber", "keyed", "busy", "timed"}
+            assert named == {"always", "unsaved", "alarm", "subscriber", "keyed", "watcher", "busy", "timed"}
             await working
 
     virtual_clock.run(main())
@@ -169,6 +173,20 @@ async def test_operators_see_memory_and_evictions():
     assert float(metrics["dbgrains_activations_evicted_total"]) == evicted
     assert float(metrics["dbgrains_memory_used_bytes"]) == 487 * 2**20
     assert float(metrics["dbgrains_memory_limit_bytes"]) == 512 * 2**20
+
+
+@pytest.mark.usefixtures("full_container")
+async def test_small_kind_replaces_the_grains_that_filled_the_member():
+    class Invoice(Order): ...
+
+    invoices = set("abcdefghij")
+    async with Cluster("shop", kinds=[Order, Invoice]) as cluster:
+        await outgrow(cluster)
+
+        await place(cluster, invoices, Invoice, pause_s=0)
+
+        await until(lambda: len(active(cluster)) <= 20)
+        assert active(cluster) == {*invoices, *map(str, range(20, 30))}
 
 
 @pytest.mark.slow

@@ -50,7 +50,7 @@ CEILING_CASES = {  # each check: the change in active grains, the reserve used, 
     "usage keeps rising": [(5000, 0.0, 0), (400, 0.2, 800), (400, 0.2, 500), (400, 0.2, 400)],
     "one new grain": [(5000, 1.0, 0), (1, 1.0, 2), (0, 1.0, 0)],
     "grains come and go": [(5000, 0.5, 0), (-100, 0.5, 0), (100, 0.5, 0)],
-    "small kind": [(10, 1.0, 0), (990, 1.0, 0), (5, 1.0, 5)],
+    "small kind": [(10, 0.0, 0), (990, 0.0, 990)],
     "room returns": [(5000, 0.0, 0), (10, 0.0, 10), (900, ROOM, 0), (100, 0.0, 0), (10, 0.0, 10)],
 }
 
