@@ -148,8 +148,7 @@ class Evictor(NodePlugin):
     def _evict(self, cell: GrainCell, growing: _WatchedKind, pressure: rules.Pressure) -> None:
         hosted, kind = cell.hosted, self._kinds[cell.hosted.name]
         kind.candidates.remove_first()
-        if kind is not growing:
-            kind.ceiling.cede()
+        kind.ceiling.cede_to(growing.ceiling)
         if has_timers(cell):
             effect = "they lose their attributes, and their timers stop until their next call"
             self._warn("evicting grains with timers", hosted, pressure, effect)

@@ -128,10 +128,11 @@ class Ceiling:
         ceiling = ceil(self._active_when_full * (1 - SHRINK_MAX * reserve_used))
         return max(0, min(size.active - ceiling, EVICTIONS_PER_NEW_GRAIN * growth))
 
-    def cede(self) -> None:
-        """Record that a grain was evicted for another kind, which now uses its memory."""
-        if self._active_when_full:
+    def cede_to(self, other: Ceiling) -> None:
+        """Record that a grain of this kind was evicted for one of the `other` kind, which now uses its memory."""
+        if self._active_when_full and other._active_when_full is not None:
             self._active_when_full -= 1
+            other._active_when_full += 1
 
     def needs_collection(self, active: int, unfreed: int) -> bool:
         """True if the kind keeps growing in memory, because `unfreed` evicted grains are part of reference cycles."""

@@ -75,6 +75,18 @@ def test_collection_is_needed_once_garbage_exceeds_freed_space(reserve_used, act
     assert ceiling.needs_collection(active, unfreed) == expected
 
 
+def test_kind_keeps_the_space_that_another_has_ceded():
+    orders, sessions = Ceiling(), Ceiling()
+    orders.update(KindSize(5000), 0.0)
+    sessions.update(KindSize(0), 0.0)
+
+    for _ in range(sessions.update(KindSize(100), 0.0)):
+        orders.cede_to(sessions)
+
+    assert sessions.update(KindSize(110), 0.0) == 10
+    assert orders.update(KindSize(4910, evicted=100), 0.0) == 10
+
+
 SLOT_CASES = {  # each check: the active grains, whether a call was rejected, and the expected evictions
     "exact fit": [({"a": 10_000}, False, {})],
     "reserve stays free": [({"a": 10_000}, True, {"a": 500}), ({"a": 9520}, False, {"a": 20})],
