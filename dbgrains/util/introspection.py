@@ -10,11 +10,12 @@ Python 3.14 evaluates annotations when they are first read (PEP 649). That has t
 from __future__ import annotations
 
 import dis
+import gc
 import inspect
 import sys
 import textwrap
 import typing
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import pairwise
 from types import CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
@@ -139,3 +140,16 @@ def code_of(defined: object) -> CodeType | None:
     """The code of a function below its decorators. None for any other object."""
     code = getattr(inspect.unwrap(defined) if callable(defined) else defined, "__code__", None)
     return code if isinstance(code, CodeType) else None
+
+
+def count_references_from(roots: Iterable[object], target: object, is_followed: Callable[[type], bool]) -> int:
+    """How often `roots` refer to `target`, directly or through objects of the classes that are followed."""
+    count, pending, seen = 0, list(roots), set[int]()
+    while pending:
+        found = pending.pop()
+        if found is target:
+            count += 1
+        elif id(found) not in seen and is_followed(type(found)):
+            seen.add(id(found))
+            pending += gc.get_referents(found)
+    return count

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
 from dbgrains.extensions.django.sql import Builtins
+from dbgrains.util.introspection import count_references_from
 
 _BUILTINS: Final = """
     SELECT lower(proname), bool_or(provolatile = 'v') FROM pg_catalog.pg_proc GROUP BY 1
@@ -47,15 +47,7 @@ def count_references(cursors: Sequence[object], driver: object) -> int:
 
     Follows only psycopg's objects and their containers, so it counts no reference of the application.
     """
-    count, pending, seen = 0, list(cursors), set[int]()
-    while pending:
-        found = pending.pop()
-        if found is driver:
-            count += 1
-        elif id(found) not in seen and _is_followed(type(found)):
-            seen.add(id(found))
-            pending += gc.get_referents(found)
-    return count
+    return count_references_from(cursors, driver, _is_followed)
 
 
 def _is_followed(cls: type) -> bool:
