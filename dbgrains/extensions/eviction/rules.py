@@ -40,7 +40,7 @@ EVICTIONS_PER_NEW_GRAIN: Final = 2
 """The pace at which a kind shrinks to its ceiling."""
 
 OWN_KIND_FROM_RESERVE: Final = 0.5
-"""From this use of the reserve, a new grain replaces one of its own kind, because older ones may be much smaller."""
+"""Reserve usage from which a new grain replaces one of its own kind, because others may be much smaller."""
 
 UNFREED_FRACTION: Final = 0.02
 """Evicted grains that are still in memory are worth a full collection once they are this fraction of their kind."""
