@@ -67,7 +67,7 @@ def unpack(version: str, folder: Path) -> Path:
 
 def _package_of(version: str) -> Path:
     """Extracted once per checkout, because compiling a new copy takes each test several seconds of CPU time."""
-    package = _PACKAGES / version / "dbgrains"
+    package = _PACKAGES / COMMITS[version] / "dbgrains"
     if not package.exists():
         package.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(dir=_PACKAGES) as staging:

@@ -111,11 +111,10 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Server:
 
 
 def first_release_scripts(folder: Path) -> Path:
-    """Unpack the scripts of 0.1.0, and spell their directives as today's loader expects."""
-    package = unpack("0.1.0", folder) / "dbgrains"
-    for script in package.rglob("*.lua"):
-        script.write_text(script.read_text().replace("-- include ", "-- @include "))
-    return package / "providers/redis_scripts"
+    """Copy the scripts of 0.1.0, and spell their directives as today's loader expects."""
+    for script in (unpack("0.1.0", folder) / "dbgrains/providers/redis_scripts").glob("*.lua"):
+        (folder / script.name).write_text(script.read_text().replace("-- include ", "-- @include "))
+    return folder
 
 
 def opened(server: Server, members: str) -> Answer:
