@@ -16,6 +16,8 @@ from typing import Final, Protocol
 
 import msgspec
 
+from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.pydantic_api import config_of, is_model
 from dbgrains.state.commit.value_in_memory import is_mutable
 
 _COLLECTIONS: Final = (list, dict, set, frozenset, tuple, deque, bytearray)
@@ -119,13 +121,11 @@ def is_frozen(value: object) -> bool:
 @lru_cache(maxsize=1024)
 def _frozen_fields(cls: type) -> tuple[str, ...] | None:
     """The field names of a frozen dataclass, struct or pydantic model. None for any other class."""
-    if issubclass(cls, msgspec.Struct):
-        return cls.__struct_fields__ if cls.__struct_config__.frozen else None
-    if getattr(getattr(cls, "__dataclass_params__", None), "frozen", False):
-        return tuple(getattr(cls, "__dataclass_fields__", ()))
-    if hasattr(cls, "__pydantic_validator__") and getattr(cls, "model_config", {}).get("frozen"):
-        return (*getattr(cls, "model_fields", ()), "model_extra")
-    return None
+    names = tuple(field_names(cls) or ())
+    if is_model(cls):
+        return (*names, "model_extra") if config_of(cls).get("frozen") else None
+    config = getattr(cls, "__struct_config__", None) or getattr(cls, "__dataclass_params__", None)
+    return names if config is not None and config.frozen else None
 
 
 @lru_cache(maxsize=1024)

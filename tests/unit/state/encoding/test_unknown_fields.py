@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 import pydantic
 import pytest
+from typing_extensions import TypeAliasType
 
 from dbgrains.state.encoding.codec import StateCodec
 
@@ -122,8 +123,17 @@ def test_preserved_in_array_struct():
     assert after_a_visit(OldPoint, Point, Point(1, 2), lambda _: OldPoint(5)) == Point(5, 2)
 
 
-def test_not_copied_to_other_class():
-    old, new = OldCat | OldDog, Cat | Dog
+def test_preserved_when_a_literal_that_is_no_tag_changes():
+    status = (Literal["open", "paid"], "open")
+    old = pydantic.create_model("Bill", status=status)
+    new = pydantic.create_model("Bill", status=status, note=(str, ""))
+
+    assert after_a_visit(old, new, new(note="mine"), lambda _: old(status="paid")) == new(status="paid", note="mine")
+
+
+@pytest.mark.parametrize("old", [OldCat | OldDog, TypeAliasType("Pet", OldCat | OldDog)])
+def test_not_copied_to_other_class(old):
+    new = Cat | Dog
 
     assert after_a_visit(old, new, Cat("Tom", 7), lambda _: OldCat("Kit")) == Cat("Kit", 7)
     assert after_a_visit(old, new, Cat("Tom", 7), lambda _: OldDog("Rex")) == Dog("Rex", 1)
