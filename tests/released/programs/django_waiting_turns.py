@@ -24,11 +24,20 @@ def execute(sql):
         cursor.execute(sql)
 
 
+async def has_one_connection_each():
+    """PostgreSQL lists a closed connection until its process has exited."""
+    for _ in range(20):
+        if count_connections() < TURNS:
+            return False
+        await asyncio.sleep(0.05)
+    return True
+
+
 class Sensor(Grain):
     async def explain(self, name: str) -> None:
         await execute(STATEMENTS[name])
         if await barrier.wait() == 0:
-            print(f"{name}:", "one connection each" if count_connections() >= TURNS * 0.75 else "shared connections")
+            print(f"{name}:", "one connection each" if await has_one_connection_each() else "shared connections")
         await barrier.wait()
 
 
