@@ -1,6 +1,6 @@
 # Long runs, included by the Makefile. `make long` lists them; `make long NAME=chaos` and `make chaos` start one.
 
-LONG_RUNS := age bench-page chaos collector compose-test deposits fuzz matrix mutants orders packages peers proof \
+LONG_RUNS := age bench-page chaos collector compose-test deposits fuzz matrix migration mutants orders packages peers proof \
     registries rehearsal reminders rolling sim soak states stops twins workflows
 PEERS ?= remote_peers durable_http workflows steady_state outbox
 PEERS_ENV ?= .matrix/peers
@@ -24,6 +24,9 @@ collector: $(VENV)/.dev  ## test traces with a real OpenTelemetry Collector; bui
 compose-test: $(VENV)/.dev  ## run compose.yaml in Docker under load, kill a member, restart Redis; test PID 1
 	$(BIN)/python -m tests.long.compose
 	$(BIN)/python -m tests.long.compose.pid1
+
+migration: $(VENV)/.dev  ## migrate 200,000 grains under load, through a killed member and command; ARGS="--store postgres"
+	$(BIN)/python -m tests.multiprocess.cli.migration_under_load $(ARGS)
 
 deposits: $(VENV)/.dev  ## make 10,000 keyed deposits through repeated kill -9, and check the sum; ARGS="--store postgres"
 	$(BIN)/python -m tests.multiprocess.state.deposits $(ARGS)

@@ -31,6 +31,7 @@ from dbgrains.jobs.extension import Reminders
 from dbgrains.logger import get_logger
 from dbgrains.management.member.databases import install_database_health
 from dbgrains.management.member.operator import MetricsReporter, install_operator_service
+from dbgrains.migration.service import install_migration
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.store import CreatesReminderStore
 from dbgrains.state.loss_check import LossCheck
@@ -59,6 +60,7 @@ def install_builtins(cluster: CoreCluster, report_metrics: MetricsReporter) -> N
     host_service = HostService(cluster)
     install_json_calls(cluster, host_service)
     install_search(cluster, host_service)
+    install_migration(cluster)
 
 
 def install_checks(cluster: CoreCluster, postgres: PostgresStores | None) -> None:

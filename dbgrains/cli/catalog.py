@@ -81,6 +81,9 @@ GROUPS: Final = {
             "Build the indexes of a kind now, and wait until they are complete. Otherwise the first search starts the"
             " build.",
         ),
+        "migrate": Command(
+            "migrate.command:migrate", "Try new code on the stored data, or store that data in its current form."
+        ),
         "export": Command(
             "commands.export_commands:export", "Export state, reminders, jobs, workflows and topics to a file."
         ),

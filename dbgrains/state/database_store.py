@@ -13,6 +13,7 @@ from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.capabilities import capabilities_of, capability
 from dbgrains.interfaces.past_activation import PastActivation
+from dbgrains.interfaces.schema_store import SchemaStore, schema_store_of
 from dbgrains.interfaces.state_index import Index, IndexWrite
 from dbgrains.interfaces.state_store import (
     SCAN_MAX,
@@ -94,6 +95,9 @@ class DatabaseStateStore:
     async def sample_grains(self) -> Sequence[str]:
         sampling = capability(self._storage, SamplesGrains)
         return () if sampling is None else await sampling.sample_grains()
+
+    def _schema_store(self) -> SchemaStore | None:
+        return schema_store_of(self._storage)
 
     def keeps(self, reminders: object) -> bool:
         keeping = capability(self._storage, KeepsReminders)

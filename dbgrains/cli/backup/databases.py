@@ -10,7 +10,7 @@ import asyncio
 import socket
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -18,16 +18,17 @@ from dbgrains.backends.postgres.reminders import PostgresReminderStore
 from dbgrains.backends.postgres.schema import has_tables
 from dbgrains.backends.postgres.small_grains import SmallGrain, read_small_grains
 from dbgrains.backends.postgres.state import PostgresStateStore
-from dbgrains.backends.postgres.tables import REMINDER_TABLES, STATE_TABLES
+from dbgrains.backends.postgres.tables import REMINDER_TABLES, STATE_TABLES, TOPIC_TABLES
 from dbgrains.backends.postgres.topics import PostgresTopics
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.topic_database import TopicDatabase
 from dbgrains.config import LeaseConfig
 from dbgrains.errors import ConfigError, DbgrainsError, StorageUnavailableError
+from dbgrains.interfaces.schema_store import SchemaStore, schema_store_of
 from dbgrains.interfaces.state_store import SaveCode, SaveReply, Write
 from dbgrains.lookups.db.storage import Claimed, Held, LeaseCode, LeaseReply, LeaseTerms, Quarantined
 from dbgrains.model.identity import encoded, from_key_form, shard_of
-from dbgrains.reminders.store import ReminderStore
+from dbgrains.reminders.store import ListedReminders as ListedReminders
 from dbgrains.state.database_store import DatabaseStateStore
 from dbgrains.state.reader import StateReader
 from dbgrains.util.tasks import new_task
@@ -37,13 +38,6 @@ TIMEOUT_S: Final = 10.0
 
 STARTS_MAX: Final = 10
 """Limit on activations of a grain between two parts of its import. Beyond that, the import must be rerun."""
-
-
-class ListedReminders(ReminderStore, Protocol):
-    """A ReminderStore that can enumerate its grains."""
-
-    def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
-        """Yield the grains of `kind` ('' for all kinds) that have reminders. May yield duplicates."""
 
 
 class ExportBackend(Protocol):
@@ -71,6 +65,9 @@ class ExportBackend(Protocol):
     def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
         """Yield the grains of `kind` ('' for all kinds) that have stored data. May yield duplicates."""
 
+    def grains_with_state(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        """A faster `grains`, for a caller that needs neither reminders nor `maps_of`."""
+
     async def maps_of(self, grain: str) -> Sequence[str]:
         """Names of maps and lists that the grain may have."""
 
@@ -88,6 +85,22 @@ class ExportBackend(Protocol):
 
     async def release(self, tokens: Mapping[str, int]) -> None:
         """Release claimed grains."""
+
+
+@asynccontextmanager
+async def reading(backend: ExportBackend) -> AsyncIterator[ExportBackend]:
+    """Open a database in which the cluster has run."""
+    try:
+        await backend.open(is_new=False)
+        yield backend
+    finally:
+        await backend.close()
+
+
+def schemas_in(backend: ExportBackend) -> SchemaStore:
+    store = schema_store_of(backend.states)
+    assert store is not None  # both backends use a built-in store
+    return store
 
 
 class RedisExportBackend:
@@ -154,8 +167,11 @@ class RedisExportBackend:
             for key in keys:
                 name, _, grain = key.partition(":")
                 self._maps[grain.partition("/")[0]].add(name)
-        async for grains in _all_grains(partial(self._storage.keys, "S", kinds), self.reminders, kind):
+        async for grains in _all_grains(partial(self.grains_with_state, kind), self.reminders, kind):
             yield grains
+
+    def grains_with_state(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        return self._storage.keys("S", f"{encoded(kind)}/*" if kind else "*")
 
     async def maps_of(self, grain: str) -> Sequence[str]:
         recorded = await self._storage.maps_of(shard_of(grain, self._storage.shards), grain)
@@ -257,22 +273,30 @@ class PostgresExportBackend:
         await self.reminders.start(self.states.cluster)
         if is_new:
             return
-        # One grain or one topic proves that the cluster name is right.
+        # One schema, grain or topic proves that the cluster name is right.
+        if await schemas_in(self).read():
+            return
         async for _ in self.grains(""):
             return
         if isinstance(self.topics, PostgresTopics):
             async with self.topics.reading():
                 if await self.topics.names():
                     return
-        raise ConfigError(f"PostgreSQL has no data for cluster {self.states.cluster!r}. Check the cluster name")
+        raise self._no_data()
 
     async def _open_for_reading(self) -> None:
         """Change the database only if it lacks a table to read, as when it has nothing but topics."""
         pool, tables = self.states.pool, STATE_TABLES | REMINDER_TABLES
         await pool.open_for_reading()
         async with pool.connection() as connection:
-            if not await has_tables(connection, tables):
-                await pool.schema.prepare(connection, tables)
+            if await has_tables(connection, tables):
+                return
+            if not await has_tables(connection, STATE_TABLES) and not await has_tables(connection, TOPIC_TABLES):
+                raise self._no_data()
+            await pool.schema.prepare(connection, tables)
+
+    def _no_data(self) -> ConfigError:
+        return ConfigError(f"PostgreSQL has no data for cluster {self.states.cluster!r}. Check the cluster name")
 
     async def close(self) -> None:
         await self.reminders.stop()
@@ -282,7 +306,10 @@ class PostgresExportBackend:
         return self.states.pool.snapshot()
 
     def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
-        return _all_grains(partial(self.states.names, "dbgrains_grains", kind), self.reminders, kind)
+        return _all_grains(partial(self.grains_with_state, kind), self.reminders, kind)
+
+    def grains_with_state(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        return self.states.names("dbgrains_grains", kind)
 
     async def maps_of(self, grain: str) -> Sequence[str]:
         return await self.states.maps_of(grain)

@@ -15,7 +15,7 @@ from __future__ import annotations
 import codecs
 import hashlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -127,6 +127,8 @@ class End(msgspec.Struct, frozen=True, omit_defaults=True):
     left_out: list[str] = []
     """Grains that are not in the file, because they changed during every attempt to read them."""
     topics: int = 0
+    schemas: dict[str, bytes] = {}
+    """The entries of the source's schema record."""
 
 
 class ExportWriter:
@@ -182,8 +184,8 @@ class ExportWriter:
             self._file.truncate()
         self._digest = checkpoint[1].copy()
 
-    def finish(self, left_out: Sequence[str] = ()) -> None:
-        self._write(End(self.count, self._digest.hexdigest(), list(left_out), len(self.topics)))
+    def finish(self, left_out: Sequence[str] = (), schemas: Mapping[str, bytes] | None = None) -> None:
+        self._write(End(self.count, self._digest.hexdigest(), list(left_out), len(self.topics), dict(schemas or {})))
 
     def __enter__(self) -> Self:
         return self

@@ -34,7 +34,7 @@ _RUN_VALUES: Final = frozenset((StoredRun.record.name, StoredRun.run_state.name,
 async def runs_in_database(backend: ExportBackend, workflow: str) -> AsyncIterator[RunCopy | UnreadableRun]:
     """The unfinished runs of `workflow` ('' for all). Only one journal is in memory at a time."""
     seen: set[str] = set()
-    async for grains in backend.grains(workflow):
+    async for grains in backend.grains_with_state(workflow):
         new = _possible_runs(set(grains) - seen)
         seen.update(new)
         names = sorted(new.values())

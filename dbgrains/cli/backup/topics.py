@@ -60,7 +60,7 @@ async def _parts(database: TopicDatabase, name: str, active: Collection[str]) ->
         positions=_of_grains(positions),
     )
     if summary is not None:
-        async for batches in _pages(log, name, summary):
+        async for batches in retained_pages(log, name, summary):
             yield ExportedTopic(name, epoch, batches=batches)
 
 
@@ -70,7 +70,7 @@ def _of_grains(by_subscriber: Mapping[str, T]) -> dict[str, T]:
     return {key: value for key, value in by_subscriber.items() if key.startswith(prefixes)}
 
 
-async def _pages(log: MessageLog, name: str, summary: LogSummary) -> AsyncIterator[list[ExportedBatch]]:
+async def retained_pages(log: MessageLog, name: str, summary: LogSummary) -> AsyncIterator[list[ExportedBatch]]:
     """Yield a log until the end in `summary`, so that publishers cannot prolong the export."""
     after = Position(0, 0)
     while after < summary.last and (batches := await throttled(log.read(name, after, MB))):

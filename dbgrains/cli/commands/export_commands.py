@@ -24,6 +24,7 @@ from dbgrains.cli.backup.databases import (
     ListedReminders,
     PostgresExportBackend,
     RedisExportBackend,
+    schemas_in,
 )
 from dbgrains.cli.backup.export import Exported, Imported, export_grains, import_grains
 from dbgrains.cli.backup.file_format import FORMAT, FORMAT_WITHOUT_TOPICS, LINE_MB_MAX, ExportWriter, Head, check_export
@@ -33,6 +34,7 @@ from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, counted, say, show_json
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.capabilities import capability, storage_of
+from dbgrains.migration.schemas.record import SchemaRecord
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.memory import MemoryReminderStore
 
@@ -142,7 +144,7 @@ async def _export(address: Address, path: Path, kind: str, postgres: str) -> tup
             found = await export_grains(
                 backend, writer, kind, program=address.program, on_progress=progress_reporter("exported")
             )
-            writer.finish(found.changing)
+            writer.finish(found.changing, await schemas_in(backend).read())
             return found, backend.has_snapshots
     finally:
         await backend.close()
@@ -153,12 +155,15 @@ async def _import(
 ) -> tuple[Imported, ImportedTopics, list[str]]:
     """Import a file. Also returns the grains that its export skipped."""
     try:
-        _, end = check_export(path, line_mb_max)
+        head, end = check_export(path, line_mb_max)
     except OSError as error:
         raise ConfigError(f"{path} can't be read: {error.strerror}") from error
     backend = backend_for(address, postgres)
     await backend.open(is_new=True)
     try:
+        record = await SchemaRecord.read(schemas_in(backend))
+        record.add_imported(SchemaRecord(end.schemas), head.kind)
+        await record.save(schemas_in(backend))
         grains = await import_grains(backend, path, on_progress=progress_reporter(f"of {end.grains:,} imported"))
         topics = await _import_topics(backend.topics, path, address.program) if end.topics else ImportedTopics()
         return grains, topics, end.left_out

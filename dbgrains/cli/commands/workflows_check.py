@@ -45,7 +45,7 @@ _ENTRY_HEADINGS: Final[dict[EntryOutcome, str]] = {
 }
 
 
-class _Report(msgspec.Struct):
+class RunReport(msgspec.Struct):
     checked: int = 0
     partly_checked: int = 0
     failed: int = 0
@@ -85,7 +85,7 @@ def check_runs(address: Address, source: str, *, as_json: bool) -> NoReturn:
         known = ", ".join(sorted(checker.hosts)) or "it has none"
         raise typer.BadParameter(f"{source!r} is neither an export file nor a workflow of the program ({known})")
 
-    async def check() -> _Report:
+    async def check() -> RunReport:
         await check_python()
         if is_export:
             return await _check_export(checker, Path(source))
@@ -95,31 +95,31 @@ def check_runs(address: Address, source: str, *, as_json: bool) -> NoReturn:
     if as_json:
         show_json(msgspec.to_builtins(report))
     else:
-        _print(report)
+        print_report(report)
     sys.exit(EXIT_PROBLEM_FOUND if report.has_problem else EXIT_GOOD)
 
 
-async def _check_export(checker: RunChecker, path: Path) -> _Report:
+async def _check_export(checker: RunChecker, path: Path) -> RunReport:
     try:
-        return await _check_all(checker, runs_in_export(path), EntriesInExport(path))
+        return await check_all(checker, runs_in_export(path), EntriesInExport(path))
     except OSError as error:
         raise ConfigError(f"{path} can't be read: {error.strerror}") from error
 
 
-async def _check_database(checker: RunChecker, address: Address, workflow: str) -> _Report:
+async def _check_database(checker: RunChecker, address: Address, workflow: str) -> RunReport:
     backend = backend_for(address, postgres="")
     await backend.open(is_new=False)
     try:
         entries = EntriesInDatabase(backend, skipped_kinds=checker.hosts)  # runs only have internal jobs
-        return await _check_all(checker, runs_in_database(backend, workflow), entries, workflow)
+        return await check_all(checker, runs_in_database(backend, workflow), entries, workflow)
     finally:
         await backend.close()
 
 
-async def _check_all(
+async def check_all(
     checker: RunChecker, runs: AsyncIterator[RunCopy | UnreadableRun], entries: StoredEntries, workflow: str = ""
-) -> _Report:
-    report, show_progress = _Report(), progress_reporter("checked")
+) -> RunReport:
+    report, show_progress = RunReport(), progress_reporter("checked")
     say("Replaying unfinished runs. The code between steps runs, but no step does.", stderr=True)
     with redirect_stdout(sys.stderr):  # a method may print
         async for run in runs:
@@ -130,7 +130,7 @@ async def _check_all(
     return report
 
 
-def _print(report: _Report) -> None:
+def print_report(report: RunReport) -> None:
     for outcome, heading in _HEADINGS.items():
         _print_runs([run for run in report.runs if run.outcome == outcome and not run.undecodable_signals], heading)
     _print_runs([run for run in report.runs if run.undecodable_signals], "would skip an unread signal")

@@ -14,6 +14,7 @@ from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.cli.doctor.databases import examine_member_stores
 from dbgrains.cli.doctor.finding import Finding
 from dbgrains.cli.doctor.jobs import examine_jobs
+from dbgrains.cli.doctor.schemas import examine_member_schemas
 from dbgrains.cli.doctor.workflows import examine_workflows
 from dbgrains.cli.observer import Address, Observer, observing
 from dbgrains.errors import AccessDeniedError, DbgrainsError, UnreachableError
@@ -54,13 +55,14 @@ async def examine_members(address: Address) -> list[Finding]:
                     for text in description.differences
                 ]
         explained = asyncio.gather(*(_explain(observer, *one) for one in silent))
-        unreachable, stores, jobs, runs = await asyncio.gather(
+        unreachable, stores, schemas, jobs, runs = await asyncio.gather(
             explained,
             examine_member_stores(observer, responding),
+            examine_member_schemas(observer, responding),
             examine_jobs(observer.cluster),
             examine_workflows(RunInspector(observer.cluster, observer.timeout_s)),
         )
-        return [*findings, *unreachable, *stores, *jobs, *runs]
+        return [*findings, *unreachable, *stores, *schemas, *jobs, *runs]
 
 
 def _check_name(member: Member) -> str:

@@ -27,7 +27,7 @@ from dbgrains.core.activation.pending_activation import PendingActivation, Phase
 from dbgrains.core.activation.shedding import LoadShedder
 from dbgrains.core.activation.turns.call_chain import chain_id_of
 from dbgrains.core.activation.turns.deadlock import any_turn_waits_for, deadlock_error
-from dbgrains.core.grains.context import ForgetGrain
+from dbgrains.core.grains.context import DataRequest
 from dbgrains.errors import DbgrainsError, MovedError, NotHereError, OverloadedError, RequestError
 from dbgrains.logger import get_logger
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, PROBE_HEADER, RESENT_HEADER, UNSURE_HEADER
@@ -219,8 +219,8 @@ class Activator:
             deliver(request, cell)
             return
 
-        if type(message) is ForgetGrain:
-            # Deleting a grain does not run its startup code, so an earlier failure of that code must not delay it.
+        if isinstance(message, DataRequest):
+            # This does not run the grain's startup code, so an earlier failure of that code must not delay it.
             hosted.end_backoff(identity)
         pending = hosted.pending.get(identity)
         if pending is None:

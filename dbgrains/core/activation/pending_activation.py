@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.actor.process import ABANDONED, Headers, ReplyTo, is_abandoned, turn_not_reached
 from dbgrains.core.activation.request_queue import RequestQueue
 from dbgrains.core.activation.turns.call_chain import CALLS_MAX
-from dbgrains.core.grains.context import ForgetGrain
+from dbgrains.core.grains.context import DataRequest
 from dbgrains.errors import DbgrainsError
 from dbgrains.model.headers import CHAIN_HEADER
 
@@ -63,8 +63,21 @@ class PendingActivation:
     """An identity that is being activated or deactivated, and the requests that wait for it."""
 
     __slots__ = (
-        "_capacity", "cell", "drain_until", "during_drain", "error", "has_leftovers", "hosted",
-        "identity", "limits_methods", "missed_deadline", "only_deletes", "parked", "phase", "runs_last_ticks", "timer",
+        "_capacity",
+        "cell",
+        "drain_until",
+        "during_drain",
+        "error",
+        "has_leftovers",
+        "hosted",
+        "identity",
+        "limits_methods",
+        "missed_deadline",
+        "parked",
+        "phase",
+        "runs_last_ticks",
+        "skips_start",
+        "timer",
         "was_active",
     )  # fmt: skip
 
@@ -91,8 +104,8 @@ class PendingActivation:
         """True if the member is draining, and activates this grain because a stopping grain calls it."""
         self.missed_deadline: float | None = None
         """The callers' deadline, if it made a call from `on_started` time out."""
-        self.only_deletes = False
-        """True if the activation only deletes its grain and stops. Other requests then get a new activation."""
+        self.skips_start = False
+        """True if the activation only serves a `DataRequest` and stops. Other requests then get a new activation."""
         self._capacity: asyncio.Future[None] | None = None
 
     def advance(self, phase: Phase) -> None:
@@ -140,17 +153,21 @@ class PendingActivation:
     def oldest(self) -> Queued | None:
         return next(iter(self.parked), None)
 
-    def take_forget_request(self, now: float) -> tuple[ForgetGrain, ReplyTo, Headers | None] | None:
-        """If the oldest parked request is a `ForgetGrain`, remove it and dedicate the starting activation to it."""
+    def take_data_request(self, now: float) -> tuple[DataRequest, ReplyTo, Headers | None] | None:
+        """If the oldest parked request is a `DataRequest`, remove it and dedicate the starting activation to it."""
         if self.phase is not Phase.STARTING:
             return None
         oldest = self.oldest
         if oldest is None:
             return None
         message, sender, headers, deadline = oldest
-        if type(message) is not ForgetGrain or not isinstance(sender, ReplyTo) or is_abandoned(sender, deadline, now):
+        if (
+            not isinstance(message, DataRequest)
+            or not isinstance(sender, ReplyTo)
+            or is_abandoned(sender, deadline, now)
+        ):
             return None
-        self.only_deletes = True
+        self.skips_start = True
         self.unpark(sender)
         sender.begins()
         return message, sender, headers

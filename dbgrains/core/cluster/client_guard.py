@@ -53,6 +53,9 @@ STOP_MESSAGES: Final = ("dbgrains.Stop", "dbgrains.PoisonPill")
 FORGET_MESSAGE: Final = "dbgrains.operator.ForgetGrain"
 """The message type that deletes the receiving grain's stored data."""
 
+EDIT_MESSAGE_PREFIX: Final = "dbgrains.edit."
+"""The start of the message types that change the receiving grain's stored state."""
+
 SUBSCRIBE_MESSAGES: Final = ("dbgrains.ChangeSubscription", "dbgrains.SubscribeFrom")
 """Message types that name a subscriber. A relay without topics cannot decode them, and so cannot check them."""
 
@@ -88,7 +91,7 @@ class ClientGuard:
         _, type_name = split_wire_type(wire)
         if type_name in STOP_MESSAGES:
             may_send = self._allows(Action.OPERATE) or self._allows(Action.CALL, EVERY_KIND)
-        elif type_name == FORGET_MESSAGE:
+        elif type_name == FORGET_MESSAGE or type_name.startswith(EDIT_MESSAGE_PREFIX):
             may_send = self._allows(Action.OPERATE)
         else:
             may_send = True

@@ -121,10 +121,15 @@ class TypedArguments:
         with suppress(Exception):  # decoded again, for a better error
             in_name_of(NO_CALLER, self._decoders[payload[0]], payload)
             return
+        self.unpack_detached(payload)
+
+    def unpack_detached(self, payload: bytes) -> tuple[object, ...]:
+        """Decode the arguments only to check them: their grain references cannot call."""
         try:
-            in_name_of(NO_CALLER, self._unpack, payload)
+            arguments: tuple[object, ...] = in_name_of(NO_CALLER, self._unpack, payload)
         except InvalidValue as invalid:
             raise invalid.error from None
+        return arguments
 
     def normalized(self, payload: bytes, *, ignores_generated: bool = False) -> tuple[bytes, bytes]:
         if len(payload) > NORMALIZED_BYTES_MAX:

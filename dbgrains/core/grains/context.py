@@ -147,11 +147,24 @@ class StateLoader(Protocol):
         """Read a grain's state for an operator, without side effects. `grain` is None if it is not active."""
 
 
-class ForgetGrain(msgspec.Struct, frozen=True):
-    """Asks a grain to delete itself, as `Grain.forget` does. Sent by operators; the reply is `GrainForgotten`."""
+class DataRequest(msgspec.Struct, frozen=True):
+    """A request about a grain's stored data. An inactive grain is claimed for it, but does not start."""
 
     kind: str
     identity: str
+
+
+class EditState(DataRequest, frozen=True):
+    """The base class of an operator's changes to stored state. `dbgrains/migration` has the subclasses."""
+
+    async def apply(self, cell: Any, cls: type, grain: GrainBase | None) -> object:
+        """Make the change between two turns, and return the reply. `grain` is None if it is not active."""
+        raise NotImplementedError
+
+
+class ForgetGrain(DataRequest, frozen=True):
+    """Asks a grain to delete itself, as `Grain.forget` does. Sent by operators; the reply is `GrainForgotten`."""
+
     asked_by: str = ""
     if_unused: bool = False
     """True if sent because `forget_after` has expired. An active grain then ignores it."""

@@ -163,6 +163,12 @@ class ValueInMemory(Generic[T]):
         self._has_unknown_fields = False if payload is None else None
         self.history.last_failed = 0
 
+    def record_rewrite(self, payload: bytes) -> None:
+        """Record that a migration has stored the value in another form. The grain keeps its object."""
+        self._stored, self._has_unknown_fields = payload, None
+        if self._baseline is not None:
+            self._baseline = _Baseline.UNKNOWN
+
     def roll_back(self, waiting: Iterable[ValueSave[object]] = ()) -> None:
         """Discard the mutations of the latest save, if it has failed.
 

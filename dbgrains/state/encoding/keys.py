@@ -66,7 +66,7 @@ def _class_of(annotation: object) -> Any:
 class KeyCodec:
     """Encodes and decodes the keys of one map, for all grains of a class. `what` names the map in errors."""
 
-    __slots__ = ("_cls", "_decode", "_encode", "_what")
+    __slots__ = ("_decode", "_encode", "_what", "cls")
 
     def __init__(self, what: str, annotation: object) -> None:
         cls = annotation if type(annotation) is type else _class_of(annotation)
@@ -77,7 +77,7 @@ class KeyCodec:
             names = ", ".join(known.__name__ for known in _FORMS)
             raise ConfigError(f"{what}: its keys are {described(annotation)}; expected one of {names}")
         self._what = what
-        self._cls = cls
+        self.cls = cls
         self._encode: Callable[[Any], bytes]
         self._encode, decode = _FORMS[base]
         self._decode = decode if cls is base else _as(cls, decode)
@@ -88,10 +88,10 @@ class KeyCodec:
         These errors name the grain of `context`.
         """
         # `bool` is a subclass of `int`, and `datetime` of `date`.
-        is_other = isinstance(key, bool) or (self._cls is datetime.date and isinstance(key, datetime.datetime))
-        if type(key) is not self._cls and (not isinstance(key, self._cls) or is_other):
+        is_other = isinstance(key, bool) or (self.cls is datetime.date and isinstance(key, datetime.datetime))
+        if type(key) is not self.cls and (not isinstance(key, self.cls) or is_other):
             raise TypeError(
-                f"{self._name(context)}: got a key of type {type(key).__name__}; expected {self._cls.__name__}"
+                f"{self._name(context)}: got a key of type {type(key).__name__}; expected {self.cls.__name__}"
             )
         try:
             data = self._encode(key)

@@ -370,7 +370,7 @@ class ActivationStarter:
         if pending is None or pending.phase is not Phase.STARTING or pending.error is not None:
             return
         pending.set_timer(None)
-        if pending.only_deletes:  # the grain was activated only to delete its data, so its stop is no failure
+        if pending.skips_start:  # the grain was activated only for a `DataRequest`, so its stop is no failure
             return
         if pending.missed_deadline is not None:
             # A call from `on_started` has inherited the callers' deadline, and timed out. The grain is not at fault, so

@@ -23,7 +23,7 @@ from dbgrains.core.activation.methods.failures import fenced_before_start
 from dbgrains.core.activation.turns.call_chain import calls_made_by, waits_for_any
 from dbgrains.core.activation.turns.deadlock import deadlock_error
 from dbgrains.core.activation.turns.queries import has_running_methods, method_turns
-from dbgrains.core.grains.context import ForgetGrain
+from dbgrains.core.grains.context import DataRequest
 from dbgrains.core.grains.method import CallMessage, GrainMethod
 from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode, admit
 from dbgrains.errors import CallCycleError
@@ -96,7 +96,7 @@ def _may_interleave(cell: TypedCell) -> bool:
 
 
 def _is_in_on_receive(cell: TypedCell) -> bool:
-    return cell._mailbox_turn is not None and not isinstance(cell._message, CallMessage | ForgetGrain)
+    return cell._mailbox_turn is not None and not isinstance(cell._message, CallMessage | DataRequest)
 
 
 def _has_capacity(cell: TypedCell) -> bool:

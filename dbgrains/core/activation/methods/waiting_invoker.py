@@ -38,7 +38,7 @@ from dbgrains.core.activation.nested_timeouts import admit_turn, record_failed_t
 from dbgrains.core.activation.one_way import OnewaySender
 from dbgrains.core.activation.turns.job_attempt import run_attempt
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, HOOK_TURN, Turn
-from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten
+from dbgrains.core.grains.context import DataRequest, EditState, ForgetGrain, GrainBase, GrainForgotten
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode
 from dbgrains.core.grains.streams import StreamCancel, StreamNext
@@ -413,6 +413,8 @@ class WaitingGrainActor(GrainActor):
             return self._dispose(message)
         if isinstance(message, ForgetGrain):
             return self._delete_data(context, message)
+        if isinstance(message, EditState):
+            return self._edit_state(context, message)
         if isinstance(message, Stopping):
             HOOK_TURN.set(context._record_mailbox_turn())
             hook = self._hook(message)
@@ -421,11 +423,11 @@ class WaitingGrainActor(GrainActor):
 
     async def _start(self, context: TypedCell) -> None:
         """Construct the grain if its factory can wait, load its state, and run `on_started`."""
-        # If the grain is only activated in order to be deleted, skip all of that.
+        # If the grain is only activated in order to delete or edit its data, skip all of that.
         pending = context.transition  # has the requests that wait for this activation; None in a restart
-        forget_request = None if pending is None else pending.take_forget_request(context.system.clock.now())
-        if forget_request is not None:
-            await self._delete_instead_of_starting(context, *forget_request)
+        data_request = None if pending is None else pending.take_data_request(context.system.clock.now())
+        if data_request is not None:
+            await self._serve_instead_of_starting(context, *data_request)
             return
 
         if self._async_factory is not None:
@@ -450,28 +452,35 @@ class WaitingGrainActor(GrainActor):
             with context.hosted.checks.around(grain, "on_started"):
                 await grain.on_started()
 
-    async def _delete_instead_of_starting(
-        self, context: TypedCell, message: ForgetGrain, sender: ReplyTo, headers: Headers | None
+    async def _serve_instead_of_starting(
+        self, context: TypedCell, message: DataRequest, sender: ReplyTo, headers: Headers | None
     ) -> None:
-        """Delete the grain instead of starting it. This also works for a grain whose activation always fails."""
-        # The grain's class declares which stored data there is to delete.
+        """Delete or edit the stored data. This also works for a grain whose activation always fails."""
+        # The grain's class declares which stored data there is.
         if self._grain is None:  # its async factory has not run
             cls = self._kind.class_with_states
         else:
             cls = type(self._grain)
             self._grain.__dbgrains_is_forgotten__ = True  # `on_started` does not run, so `on_stopping` must not
+        action = "forget" if isinstance(message, ForgetGrain) else "edit"
         try:
-            cluster = context._activator.requests_of(context)
-            await cluster._forget_inactive(cls, headers, if_unused=message.if_unused)
+            if isinstance(message, ForgetGrain):
+                cluster = context._activator.requests_of(context)
+                await cluster._forget_inactive(cls, headers, if_unused=message.if_unused)
+                reply: object = GrainForgotten()
+            else:
+                assert isinstance(message, EditState)
+                self._grain = None  # so that `on_stopped` does not run either
+                reply = await message.apply(context, cls or GrainBase, None)
         except asyncio.CancelledError:
             sender.fail(
-                RequestCancelledError(f"forget of {context.describe()} was cancelled", outcome=Outcome.MAY_HAVE_RUN)
+                RequestCancelledError(f"{action} of {context.describe()} was cancelled", outcome=Outcome.MAY_HAVE_RUN)
             )
             raise
         except Exception as error:  # noqa: BLE001 - the sender gets the error
-            sender.fail(grain_error(context, "forget", error, has_caller=True))
+            sender.fail(grain_error(context, action, error, has_caller=True))
         else:
-            sender.reply(GrainForgotten())
+            sender.reply(reply)
         finally:
             context.deactivate()  # this grain has not loaded its state, so other requests need a new activation
 
@@ -526,6 +535,13 @@ class WaitingGrainActor(GrainActor):
             self._fail_message(context, error)
             return None
         return GrainForgotten()
+
+    async def _edit_state(self, context: TypedCell, message: EditState) -> object:
+        try:
+            return await message.apply(context, type(self._grain), self._grain)
+        except BaseException as error:  # noqa: BLE001 - the sender gets the error
+            self._fail_message(context, error)
+            return None
 
     async def _run_on_receive(self, context: TypedCell, message: Any) -> object:
         """Run `on_receive` within the turn timeout. An exception fails the message, not the grain."""

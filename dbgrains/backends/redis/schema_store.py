@@ -1,0 +1,25 @@
+"""A cluster's recorded schemas, as the fields of one hash."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from dbgrains.backends.redis.client.client import ScriptClient, as_text
+from dbgrains.interfaces.schema_store import SCHEMA_KIND
+
+
+class RedisSchemaStore:
+    def __init__(self, client: ScriptClient, cluster: str) -> None:
+        self._client = client
+        self._key = f"{{dg:{cluster}:{SCHEMA_KIND}}}"
+
+    async def read(self) -> Mapping[str, bytes]:
+        reply = await self._client.command("HGETALL", self._key)
+        pairs = reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)
+        return {as_text(name): value for name, value in pairs}
+
+    async def write(self, changes: Mapping[str, bytes | None]) -> None:
+        if kept := [word for name, value in changes.items() if value is not None for word in (name.encode(), value)]:
+            await self._client.command("HSET", self._key, *kept)
+        if removed := [name for name, value in changes.items() if value is None]:
+            await self._client.command("HDEL", self._key, *removed)

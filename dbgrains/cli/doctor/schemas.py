@@ -1,0 +1,56 @@
+"""Repeat the warnings of edits that may misread stored data, for the members and for `--program`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.cli.backup.databases import reading, schemas_in
+from dbgrains.cli.commands.export_commands import backend_for
+from dbgrains.cli.doctor.finding import Finding
+from dbgrains.cli.migrate.members import ask
+from dbgrains.core.membership.releases import all_run
+from dbgrains.errors import ConfigError, DbgrainsError
+from dbgrains.migration.checks.program_check import ProgramCheck
+from dbgrains.migration.schemas.record import SchemaRecord
+from dbgrains.migration.service import FIRST_RELEASE, DescribeSchemas, SchemaReport
+from dbgrains.migration.start_check import edits_to_report
+
+if TYPE_CHECKING:
+    from dbgrains.api.cluster import Cluster
+    from dbgrains.cli.observer import Address, Observer
+    from dbgrains.model.topology import Member
+
+_CHECK: Final = "stored data"
+
+
+async def examine_member_schemas(observer: Observer, members: Sequence[Member]) -> list[Finding]:
+    async def examine(member: Member) -> list[Finding]:
+        try:
+            return _findings((await ask(observer, member, DescribeSchemas(), SchemaReport)).edits)
+        except DbgrainsError as error:
+            return _not_checked(error)
+
+    reports = await asyncio.gather(*(examine(one) for one in members if all_run([one], FIRST_RELEASE)))
+    return [finding for report in reports for finding in report]
+
+
+async def examine_program_schemas(address: Address, program: Cluster) -> list[Finding]:
+    try:
+        async with reading(backend_for(address, postgres="")) as backend:
+            check = ProgramCheck(program, await SchemaRecord.read(schemas_in(backend)))
+            edits = await edits_to_report(check, backend.reminders)
+    except ConfigError:  # a custom store, or an empty database
+        return []
+    except DbgrainsError as error:
+        return _not_checked(error)
+    return _findings((edit.name, edit.change.consequence, edit.remedy) for edit in edits)
+
+
+def _findings(edits: Iterable[tuple[str, str, str]]) -> list[Finding]:
+    return [Finding(_CHECK, "warning", f"{name}: {consequence}", remedy) for name, consequence, remedy in edits]
+
+
+def _not_checked(error: DbgrainsError) -> list[Finding]:
+    return [Finding(_CHECK, "warning", f"not checked: {error}", "run `dbgrains migrate --check`")]

@@ -1,0 +1,1 @@
+"""`dbgrains migrate`. Start with `command`, then `migration`. `dbgrains/migration` has the rules."""

@@ -1,0 +1,29 @@
+"""SchemaStore: the place of a cluster's recorded schemas. Only the built-in persistent stores have one."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, Protocol
+
+from dbgrains.interfaces.capabilities import capability
+
+SCHEMA_KIND: Final = "dbgrains.schema"
+"""The reserved kind under which they are stored. No grain of it exists, so no scan or count of grains finds them."""
+
+
+class SchemaStore(Protocol):
+    async def read(self) -> Mapping[str, bytes]:
+        """All entries, by name."""
+
+    async def write(self, changes: Mapping[str, bytes | None]) -> None:
+        """Set entries, and then remove those that are None. This needs no lease."""
+
+
+class _StoresSchemas(Protocol):
+    def _schema_store(self) -> SchemaStore | None: ...
+
+
+def schema_store_of(store: object) -> SchemaStore | None:
+    """The schemas beside the data of a state store or an identity storage."""
+    found = capability(store, _StoresSchemas)
+    return None if found is None else found._schema_store()

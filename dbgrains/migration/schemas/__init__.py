@@ -1,0 +1,1 @@
+"""The schemas of stored data. Start with `schema`, then `record` and `edits`."""

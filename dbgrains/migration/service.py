@@ -1,0 +1,150 @@
+"""MigrationService: serves the requests of `dbgrains migrate` and `dbgrains doctor` on each member.
+
+The schema modules are imported on demand, because a cluster without a database needs none of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from dbgrains.config import Action, Right
+from dbgrains.core.cluster.client_guard import EDIT_MESSAGE_PREFIX
+from dbgrains.core.cluster.internals import internals
+from dbgrains.core.cluster.service import TaskService
+from dbgrains.core.grains.context import EditState
+from dbgrains.errors import ClusterStateError, ConfigError, DbgrainsError, GrainError
+from dbgrains.interfaces.schema_store import SchemaStore, schema_store_of
+from dbgrains.logger import get_logger
+from dbgrains.management.member.operator import NAME_LENGTH_MAX
+from dbgrains.migration.rewrite import RewriteState
+from dbgrains.state.store_selection import declared_state_store
+from dbgrains.util.failure_text import summary_of
+
+if TYPE_CHECKING:
+    from dbgrains.core.cluster.cluster import CoreCluster
+
+MIGRATION_SERVICE: Final = "$migration"
+
+FIRST_RELEASE: Final = (0, 8)
+"""Members of earlier releases lack this service."""
+
+REQUESTS_MAX: Final = 8
+
+EDIT_TIMEOUT_S: Final = 10.0
+
+_OUTAGES: Final = ("State", "StorageUnavailable", "Fenced")
+"""The names of the errors of a write that another attempt may avoid."""
+
+log = get_logger(__name__)
+
+
+class DescribeSchemas(msgspec.Struct, frozen=True):
+    """Request a member's `SchemaReport`."""
+
+    settings: list[str] = []
+    """Defaults that may differ, besides the recorded ones."""
+
+
+class SchemaReport(msgspec.Struct, frozen=True):
+    digests: list[tuple[str, str, str, str]] = []
+    """The role, kind, name and digest of each schema."""
+    edits: list[tuple[str, str, str]] = []
+    """The name, consequence and remedy of each edit that the member would warn of if it started now."""
+
+
+class EditStates(msgspec.Struct, frozen=True):
+    """Send each edit to its grain, wherever that is. The reply is `StatesEdited`."""
+
+    edits: list[RewriteState]
+    asked_by: str
+
+
+class EditResult(msgspec.Struct, frozen=True, array_like=True):
+    is_changed: bool = False
+    error: str = ""
+    is_transient: bool = False
+
+
+class StatesEdited(msgspec.Struct, frozen=True):
+    results: list[EditResult]
+
+
+def install_migration(cluster: CoreCluster) -> None:
+    """Call it after the reminders are installed, whose store must open first."""
+    service, hooks = MigrationService(cluster), internals(cluster).hooks
+    hooks.services[MIGRATION_SERVICE] = service
+    hooks.on_open.append(service.open)
+    hooks.on_close.append(service.close)
+    if cluster.remote is not None:
+        for cls in (DescribeSchemas, SchemaReport, EditStates, StatesEdited):
+            cluster.remote.serializers.register(cls, f"dbgrains.migration.{cls.__name__}")
+        cluster.remote.serializers.register(RewriteState, EDIT_MESSAGE_PREFIX + RewriteState.__name__)
+
+
+class MigrationService(TaskService):
+    def __init__(self, cluster: CoreCluster) -> None:
+        super().__init__("migration service", REQUESTS_MAX)
+        self._cluster = cluster
+        self._is_recorded = False
+
+    async def open(self) -> None:
+        """Check and record the schemas, before the first grain can store anything."""
+        if self._is_recorded or self._cluster.is_client or (store := self._store()) is None:
+            return
+        from dbgrains.migration.start_check import check_at_start
+
+        try:
+            await check_at_start(self._cluster, store)
+            self._is_recorded = True
+        except Exception as error:  # noqa: BLE001 - a diagnostic must not fail the start
+            advice = "the next start or `dbgrains migrate` records them"
+            log.warning("schemas were not recorded", cluster=self._cluster.name, error=summary_of(error), help=advice)
+
+    def right_for(self, message: object) -> Right:
+        return Right(Action.LOOK if isinstance(message, DescribeSchemas) else Action.OPERATE, type(message).__name__)
+
+    async def respond(self, request: DescribeSchemas | EditStates) -> SchemaReport | StatesEdited:
+        if isinstance(request, DescribeSchemas):
+            return await self._describe(request)
+        cluster = self._cluster
+        if not cluster.config.operator_drain:
+            raise ClusterStateError(
+                f"member {cluster.member_id} takes no commands: ClusterConfig.operator_drain is off"
+            )
+        results = await asyncio.gather(*map(self._edit, request.edits))
+        if count := sum(result.is_changed for result in results):
+            asked_by = request.asked_by[:NAME_LENGTH_MAX]
+            log.info("state migrated for an operator", cluster=cluster.name, writes=count, asked_by=asked_by)
+        return StatesEdited(results)
+
+    async def _edit(self, edit: EditState) -> EditResult:
+        try:
+            return EditResult(await self._cluster.request(edit.identity, edit.kind, edit, EDIT_TIMEOUT_S))
+        except DbgrainsError as error:
+            is_rejected = isinstance(error, GrainError) and not error.type_name.startswith(_OUTAGES)
+            return EditResult(error=str(error), is_transient=not is_rejected)
+
+    async def _describe(self, request: DescribeSchemas) -> SchemaReport:
+        if (store := self._store()) is None:
+            return SchemaReport()
+        from dbgrains.migration.checks.program_check import ProgramCheck
+        from dbgrains.migration.schemas.record import SchemaRecord
+        from dbgrains.migration.start_check import edits_to_report, reminders_of
+
+        record = await SchemaRecord.read(store)
+        record.add_settings(request.settings)
+        check = ProgramCheck(self._cluster, record)
+        edits = await edits_to_report(check, reminders_of(self._cluster))
+        return SchemaReport(
+            [(*subject, schema.digest) for subject, schema in check.schemas.items()],
+            [(edit.name, edit.change.consequence, edit.remedy) for edit in edits],
+        )
+
+    def _store(self) -> SchemaStore | None:
+        with suppress(ConfigError):  # the cluster has no state store
+            return schema_store_of(declared_state_store(self._cluster))
+        return None

@@ -1,0 +1,88 @@
+"""Successive releases of one application on one database."""
+
+from __future__ import annotations
+
+import types
+from contextlib import asynccontextmanager
+from uuid import uuid4
+
+from structlog.testing import capture_logs
+
+from dbgrains import Cluster, Grain, RemoteConfig
+from dbgrains.cli.backup.databases import reading
+from dbgrains.cli.commands.export_commands import backend_for
+from dbgrains.cli.migrate.migration import Accepted, check_data, migrate_data
+from dbgrains.cli.observer import Address
+from dbgrains.migration.checks.state_check import Goals
+
+ACTIONS, RESULTS = {}, {}
+
+
+def grain_with(kind="account", options=None, **attributes):
+    """A grain class with these states and methods, whose turns `inside` can fill."""
+
+    async def act(self, action: str) -> None:
+        RESULTS[action] = await ACTIONS[action](self)
+
+    options = {"kind": kind, "transactional": True, **(options or {})}
+    body = {"__module__": __name__, "act": act, **attributes}
+    return types.new_class(kind.title(), (Grain,), options, lambda names: names.update(body))
+
+
+async def inside(cluster, cls, identity, action):
+    """Return `action(grain)`, which runs in a turn and may return an awaitable."""
+
+    async def run(grain):
+        result = action(grain)
+        return await result if hasattr(result, "__await__") else result
+
+    ACTIONS[key := uuid4().hex] = run
+    await cluster.grain(cls, identity, timeout=30).act(key)
+    del ACTIONS[key]
+    return RESULTS.pop(key)
+
+
+class Site:
+    def __init__(self, **database):
+        self.name, self.database = f"site-{uuid4().hex[:8]}", database
+        self.options = dict
+        self.warnings = []
+        """The fields of the schema warnings at the last start."""
+        self.questions = []
+
+    def program(self, *kinds):
+        remote = RemoteConfig.bind_to_localhost()
+        return Cluster(self.name, kinds=kinds, remote=remote, **self.database, **self.options())
+
+    def address(self, *kinds):
+        return Address(cluster=self.name, timeout_s=30).of_program(self.program(*kinds))
+
+    @asynccontextmanager
+    async def running(self, *kinds):
+        cluster = self.program(*kinds)
+        with capture_logs() as logs:
+            await cluster.start_member()
+        try:
+            assert not [line for line in logs if line["event"] == "schemas were not recorded"], logs
+            self.warnings = sorted(line["field"] for line in logs if "misread" in line["event"])
+            yield cluster
+        finally:
+            await cluster.shutdown()
+
+    async def warnings_of(self, *kinds):
+        async with self.running(*kinds):
+            return self.warnings
+
+    async def check(self, *kinds, accept=()):
+        address = self.address(*kinds)
+        async with reading(backend_for(address, "")) as backend:
+            return await check_data(backend, address.program, Accepted(accept))
+
+    async def migrate(self, *kinds, accept=(), settings=(), **goals):
+        address, accepted = self.address(*kinds), Accepted(accept, settings)
+        async with reading(backend_for(address, "")) as backend:
+            return await migrate_data(backend, address, accepted, Goals(**goals), self.questions.append)
+
+
+def found(result):
+    return [(one.name, one.cause, one.count) for one in result.findings]

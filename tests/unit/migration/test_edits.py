@@ -1,0 +1,244 @@
+"""Which edits are reported. Random ones are judged by loading real values with the old and the new class."""
+
+import dataclasses
+import enum
+import random
+from collections import defaultdict
+from datetime import date
+from decimal import Decimal
+from typing import Annotated, Literal, NamedTuple
+from uuid import UUID, uuid4
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from dbgrains import Cluster, State, StateList
+from dbgrains.errors import StorageCorruptError
+from dbgrains.interfaces.state_store import StoredValues
+from dbgrains.migration.checks.program_check import ProgramCheck
+from dbgrains.migration.checks.state_check import StateCheck
+from dbgrains.migration.schemas.record import SchemaRecord
+from tests.support.migration import grain_with
+
+REQUIRED, GENERATED = object(), object()
+
+VALUES = {
+    int: [1, 2, -7],
+    float: [0.5, 2.25, -1.5],
+    str: ["a", "12", "open"],
+    bool: [True, False],
+    date: [date(2026, 1, 2), date(2027, 3, 4)],
+    Decimal: [Decimal("1.10"), Decimal("2.35")],
+    int | None: [None, 3, 4],
+    Literal["open", "shut"]: ["open", "shut"],
+    Literal["open", "shut", "late"]: ["late", "shut"],
+    tuple[int, ...]: [(1, 1), (2,)],
+    frozenset[int]: [frozenset({1, 9}), frozenset({2})],
+}
+WIDER = {int: int | None, Literal["open", "shut"]: Literal["open", "shut", "late"]}
+
+
+class Spec(NamedTuple):
+    type: object
+    default: object
+    origin: str
+    """The field's first name, which a rename keeps."""
+
+
+def class_of(fields, is_model):
+    declare = pydantic.Field if is_model else dataclasses.field
+
+    def options(default):
+        return (
+            {} if default is REQUIRED else {"default_factory": uuid4} if default is GENERATED else {"default": default}
+        )
+
+    declared = {name: (one.type, declare(**options(one.default))) for name, one in fields.items()}
+    if is_model:
+        return pydantic.create_model("Data", **declared)
+    return dataclasses.make_dataclass("Data", [(name, *one) for name, one in declared.items()], kw_only=True)
+
+
+def edited(rng, fields, new_name):
+    """Apply one random edit. Also returns whether the manual calls it safe."""
+    name, annotation = rng.choice(sorted(fields)), rng.choice(list(VALUES))
+    one, others, value = fields[name], {k: v for k, v in fields.items() if k != name}, rng.choice(VALUES[annotation])
+    safe = [
+        fields | {new_name: Spec(annotation, value, new_name)},
+        others,
+        dict(reversed(fields.items())),
+        fields | {name: one._replace(type=WIDER.get(one.type, one.type))},
+    ]
+    unsafe = [
+        fields | {new_name: Spec(annotation, REQUIRED, new_name)},
+        fields | {new_name: Spec(UUID, GENERATED, new_name)},
+        others | {new_name: one},
+        fields | {name: one._replace(type=annotation, default=value)},
+        fields | {name: one._replace(default=rng.choice([REQUIRED, *VALUES[one.type]]))},
+    ]
+    return (rng.choice(safe), True) if rng.random() < 0.6 else (rng.choice(unsafe), False)
+
+
+def deploy(record, cls):
+    """Returns the check of a starting member, and the names that it warns of."""
+    check = ProgramCheck(Cluster("edits", kinds=[cls]), record)
+    assert not check.skipped
+    record.add(check.schemas.values())
+    return check, sorted({edit.name for edit in check.edits if not edit.is_rollback})
+
+
+def findings_in(check, cls, payloads):
+    states = StateCheck(check, "account", cls, None)
+    for payload in payloads:
+        states.values("account/a", StoredValues(1, {"data": payload}))
+    return check.report.findings
+
+
+@pytest.mark.parametrize("first_seed", range(0, 240, 60))
+def test_random_edits(first_seed):
+    outcomes = set()
+    for seed in range(first_seed, first_seed + 60):
+        try:
+            outcomes.update(deploy_random_edits(random.Random(seed)))
+        except Exception as error:
+            error.add_note(f"seed {seed}")
+            raise
+
+    assert outcomes >= {"safe", "damaging"}
+
+
+def deploy_random_edits(rng):
+    nest, wrap, unwrap = rng.choice(
+        [
+            (lambda cls: cls, lambda one: one, lambda one: one),
+            (lambda cls: dict[str, list[cls | None]], lambda one: {"k": [None, one]}, lambda one: one["k"][1]),
+        ]
+    )
+    types = rng.choices(list(VALUES), k=6)
+    fields = {f"f{n}": Spec(one, rng.choice([REQUIRED, *VALUES[one]]), f"f{n}") for n, one in enumerate(types)}
+    record, deployed, shown, is_safe = SchemaRecord({}), [], {}, True
+
+    def load(payload):
+        try:
+            value = unwrap(cls.data._codec.decode(payload))
+        except StorageCorruptError:
+            return None
+        return {one.origin: getattr(value, name) for name, one in fields.items()}
+
+    def is_same(before, now):
+        """A date that becomes its own string, or a set its tuple, has the same data."""
+        same = (
+            msgspec.to_builtins(now[k]) == msgspec.to_builtins(v) or now[k] == v for k, v in before.items() if k in now
+        )
+        return now is not None and all(same)
+
+    for release in range(6):
+        data = class_of(fields, is_model=rng.random() < 0.5)
+        cls = grain_with(data=State(nest(data)))
+        check, warnings = deploy(record, cls)
+        findings = findings_in(check, cls, shown)
+        if any(
+            not is_same(before, load(payload)) or load(payload) != load(payload) for payload, before in shown.items()
+        ):
+            assert not is_safe
+            assert warnings
+            assert findings
+            yield "damaging"
+        if not is_safe:
+            return
+        assert (warnings, findings) == ([], [])
+        assert not deployed or deploy(record, deployed[-1])[1] == [], "a rollback"
+        assert deploy(record, cls)[1] == []
+        yield "safe"
+        deployed.append(cls)
+        values = [data(**{name: rng.choice(VALUES[one.type]) for name, one in fields.items()}) for _ in range(3)]
+        shown = {payload: load(payload) for payload in (*shown, *(cls.data._codec.encode(wrap(one)) for one in values))}
+        fields, is_safe = edited(rng, fields, f"new{release}")
+
+
+def data_with(**defaults):
+    return dataclasses.make_dataclass("Data", [(name, type(one), one) for name, one in defaults.items()])
+
+
+def with_factory(factory):
+    return dataclasses.make_dataclass("Data", [("a", int, 0), ("b", dict, dataclasses.field(default_factory=factory))])
+
+
+def limited(**limits):
+    return pydantic.create_model("Data", a=(Annotated[str, pydantic.Field(**limits)] | None, None))
+
+
+def with_own_default(cls):
+    return State(cls, default=cls())
+
+
+def payment(**card):
+    return msgspec.defstruct("Card", list(card.items()), tag=True) | msgspec.defstruct("Cash", [], tag=True)
+
+
+def never():
+    raise AssertionError("a factory was called")
+
+
+@pytest.mark.parametrize(
+    ("releases", "names"),
+    [
+        ([State(int, default=0), State(float, default=0.0)], []),
+        ([State(list[int], default=[]), State(list[int], default_factory=list)], []),
+        ([State(list[int], default_factory=list), State(list[int], default=[1])], [""]),
+        ([State(list[int], default=[]), State(list[int], default_factory=lambda: [1])], [""]),
+        ([State(int), State(int, default=0)], [""]),
+        ([State(str), State(bytes)], [""]),
+        ([State(list[int]), State(set[int])], [""]),
+        ([State(list[int]), StateList(int, maxlen=5)], [""]),
+        ([StateList(int, maxlen=9), StateList(int, maxlen=5)], [""]),
+        ([State(int, upgrade=abs), State(int, version=2)], [""]),
+        ([State(int, upgrade=abs), State(int)], [""]),
+        ([State(int), State(str, upgrade=str)], []),
+        ([with_own_default(data_with(a=1)), with_own_default(data_with(a=1, b=2))], []),
+        ([with_own_default(data_with(a=1)), with_own_default(data_with(a=2))], [""]),
+        ([State(data_with(a=1)), State(data_with(a=2))], []),
+        ([State(data_with(a=0)), State(with_factory(lambda: defaultdict(list)))], []),
+        ([State(data_with(a=0)), State(with_factory(never))], [".b"]),
+        ([State(data_with(a=1)), State(data_with(b="x"))], []),
+        ([State(data_with(a=1)), State(attrs.make_class("Data", {"a": attrs.field(), "b": attrs.field()}))], [".b"]),
+        ([State(limited(max_length=5)), State(limited(max_length=10))], []),
+        ([State(limited(max_length=5)), State(limited(pattern="@"))], [".a"]),
+        ([State(enum.Enum("E", "a b")), State(enum.Enum("E", "a renamed c"))], []),
+        ([State(enum.Enum("E", "a b")), State(enum.Enum("E", "a new b"))], [""]),
+        ([State(NamedTuple("P", [("x", int), ("y", int)])), State(NamedTuple("P", [("y", int), ("x", int)]))], [""]),
+        ([State(payment(a=int)), State(payment(a=int, b=int))], [".b"]),
+    ],
+)
+def test_warnings(releases, names):
+    record = SchemaRecord({})
+
+    *_, (_, warnings) = (deploy(record, grain_with(data=state)) for state in releases)
+
+    assert warnings == [f"account.data{name}" for name in names]
+
+
+def test_secret_default_has_no_digest():
+    def schemas(secret):
+        login = pydantic.create_model(
+            "Login", token=(pydantic.SecretStr, secret), pin=(str, pydantic.Field(secret, repr=False))
+        )
+        return deploy(SchemaRecord({}), grain_with(data=State(login, default_factory=login)))[0].schemas
+
+    assert schemas("one") == schemas("another")
+
+
+class Thread(pydantic.BaseModel):
+    body: str = ""
+    replies: list["Thread"] = []
+
+
+def test_rename_in_nested_data_that_is_older_than_the_record():
+    cls = grain_with(data=State(Thread))
+    payload = msgspec.msgpack.encode({"body": "a", "replies": [{"text": "b", "replies": []}]})
+
+    [finding] = findings_in(deploy(SchemaRecord({}), cls)[0], cls, [payload])
+
+    assert (finding.name, finding.cause) == ("account.data.text", "renamed")
