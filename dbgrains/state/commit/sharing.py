@@ -15,8 +15,11 @@ from itertools import islice
 from typing import Final, Protocol
 
 import msgspec
+from google.protobuf.message import Message
 
+from dbgrains.core.grains.protobuf import is_repeated
 from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.protobuf import submessages
 from dbgrains.serialization.pydantic_api import config_of, is_model
 from dbgrains.state.commit.value_in_memory import is_mutable
 
@@ -65,6 +68,9 @@ def _parts(level: list[object]) -> dict[int, object]:
             del parts[key]
         seen |= parts
         level = gc.get_referents(*parts.values())
+        for cls in classes:
+            if issubclass(cls, Message):
+                level += [inner for one in parts.values() if type(one) is cls for inner in submessages(one)]
     return seen
 
 
@@ -80,9 +86,16 @@ def is_referenced_elsewhere(holder: Holder) -> bool:
     references within the value from each part's reference count.
     """
     parts, inner_counts = _count_inner_references(holder.value)
+    if any(map(_has_hidden_parts, parts)):
+        return True
     parts.append([])  # shows how many references this function itself adds, which depends on the Python version
     *counts, own = map(sys.getrefcount, parts)
     return any(count - own > inner for count, inner in zip(counts, inner_counts, strict=True))
+
+
+def _has_hidden_parts(part: object) -> bool:
+    """True for a Protobuf message with mutable fields. No reference count shows whether the application holds one."""
+    return isinstance(part, Message) and any(one.message_type or is_repeated(one) for one in part.DESCRIPTOR.fields)
 
 
 def _count_inner_references(value: object) -> tuple[list[object], list[int]]:
@@ -130,4 +143,4 @@ def _frozen_fields(cls: type) -> tuple[str, ...] | None:
 
 @lru_cache(maxsize=1024)
 def _has_parts(cls: type) -> bool:
-    return issubclass(cls, _COLLECTIONS) or any(hasattr(cls, marker) for marker in _RECORD_MARKERS)
+    return issubclass(cls, (*_COLLECTIONS, Message)) or any(hasattr(cls, marker) for marker in _RECORD_MARKERS)
