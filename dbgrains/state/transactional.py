@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from functools import partial, wraps
 from typing import Final, TypeAlias
 
@@ -33,7 +33,9 @@ _INTERLEAVED: Final = frozenset({"readonly", "reentrant"})
 _RETRIES: Final = re.compile("retry|retries|backoff|tenacity|stamina", re.IGNORECASE)
 
 
-def apply_transactional(cls: type[GrainBase], option: bool | None, bases: tuple[type, ...]) -> None:
+def apply_transactional(
+    cls: type[GrainBase], option: bool | None, bases: tuple[type, ...], exempt: Container[str] = ()
+) -> None:
     """Wrap the methods of `cls` if `option` or a base class asks for it. `bases` are dbgrains' own classes."""
     if option is not None:
         check_flag(f"{cls.__qualname__}: transactional", option)
@@ -54,7 +56,7 @@ def apply_transactional(cls: type[GrainBase], option: bool | None, bases: tuple[
         method = vars(owner)[name]
         if owner in bases:
             continue
-        if _needs_transaction(method):
+        if name not in exempt and _needs_transaction(method):
             _warn_of_retries(cls, name, method)
             method = _in_transaction(method if owner is cls else _forwarding(cls, name, method))
         # An unwrapped method is set too, if the wrapper of another base class would hide it.
@@ -68,8 +70,12 @@ def apply_transactional(cls: type[GrainBase], option: bool | None, bases: tuple[
 def _needs_transaction(method: object) -> bool:
     if not inspect.isfunction(method) or hasattr(method, SKIPS_DUPLICATES):
         return False
-    is_async = inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(inspect.unwrap(method))
-    return is_async and _INTERLEAVED.isdisjoint(getattr(method, "__dbgrains__", ()))
+    return is_async(method) and _INTERLEAVED.isdisjoint(getattr(method, "__dbgrains__", ()))
+
+
+def is_async(method: Callable[..., object]) -> bool:
+    """True for an `async def`, also below a decorator whose wrapper is a plain `def`."""
+    return inspect.iscoroutinefunction(method) or inspect.iscoroutinefunction(inspect.unwrap(method))
 
 
 def _warn_of_retries(cls: type, name: str, method: object) -> None:

@@ -18,7 +18,7 @@ import asyncio
 
 from counter_grain_grain import CounterGrainActor, CounterGrainBase, get_counter_grain
 from counter_grain_messages_pb2 import CounterValue
-from dbgrains import Cluster, SingleNodeIdentityLookup
+from dbgrains import Cluster, SingleNodeIdentityLookup, State
 
 class CounterGrain(CounterGrainBase):
     async def on_started(self):
@@ -30,8 +30,18 @@ class CounterGrain(CounterGrainBase):
     async def get_current_value(self):
         return CounterValue(value=self.value)
 
+class StoredCounter(CounterGrainBase, transactional=True):
+    count = State(CounterValue, default=CounterValue())
+
+    async def increment(self):
+        self.count.value.value += 1
+        self.context.deactivate()
+
+    async def get_current_value(self):
+        return self.count.value
+
 async def main():
-    for factory in (CounterGrain, lambda context, identity: CounterGrain(context)):
+    for factory in (CounterGrain, StoredCounter, lambda context, identity: CounterGrain(context)):
         kinds = [CounterGrainActor.kind(factory)]
         async with Cluster(name="clicks", lookup=SingleNodeIdentityLookup(), kinds=kinds) as cluster:
             counter = get_counter_grain(cluster, "c")
@@ -55,4 +65,4 @@ def test_generated_grains_still_run(version: str, tmp_path: Path):
         capture_output=True, text=True, check=False,
     )  # fmt: skip
 
-    assert (done.returncode, done.stdout.count("counted to 1\n")) == (0, 2), done.stderr
+    assert (done.returncode, done.stdout.count("counted to 1\n")) == (0, 3), done.stderr

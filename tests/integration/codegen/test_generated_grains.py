@@ -16,7 +16,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.timestamp_pb2 import Timestamp
 from google.protobuf.wrappers_pb2 import Int32Value, StringValue
 
-from dbgrains import Cluster, ConfigError, GrainError, Outcome, RequestTimeoutError, SerializationError
+from dbgrains import Cluster, ConfigError, GrainError, Outcome, RequestTimeoutError, SerializationError, State
 from dbgrains.api import generated
 from dbgrains.codegen.command import Job, write
 from dbgrains.model.contract import differences
@@ -422,3 +422,47 @@ async def test_a_generated_grain_has_timers_and_equals_its_client(protos: Simple
         await protos.counter.get_counter_grain(cluster, "7").get_current_value()
 
         assert await is_equal
+
+
+async def test_transactional_rpc_commits_once_or_rolls_back(protos: SimpleNamespace):
+    class Gate(protos.market.HTTPGateBase, transactional=True):
+        total = State(Int32Value, default=Int32Value())
+
+        async def get_http_status(self, request):
+            self.context.deactivate()
+            self.total.value.value += request.value
+            if request.value < 0:
+                raise GrainError("negative")
+            return self.total.value
+
+    async with Cluster("shop", kinds=[Gate]) as cluster:
+
+        def add(value, key=None):
+            gate = protos.market.HTTPGateClient(cluster, "a", idempotency_key=key)
+            return gate.get_http_status(Int32Value(value=value))
+
+        await add(2, "first")
+        await add(2, "first")
+        with pytest.raises(GrainError, match="negative"):
+            await add(-1)
+
+        assert (await add(3)).value == 5
+
+
+def test_transactional_class_exempts_interleaved_and_deferred_methods(grains: SimpleNamespace):
+    async def reenter(self, respond, on_error):
+        respond(Timestamp())
+
+    class Stall(grains.Stall, transactional=True):
+        closes_at_reenter = reenter
+
+    assert Stall.offer is not grains.Stall.offer
+    assert (Stall.import_, Stall.offers) == (grains.Stall.import_, grains.Stall.offers)
+    assert Stall.closes_at_reenter is reenter
+
+
+def test_transactional_class_rejects_plain_def(protos: SimpleNamespace):
+    with pytest.raises(ConfigError, match=r"Counter\.increment.*must be `async def`"):
+
+        class Counter(protos.counter.CounterGrainBase, transactional=True):
+            def increment(self): ...
