@@ -36,6 +36,9 @@ if TYPE_CHECKING:
 
 S = TypeVar("S", bound=msgspec.Struct)
 
+_NO_ROLLBACK: Final = "The method has run. If it is transactional, its transaction has committed"
+"""Ends the error for an invalid result, which a caller could mistake for a rollback."""
+
 TRANSACTION_TYPE: Final = "__dbgrains_transaction__"
 """Attribute of a `@transaction` method: the class of its block."""
 
@@ -310,7 +313,7 @@ class GrainMethod:
         try:
             return self.result.unpack(reply.payload)
         except MessageError as error:
-            error.outcome = Outcome.RAN
+            _mark_as_invalid_result(error)
             raise
 
     def call_of(self, other: CallMessage) -> CallMessage:
@@ -396,7 +399,8 @@ class GrainMethod:
                 return self.accepted
             raise InvalidValue(
                 SerializationError(
-                    f"{self.full_name} returned {type(value).__qualname__}, but is annotated to return None",
+                    f"{self.full_name} returned {type(value).__qualname__}, but is annotated to return None. "
+                    f"{_NO_ROLLBACK}",
                     outcome=Outcome.RAN,
                 )
             )
@@ -405,7 +409,7 @@ class GrainMethod:
         try:
             return self._bytes_reply(result.pack(value))
         except MessageError as error:
-            error.outcome = Outcome.RAN
+            _mark_as_invalid_result(error)
             raise InvalidValue(error) from error
 
     # --- the wire -----------------------------------------------------------------------------------------
@@ -459,6 +463,11 @@ class GrainMethod:
     def _pack_shared_reply(self, reply: SharedReply) -> bytes:
         assert self.result is not None
         return self.result.pack(reply.value)
+
+
+def _mark_as_invalid_result(error: MessageError) -> None:
+    error.outcome = Outcome.RAN
+    error.args = (f"{error}. {_NO_ROLLBACK}",)
 
 
 def _no_payload(message: SharedCall) -> bytes:

@@ -152,7 +152,10 @@ class FunctionStep:
                 return await pending
         except TimeoutError:
             if limit.expired():
-                raise TimeoutError(f"{self._what} was cancelled after its timeout of {self._timeout_s:g} s") from None
+                raise TimeoutError(
+                    f"{self._what} was cancelled after its timeout of {self._timeout_s:g} s. "
+                    "To allow more time, use workflow.options(timeout=...).step(...)"
+                ) from None
             raise
 
     async def _bound(self, method: MethodType, dependencies: _Dependencies) -> StepFunction:

@@ -272,7 +272,7 @@ async def test_step_times_out_while_awaiting_run(cluster):
 
     run = await start(cluster, lambda _: workflow.options(attempts=1, timeout=0.01).step("wait", await_child))
 
-    with pytest.raises(GrainError, match="step 'wait' was cancelled after its timeout"):
+    with pytest.raises(GrainError, match=r"step 'wait' was cancelled after its timeout.*options\(timeout="):
         await run.result()
     await cluster.reminders.pass_time(DAY)
     assert await child.result() == 1
