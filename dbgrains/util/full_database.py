@@ -21,7 +21,9 @@ def is_database_full(error: BaseException) -> bool:
 
     The type matters too, because an application's error or a grain's identity may quote the message.
     """
-    raised, text = (error.raised, error.text) if isinstance(error, ActorFailedError) else (type(error), text_of(error))
+    raised, text = (
+        (error.raised, text_of(error.text)) if isinstance(error, ActorFailedError) else (type(error), text_of(error))
+    )
     # `jobs/attempts` reports a failure of its own write as a plain RequestError.
     return raised in (StorageUnavailableError, RequestError) and MEMORY_IS_FULL in text
 
