@@ -150,6 +150,10 @@ class Mailbox:
             queue.extend(left)
         return taken
 
+    def _move_back(self, chosen: Callable[[Queued], bool]) -> None:
+        """Move the items that match `chosen` behind the others. Both groups keep their order."""
+        self._queue = deque(sorted(self._queue, key=chosen))
+
     def __iter__(self) -> Iterator[Queued]:
         return iter(self._queue)
 
@@ -221,10 +225,9 @@ class WaitingMailbox(BoundedMailbox):
         return taken
 
     def _move_back(self, chosen: Callable[[Queued], bool]) -> None:
-        """Move the items that match `chosen` behind the others. Both groups keep their order.
+        """The other items also pass the `chosen` ones from the wait queue, with a capacity of their own.
 
-        The others also pass them from the wait queue, with a capacity of their own. So the mailbox can hold up to twice
-        its capacity.
+        So the mailbox can hold up to twice its capacity.
         """
         queue, line = self._queue, self._line
         if line:
@@ -232,7 +235,7 @@ class WaitingMailbox(BoundedMailbox):
             for _ in range(min(free, line.move_back(chosen))):
                 if (waiting := line.next()) is not None:
                     queue.append(waiting)
-        self._queue = deque(sorted(queue, key=chosen))
+        super()._move_back(chosen)
 
     def _fill(self, line: WaitingLine[Queued]) -> None:
         queue = self._queue
