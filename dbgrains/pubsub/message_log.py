@@ -48,7 +48,7 @@ class StoredBatch:
     """Unix timestamp in ms at which the topic accepted them. It never decreases from one batch to the next."""
 
     data: Any
-    """The encoded messages as bytes. A process without connections encodes nothing, and passes an opaque object."""
+    """The encoded messages as bytes. A `MemorySubscriberStore` in a process without connections gets an object."""
 
     keys: Sequence[PublishKey] = ()
     """The idempotency keys, if the messages are not encoded. Otherwise the keys are part of `data`."""

@@ -34,11 +34,11 @@ class Produced(asyncio.Future[int]):
     """Context of the caller, because the producer publishes from its own task."""
     message: object
     payload: Payload | None
-    """None in a process without connections."""
+    """None if messages never leave this process."""
 
     @property
     def size_bytes(self) -> int:
-        """Size of the message in a batch; 0 in a process without connections."""
+        """Size of the message in a batch; 0 if it is not encoded."""
         if self.payload is None:
             return 0
         size = len(self.payload[1]) + MESSAGE_OVERHEAD_BYTES

@@ -284,7 +284,7 @@ class Publisher:
         return copied(message)
 
     def encoded(self, message: object) -> Payload | None:
-        """Encode a message, or return None in a process without connections. Raises MessageError."""
+        """Encode a message, or return None if messages never leave this process. Raises MessageError."""
         if type(message) is _Encoded:
             if message.error is not None:
                 raise message.error

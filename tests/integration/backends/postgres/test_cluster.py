@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import uuid
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 
@@ -29,6 +30,7 @@ from dbgrains import (
     transaction,
     workflow,
 )
+from dbgrains.config import TopicsConfig
 from dbgrains.lookups.process_lock import LockOwner, ProcessLock
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis, free_port
@@ -353,3 +355,30 @@ def test_unused_lock_directory_warns(tmp_path, caplog):
     member(redis="redis://localhost", lookup=PartitionIdentityLookup(), config=config)
 
     assert "process_lock_folder has no effect" in caplog.text
+
+
+@dataclass
+class Closed:
+    ticket: int
+
+
+async def test_single_node_persists_topics_without_connections(postgres):
+    def desk():
+        topics = Topics(keep={"events": 3600, "dead-letters": 3600}, config=TopicsConfig(deliveries_max=1))
+        lookup = SingleNodeIdentityLookup()
+        return Cluster("desk", postgres=postgres, lookup=lookup, extensions=[topics], messages=[Closed])
+
+    async def reject(context):
+        raise ValueError(context.message)
+
+    async def first_of(cluster, topic):
+        return (await anext(aiter(cluster.messages(topic, start="first")))).value
+
+    async with desk() as cluster:
+        await cluster.subscribe("events", reject, guarantee="at_least_once")
+        await cluster.publisher().publish("events", Closed(7))
+        await first_of(cluster, "dead-letters")
+
+    async with desk() as cluster:
+        assert cluster.remote is None
+        assert await first_of(cluster, "events") == (await first_of(cluster, "dead-letters")).message == Closed(7)
