@@ -8,7 +8,6 @@ method and outcome. `opentelemetry.observe` also records each call in OpenTeleme
 
 from __future__ import annotations
 
-import asyncio
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable
@@ -16,9 +15,9 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
-from dbgrains.core.activation.turns.job_attempt import JobSuspended
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.management.member.call_meter import Measured
+from dbgrains.management.member.call_outcome import CallOutcome, outcome_of
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
@@ -28,6 +27,13 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.method import GrainMethod
 
 Outcome: TypeAlias = Literal["ok", "error", "cancelled"]
+
+_LABELS: Final[dict[CallOutcome, Outcome]] = {
+    CallOutcome.OK: "ok",
+    CallOutcome.REJECTED: "error",  # applications' alerts rely on this label
+    CallOutcome.FAILED: "error",
+    CallOutcome.CANCELLED: "cancelled",
+}
 
 Listener: TypeAlias = Callable[[str, float, str], None]
 """Called after each call with the method (`cart/add`), the duration in seconds, and the error type or ""."""
@@ -104,18 +110,12 @@ class CallMetrics:
         ]
 
     def _ended(self, outcomes: _Outcomes, name: str, duration_s: float, error: BaseException | None) -> None:
-        if isinstance(error, GeneratorExit | JobSuspended):  # a closed stream, or a suspended job
-            error = None
-        outcome: Outcome
-        if error is None:
-            outcome = "ok"
-        elif isinstance(error, asyncio.CancelledError):
-            outcome = "cancelled"
-        else:
-            outcome = "error"
-        outcomes[outcome].add(duration_s)
+        outcome = outcome_of(error)
+        if outcome is CallOutcome.REDIRECTED:
+            return
+        outcomes[_LABELS[outcome]].add(duration_s)
         if self.listeners:
-            error_type = "" if error is None else self._counted_type(error)
+            error_type = "" if error is None or outcome is CallOutcome.OK else self._counted_type(error)
             for listener in self.listeners:
                 listener(name, duration_s, error_type)
 

@@ -26,7 +26,8 @@ every 15 seconds. They are lower bounds if a reminder queue has more than 256 fa
 """
 
 EXPORTERS = """
-The `outcome` of a call is `ok`, `error` or `cancelled`. This query returns the calls per second of each method:
+The `outcome` of a call is `ok`, `error` or `cancelled`. A `GrainError` with its own code or `keep_class` is an `error`
+here and in traces, although the dashboard counts it separately. This query returns the calls per second of each method:
 
 ```promql
 sum by (kind, method) (rate(dbgrains_call_duration_seconds_count[1m]))

@@ -17,13 +17,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.core.activation.methods.interceptor import begin_around, end_around
 from dbgrains.core.activation.methods.producer import GrainProducer
-from dbgrains.core.activation.turns.job_attempt import JobSuspended
 from dbgrains.core.grains.internal_kinds import internal_kind_names
 from dbgrains.core.grains.kind import ClusterKind
-from dbgrains.core.grains.method import InvalidValue
-from dbgrains.errors import FencedError, GrainError, Outcome
+from dbgrains.management.member.call_outcome import CallOutcome, outcome_of
 from dbgrains.management.member.messages import METHODS_MAX, ROWS_MAX, GrainRow, MethodRow
-from dbgrains.serialization.exceptions.kept_class import class_record_of
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -152,24 +149,15 @@ class CallMeter:
     def _record_call(
         self, kind: str, identity: str, method: str, duration_s: float, error: BaseException | None
     ) -> None:
-        second = self._second
-        if second is None or second.measured_s or _is_redirect(error):
+        second, outcome = self._second, outcome_of(error)
+        if second is None or second.measured_s or outcome is CallOutcome.REDIRECTED:
             return
-        if isinstance(error, asyncio.CancelledError | GeneratorExit | JobSuspended):
-            error = None
-        was_rejected = isinstance(error, GrainError) and (error.code != GrainError.code or bool(class_record_of(error)))
-        has_failed = error is not None and not was_rejected
+        has_failed, was_rejected = outcome is CallOutcome.FAILED, outcome is CallOutcome.REJECTED
         second.calls.append(MeasuredCall(kind, identity, method, duration_s, has_failed, was_rejected))
         if len(second.calls) >= CALLS_MAX:
             # Keep it above 0 even if the clock has not advanced: 0 means that the sample is not full.
             second.measured_s = max(self._system.stopwatch() - second.began_at, 1e-6)
             self._remove_method_timers()
-
-
-def _is_redirect(error: BaseException | None) -> bool:
-    """True if an internal grain that is stopping leaves the call to its next activation."""
-    cause = error.error if isinstance(error, InvalidValue) else None
-    return isinstance(cause, FencedError) and cause.outcome is Outcome.NOT_STARTED
 
 
 class Measured:

@@ -10,7 +10,8 @@ from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from prometheus_client.parser import text_string_to_metric_families
 
-from dbgrains import Cluster, Grain, GrainError
+from dbgrains import Cluster, FencedError, Grain, GrainError, Outcome
+from dbgrains.core.grains.method import InvalidValue
 from dbgrains.telemetry import call_metrics
 from dbgrains.telemetry.call_metrics import CallMetrics
 from dbgrains.telemetry.opentelemetry import observe
@@ -102,3 +103,26 @@ async def test_clusters_count_separately():
         await other.grain(Till, "1").pay(1)
 
     assert measured.read() == []
+
+
+@pytest.mark.parametrize(
+    ("error", "outcomes"),
+    [
+        (GrainError(code="sold_out"), ["error"]),
+        (asyncio.CancelledError(), ["cancelled"]),
+        (InvalidValue(FencedError("stopping", outcome=Outcome.NOT_STARTED)), ["ok"]),
+    ],
+    ids=["rejected", "cancelled", "redirected and retried"],
+)
+async def test_outcome_label(error, outcomes):
+    errors, metrics = [error], CallMetrics()
+
+    class Stall(Grain):
+        async def buy(self) -> None:
+            if errors:
+                raise errors.pop()
+
+    async with Cluster("shop", kinds=[Stall], extensions=[metrics]) as cluster:
+        await asyncio.gather(cluster.grain(Stall, "1").buy(), return_exceptions=True)
+
+    assert [labels["outcome"] for labels, _ in metrics.read()] == outcomes
