@@ -32,7 +32,9 @@ class StateScan:
     def __init__(self, check: ProgramCheck, goals: Goals | None = None, sender: EditSender | None = None) -> None:
         self._check, self._sender = check, sender
         self._erases = goals is not None and goals.erases
-        self._classes = {name: kind.class_with_states for name, kind in application_kinds(check.program).items()}
+        self._classes: dict[str, type | None] = {
+            name: kind.class_with_states for name, kind in application_kinds(check.program).items()
+        }
         self._checks = {
             kind: StateCheck(check, kind, cls, None if cls is None else goals) for kind, cls in self._classes.items()
         }

@@ -49,7 +49,8 @@ def application_kinds(program: CoreCluster) -> dict[str, ClusterKind]:
 
 def _subjects_of(program: CoreCluster) -> Iterator[tuple[Subject, Callable[[Subject], Schema]]]:
     for name, kind in application_kinds(program).items():
-        if (cls := kind.class_with_states) is not None:
+        cls: type | None = kind.class_with_states
+        if cls is not None:
             for state in declarations_of(cls):
                 yield Subject("state", name, state.name), partial(_of_state, cls, state)
         if kind.contract is not None:

@@ -43,7 +43,8 @@ def changes_between(old: Type, new: Type, path: str = "") -> list[Change]:
     for member in old.members:
         alike = [one for one in new.members if one.name == member.name] or new.members
         tagged = [one for one in alike if _tags(one) & _tags(member)] or alike
-        found += min((list(_changes(member, one, path)) for one in tagged), key=len)
+        fewest = min((list(_changes(member, one, path)) for one in tagged), key=len)
+        found += fewest
     return found
 
 

@@ -55,6 +55,7 @@ class Run:
         self.is_over = False
 
     async def start(self, *arguments, output=asyncio.subprocess.DEVNULL):
+        sys.stderr.write(f"{time.strftime('%X')} dbgrains {' '.join(arguments)}\n")
         environment = os.environ | {"DATABASE": self.url, "DBGRAINS_PROGRAM": PROGRAM}
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "dbgrains", *arguments, env=environment, stdout=output, stderr=output
