@@ -15,17 +15,18 @@ import sys
 import time
 from collections import Counter
 from contextlib import AsyncExitStack, suppress
-from pathlib import Path
-from tempfile import TemporaryDirectory
 
 import msgspec
 import structlog
 
 from dbgrains import Cluster, DbgrainsError, Grain, RemoteConfig, State
-from dbgrains.cli.backup.file_format import FORMAT, ExportedGrain, ExportWriter, Head, read_export
+from dbgrains.cli.backup.databases import reading
+from dbgrains.cli.backup.scan import scan_grains
+from dbgrains.interfaces.state_store import Write
 from dbgrains.state.encoding.versioned import split_version
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_server import EmbeddedRedis
+from tests.support.backup import postgres_place, redis_place
 from tests.support.waiting import until
 
 PROGRAM = "tests.multiprocess.cli.migration_under_load:program"
@@ -49,8 +50,8 @@ def program(url=None, **options):
 
 
 class Run:
-    def __init__(self, url, folder, grains, stack):
-        self.url, self.folder, self.grains, self.stack = url, folder, grains, stack
+    def __init__(self, url, grains, stack):
+        self.url, self.grains, self.stack = url, grains, stack
         self.deposits, self.latencies, self.figures = Counter(), [], {}
         self.is_over = False
 
@@ -70,12 +71,25 @@ class Run:
         assert process.returncode == 0, (arguments, output, errors)
         return json.loads(output), time.monotonic() - began
 
+    def backend(self):
+        return (redis_place if self.url.startswith("redis") else postgres_place)("bank", self.url)
+
     async def store_dollars(self):
-        with ExportWriter(self.folder / "before", Head(FORMAT, "bank")) as writer:
-            for number in range(self.grains):
-                writer.write(ExportedGrain("account", str(number), 1, {"balance": msgspec.msgpack.encode(number)}))
-            writer.finish()
-        await self.command("import", str(self.folder / "before"))
+        """Store the accounts as an import does, which is faster than calling them."""
+        await (backend := self.backend()).open(is_new=True)
+        for first in range(0, self.grains, 250):
+            dollars = {f"account/{n}": msgspec.msgpack.encode(n) for n in range(first, min(first + 250, self.grains))}
+            tokens = await backend.claim(list(dollars))
+            await asyncio.gather(
+                *(backend.write(one, tokens[one], 0, Write({"balance": dollars[one]})) for one in dollars)
+            )
+            await backend.release(tokens)
+        await backend.close()
+
+    async def stored_balances(self):
+        async with reading(self.backend()) as backend:
+            grains = (one async for batch in scan_grains(backend, "account", lambda _: ()) for one in batch)
+            return {int(one.identity.identity): split_version(one.stored.values["balance"]) async for one in grains}
 
     async def deposit_forever(self, client, rng):
         while not self.is_over:
@@ -119,8 +133,7 @@ class Run:
                 await until(lambda: self.deposits, timeout=90)
                 await self.migrate_through_kills(members)
                 self.is_over = True
-        await self.command("export", "--kind", "account", "--out", str(self.folder / "after"))
-        stored = {int(one.identity): split_version(one.values["balance"]) for one in read_export(self.folder / "after")}
+        stored = await self.stored_balances()
         expected = {n: (2, msgspec.msgpack.encode(100 * n + self.deposits[n])) for n in range(self.grains)}
         p99_s = sorted(self.latencies)[len(self.latencies) * 99 // 100]
         wrong = sum(stored.get(number) != balance for number, balance in expected.items())
@@ -139,7 +152,7 @@ async def migrate_under_load(store, grains, seed):
             url = (await stack.enter_async_context(EmbeddedRedis(skip_quarantine=True))).url
         else:
             url = stack.enter_context(PostgresServer()).dsn
-        return await Run(url, Path(stack.enter_context(TemporaryDirectory())), grains, stack).run(seed)
+        return await Run(url, grains, stack).run(seed)
 
 
 if __name__ == "__main__":
