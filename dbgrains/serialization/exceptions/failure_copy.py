@@ -60,7 +60,8 @@ def text_of_copy(cls: type[BaseException], failure: Failure) -> str | None:
 def has_recorded_class(error: Exception, record: bytes) -> bool:
     """False if `decode_failure` had to use a base class for `error`."""
     failure = _FAILURE.decode(record)
-    return name_of(type(error)) == failure.classes[0] or _is_from_script(type(error), failure.classes[0], failure)
+    cls, name = type(error), failure.classes[0]
+    return name_of(cls) == name or _is_from_script(cls, name, failure) or _may_have_moved(cls, name, failure)
 
 
 def copy_with_text(cls: type[E], failure: Failure) -> E:
@@ -79,10 +80,21 @@ def kept_class_named(name: str, failure: Failure) -> type[GrainError] | None:
     """The loaded class with `keep_class=True` for one of `failure.classes`. Of several, the newest."""
     if failure.kept is None:
         return None
-    loaded = [cls for cls in subclasses_of(GrainError) if cls._keeps_class and _Printable not in cls.__mro__]
+    loaded = _kept_classes()
     found = [cls for cls in loaded if name_of(cls) == name]
     found = found or [cls for cls in loaded if _is_from_script(cls, name, failure)]
     return found[-1] if found else None
+
+
+def _kept_classes() -> list[type[GrainError]]:
+    return [cls for cls in subclasses_of(GrainError) if cls._keeps_class and _Printable not in cls.__mro__]
+
+
+def _may_have_moved(cls: type, name: str, failure: Failure) -> bool:
+    """True if `cls` has the name and the code of the recorded kept class `name`, in any module."""
+    if failure.kept is None or not issubclass(cls, GrainError) or not name.endswith(f".{cls.__qualname__}"):
+        return False
+    return bool(cls.code == failure.attributes.get("code", cls.code))  # a custom `__init__` may record no code
 
 
 def _is_from_script(cls: type, name: str, failure: Failure) -> bool:
@@ -134,7 +146,7 @@ class _Copier:
 
     def rebuild(self, failure: Failure, base: type[E]) -> E:
         for name in failure.classes:
-            cls = kept_class_named(name, failure) or self._class_named(name)
+            cls = kept_class_named(name, failure) or self._class_named(name) or self._moved_class(name, failure)
             # A class in C may need other arguments, and a metaclass may reject the subclass.
             with suppress(TypeError if failure.details is None else Exception):
                 if cls is not None and issubclass(cls, base):
@@ -146,6 +158,15 @@ class _Copier:
         module, _, attribute = name.rpartition(".")
         cls = getattr_static(sys.modules.get(module), attribute, None)
         return cls if isinstance(cls, type) and name_of(cls) == name else self._all_classes.get(name)
+
+    def _moved_class(self, name: str, failure: Failure) -> type | None:
+        """The only class that can be the missing one. Handlers of the recorded bases must still catch it."""
+        found = {name_of(cls): cls for cls in _kept_classes() if _may_have_moved(cls, name, failure)}
+        if len(found) != 1:
+            return None
+        (moved,) = found.values()
+        bases = filter(None, map(self._class_named, failure.classes))
+        return moved if all(issubclass(moved, base) for base in bases) else None
 
     @cached_property
     def _all_classes(self) -> dict[str, type]:

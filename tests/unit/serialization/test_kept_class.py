@@ -8,6 +8,7 @@ from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from uuid import UUID
 
+import msgspec
 import pydantic
 import pytest
 
@@ -165,3 +166,27 @@ def test_damaged_record_gives_the_plain_error():
 def test_keep_class_must_be_a_bool():
     with pytest.raises(ConfigError, match="expected True or False"):
         type("WrongError", (GrainError,), {}, keep_class="yes")
+
+
+@pytest.mark.parametrize(
+    ("name", "classes", "is_found"),
+    [
+        ("Moved", [(BankError, "low"), (BankError, "other")], True),
+        ("Recoded", [(BankError, "other")], False),
+        ("Ambiguous", [(BankError, "low"), (BankError, "low")], False),
+        ("Unrelated", [(GrainError, "low")], False),
+    ],
+)
+def test_a_replay_finds_a_moved_class_by_name_and_code(name, classes, is_found):
+    loaded = [
+        type(name, (base,), {"__module__": f"errors{number}", "code": code}, keep_class=True)
+        for number, (base, code) in enumerate(classes)
+    ]
+    failure = recorder.flat_record(BankError("only 5 left", code="low"))
+    failure.classes.insert(0, f"wallets.{name}")
+    record = msgspec.msgpack.encode(failure)
+
+    copy = failure_copy.decode_failure(record)
+
+    assert type(copy) is (loaded[0] if is_found else BankError)
+    assert failure_copy.has_recorded_class(copy, record) == is_found
