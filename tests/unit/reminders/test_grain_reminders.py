@@ -322,6 +322,25 @@ async def test_missing_method_keeps_reminder(caplog: pytest.LogCaptureFixture):
     assert [method for _, method, _ in CALLS] == ["expire"]
 
 
+async def test_job_whose_arguments_do_not_decode_is_logged_at_its_first_attempt(caplog):
+    store = MemoryReminderStore()
+
+    class Before(Grain, kind="mailer"):
+        async def send(self, recipient: str) -> None: ...
+
+    class After(Grain, kind="mailer"):
+        async def send(self, recipient: int) -> None: ...
+
+    async with Cluster("test", kinds=[Before], extensions=[Reminders(store)]) as cluster:
+        await cluster.outbox.call_later(600, cluster.grain(Before, "7").send, "a secret")
+    async with Cluster("test", kinds=[After], extensions=[Reminders(store)]) as cluster:
+        await cluster.pass_time(600)
+
+        assert caplog.text.count("job arguments cannot be decoded") == 1
+    assert "recipient" in caplog.text
+    assert "a secret" not in caplog.text
+
+
 async def test_due_time_parameter_is_optional(reminders: Reminders):
     await booking(reminders).remind("r", after_s=1, options={"method": "self.without_due"})
 
