@@ -113,12 +113,13 @@ class Ceiling:
         self._active_when_full: int | None = None
         self._peak_demand = 0
         self.has_grown = False
-        """True once the kind has grown on a full member. Its grains may then also be evicted for other kinds."""
+        """True if the kind has grown since the member became full. Its grains may then be evicted for other kinds."""
 
     def update(self, size: KindSize, reserve_used: float) -> int:
         """Record a check, and return the number of grains to evict. That is 0 unless the kind has grown while full."""
         if reserve_used < 0:
             self._active_when_full = None
+            self.has_grown &= reserve_used > -1  # usage wavers around the threshold, so that alone ends nothing
             return 0
         if self._active_when_full is None:
             self._active_when_full, self._peak_demand = size.active, size.demand

@@ -104,3 +104,12 @@ def test_activation_slots(checks):
     for active, has_rejected, expected in checks:
         sizes = {kind: KindSize(count) for kind, count in active.items()}
         assert slots.update(sizes, sum(active.values()), 10_000, has_rejected=has_rejected) == expected
+
+
+def test_kind_counts_as_growing_only_until_the_member_has_room_again():
+    ceiling, growing = Ceiling(), []
+    for active, reserve_used in [(2000, 0.1), (2100, 0.1), (2100, -0.1), (2100, -2), (2100, 0.1)]:
+        ceiling.update(KindSize(active), reserve_used)
+        growing.append(ceiling.has_grown)
+
+    assert growing == [False, True, True, False, False]
