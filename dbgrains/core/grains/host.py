@@ -21,6 +21,7 @@ class HostCluster(Protocol):
     """The part of a `CoreCluster` that grains and their references use."""
 
     config: ClusterConfig
+    _open_transactions: int
 
     @property
     def remote(self) -> Remote | None: ...

@@ -22,9 +22,11 @@ from dbgrains.config import REQUEST_TIMEOUT_S_MAX
 from dbgrains.config.durations import in_seconds
 from dbgrains.config.timeouts import check_timeout
 from dbgrains.core.activation.delivery import Activate
+from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION
 from dbgrains.core.grains.idempotency_key import with_key
 from dbgrains.core.grains.identity import Identity, identity_text
-from dbgrains.core.grains.method import CallMessage
+from dbgrains.core.grains.method import CallMessage, GrainMethod
+from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.core.grains.streams import StreamChannel
 from dbgrains.core.messaging.call import ClusterCall
 from dbgrains.core.messaging.digest import digest_of
@@ -122,7 +124,7 @@ class MessagingClient(Requests):
     """The caller's side of a cluster. `Cluster` extends it, and connects it to each new incarnation."""
 
     # Every call reads these, and slots keep that fast on a wide class: see `ActorSystem.__slots__`.
-    __slots__ = ("_dispatcher", "_hosted", "_inline_left", "_request_timeout_s", "_routes")
+    __slots__ = ("_dispatcher", "_hosted", "_inline_left", "_open_transactions", "_request_timeout_s", "_routes")
 
     def __init__(self, request_timeout_s: float) -> None:
         self._request_timeout_s = request_timeout_s
@@ -133,6 +135,8 @@ class MessagingClient(Requests):
         """The dispatcher's routes: grains with calls that a new call must not overtake."""
         self._inline_left = INLINE_BUDGET
         """Inline calls until one yields to the event loop, so that a loop of calls cannot starve other tasks."""
+        self._open_transactions = 0
+        """The open blocks of this member's grains. Without any, a call need not look for one around it."""
 
     async def _send_request(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
@@ -143,6 +147,7 @@ class MessagingClient(Requests):
         a retry, the call takes the general path: a `ClusterCall`, which is routed, queued and retried. Both paths are
         in one function because this is the hottest code of the package.
         """
+        block = OPEN_TRANSACTION.get() if self._open_transactions else None
         try:
             if timeout is not None and not (type(timeout) is float and 0.0 < timeout <= REQUEST_TIMEOUT_S_MAX):
                 timeout = check_timeout(timeout)
@@ -180,7 +185,11 @@ class MessagingClient(Requests):
         except DbgrainsError as error:
             if isinstance(message, CallMessage):
                 message.method.name_in(error, identity)
+            block = None  # a failed call is the usual reason for a rollback, and no mistake
             raise
+        finally:
+            if block is not None and isinstance(message, CallMessage) and _may_write(message.method):
+                block._record_call(message.method.full_name)
 
     def _cell_here(self, kind: str, identity: str) -> GrainCell | None:
         """The local activation, if the fast path may use it. Activates the grain if that can be done inline."""
@@ -271,6 +280,10 @@ class MessagingClient(Requests):
 
     def _not_running(self, what: str) -> ClusterNotRunningError:
         raise NotImplementedError
+
+
+def _may_write(method: GrainMethod) -> bool:
+    return not (method.is_stream or (method.repeatable and method.mode is not TurnMode.EXCLUSIVE))
 
 
 def _headers_for(system: ActorSystem, message: object, headers: Headers | None, key: str | None) -> Headers | None:

@@ -15,11 +15,10 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Sender
 from dbgrains.core.activation.turns.call_chain import begin_call, end_reading, grace_deadline
 from dbgrains.core.activation.turns.effects import Operation
-from dbgrains.core.activation.turns.open_transaction import transaction_of
+from dbgrains.core.activation.turns.open_transaction import record_direct_call
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.core.grains.identity import Identity, identity_text
-from dbgrains.core.grains.method import CallMessage, GrainMethod
-from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reference import GrainCalls
 from dbgrains.core.grains.streams import StreamChannel, StreamNext, StreamOpened
 from dbgrains.core.messaging.call import ClusterCall
@@ -94,8 +93,8 @@ class GrainRequests(Requests, GrainCalls):
         """
         if isinstance(message, CallMessage) and message.method.oneway:
             response = await self._send_oneway(identity, kind, message, timeout, headers)
-            if self._cell.hosted.checks.running:
-                self._record_in_transaction(message.method)
+            if response is None:  # it is buffered
+                record_direct_call(message.method.full_name)
             return message.method.accepted if response is None else response
         cell = self._cell
         if cell.fence is not None:
@@ -116,15 +115,7 @@ class GrainRequests(Requests, GrainCalls):
             response = await self._cluster._send_request(identity, kind, message, call.timeout, call.headers)
             if type(response) is StreamOpened:
                 call.stream = response  # the turn counts as awaiting this call until it closes the stream
-            elif cell.hosted.checks.running and isinstance(message, CallMessage):
-                self._record_in_transaction(message.method)
             return response
-
-    def _record_in_transaction(self, method: GrainMethod) -> None:
-        """Record a successful call that may have changed its receiver, for the warning after a rollback."""
-        only_reads = method.repeatable and method.mode is not TurnMode.EXCLUSIVE
-        if not only_reads and (block := transaction_of(self._cell)) is not None:
-            block._record_call(method.full_name)
 
     async def _send_oneway(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None

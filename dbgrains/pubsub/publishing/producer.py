@@ -28,7 +28,7 @@ from dbgrains.config.topics import BatchAction
 from dbgrains.config.topics import PublishingErrorHandler as PublishingErrorHandler
 from dbgrains.config.topics import PubSubBatch as PubSubBatch
 from dbgrains.core.activation.turns.effects import Operation, record_effect
-from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, transaction_of
+from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.errors import (
     ConfigError,
@@ -191,8 +191,8 @@ class BatchingProducer:
         self._queue.put(produced)
         if (cell := self._publisher.grain_context) is not None:
             record_effect(responsible_turns(cell))
-            if cell.hosted.checks.running and (block := transaction_of(cell)) is not None:
-                block._record_call("produce")
+        if (block := OPEN_TRANSACTION.get()) is not None:  # `record_direct_call`, inlined
+            block._record_call("produce")
         if self._sender is None or self._sender.done():
             name = f"dbgrains producer {self.topic}"
             context = self._context.copy()

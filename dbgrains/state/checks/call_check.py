@@ -17,7 +17,8 @@ from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.reminders.calls import is_acknowledged, is_queue_call
 from dbgrains.state.checks import mistakes
-from dbgrains.state.checks.call_record import CALL_RECORD, CallRecord
+from dbgrains.state.checks.call_record import CALL_RECORD, ENTRIES_MAX, CallRecord
+from dbgrains.state.checks.loaded_form import differences_after_load
 from dbgrains.state.checks.mutation_watch import Entry
 from dbgrains.state.commit.sharing import parts_near, shares_objects, shares_parts
 from dbgrains.state.commit.value_in_memory import NO_OBJECT, ValueInMemory, is_mutable
@@ -67,8 +68,6 @@ class CallCheck:
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
         record = self._record
         self._context.hosted.checks.running -= 1
-        if record.call_before_rollback:
-            self._report(mistakes.CALL_BEFORE_ROLLBACK, call=record.call_before_rollback)
         if record.has_written:
             self._check_receipt()
         is_stream = self._method is not None and self._method.is_stream
@@ -81,6 +80,7 @@ class CallCheck:
             if isinstance(error, Exception):
                 record.reads.discard_entries()
             self._check_values()
+            self._check_loaded_form()
             maps, lists = record.reads.mutated()
             self._report_states(mistakes.MAP_ENTRY, maps)
             self._report_states(mistakes.LIST_ITEM, lists)
@@ -128,6 +128,14 @@ class CallCheck:
         self._report_states(mistakes.UNSAVED_VALUE, unsaved)
         self._report_states(mistakes.CACHED_OBJECT, cached)
 
+    def _check_loaded_form(self) -> None:
+        """Report state that works while it is in memory, but would load as something else."""
+        record, context = self._record, self._context
+        values = [(value.codec, value.current) for value in self._snapshots if value.draft is None]
+        entries = record.written + [(codec, entry) for codec, _, entry in record.reads.entries()[:ENTRIES_MAX]]
+        for state, mistake, found in differences_after_load(values, entries, context):
+            mistakes.report(mistake, context, type(self._grain), self._attribute, state, state=state, found=found)
+
     def _is_used_concurrently(self, value: ValueInMemory[object]) -> bool:
         """True if another call may have made the change: one that is still running, or one that is known to do so."""
         own = method_turn(self._context)
@@ -167,8 +175,7 @@ class CallCheck:
 
 def report_if_left_open(session: StateSession) -> asyncio.TimerHandle:
     """Report the transaction of the running background task, unless it ends soon and cancels the returned timer."""
-    task, context = asyncio.current_task(), session.context
-    attribute = getattr(task and task.get_coro(), "__name__", "task")
+    context, attribute = session.context, mistakes.task_function_name()
     mistake, cls = mistakes.BACKGROUND_TRANSACTION, type(grain_in(context))
     return context.system.loop.call_later(BACKGROUND_TRANSACTION_S, mistakes.report, mistake, context, cls, attribute)
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextvars import ContextVar
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.cluster.internals import internals
@@ -10,6 +12,10 @@ from dbgrains.state.checks.mutation_watch import MutationWatch
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.state.encoding.versioned import VersionedCodec
+
+ENTRIES_MAX: Final = 10
+"""How many written entries or items of one call, and how many read entries, are compared with their loaded form."""
 
 
 class CallRecord:
@@ -20,12 +26,16 @@ class CallRecord:
         self.has_written = False
         self.validations = 0
         """How often `save_later` has encoded a value."""
-        self.call_before_rollback = ""
-        """A call or publish that a transaction made before it was rolled back."""
+        self.written: list[tuple[VersionedCodec, object]] = []
+        """The first map entries and list items that the call has stored."""
+
+    def add_written(self, codec: VersionedCodec, values: Iterable[object]) -> None:
+        self.written += [(codec, value) for value in islice(values, ENTRIES_MAX - len(self.written))]
 
     def close(self) -> None:
         self.context = None
         self.reads.clear()
+        self.written.clear()
 
 
 CALL_RECORD: Final = ContextVar[CallRecord | None]("dbgrains_call_record", default=None)

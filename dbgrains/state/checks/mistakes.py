@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.grains.class_errors import source_of
 from dbgrains.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.turns.turn import Turn
 
 LOGGER: Final = "dbgrains.checks"
 
@@ -57,6 +60,22 @@ CALL_BEFORE_ROLLBACK: Final = Mistake(
     "use `self.outbox.call` or `self.outbox.publish`, which commit with the state. If the called method only reads, "
     "mark it @readonly",
 )
+JOB_AT_EACH_ACTIVATION: Final = Mistake(
+    "on_started stores a job without a key, so each activation may add another",
+    "use `self.reminders.set(..., every=...)` for recurring work, or `self.outbox.options(key=...)` for one job",
+)
+SUBCLASS: Final = Mistake(
+    "state holds a subclass, which will load as the annotated class",
+    "annotate the exact class or a union of tagged classes, or store the difference in a field",
+)
+UNSTORED_ATTRIBUTE: Final = Mistake(
+    "state has an attribute that is not a field, so its value is not stored",
+    "declare it as an annotated field. For a cache, use `functools.cached_property`",
+)
+SHARED_OBJECT: Final = Mistake(
+    "state holds one mutable object in two places, which will load as two objects",
+    "store a copy, or store the object once and refer to it by a key or an index",
+)
 SAVE_LATER_IN_LOOP: Final = Mistake(
     "a method called save_later hundreds of times, and each call validates the whole value",
     "call `save_later` once, after the loop",
@@ -71,17 +90,38 @@ BACKGROUND_TRANSACTION: Final = Mistake(
 )
 
 
-def report(mistake: Mistake, context: GrainCell, cls: type, attribute: str, **fields: str) -> None:
-    """Log a mistake of the method `attribute`, once per member."""
-    key, reported = (f"{cls.__name__}.{attribute}", mistake.event), context.hosted.checks.reported
+def report(mistake: Mistake, context: GrainCell, cls: type, attribute: str, owner: str = "", /, **fields: str) -> None:
+    """Log a mistake of the method `attribute`, once per member.
+
+    A mistake that stays in a state field would show in every method. Its `owner` is that field, which names the logger.
+    """
+    key, reported = (owner or f"{cls.__name__}.{attribute}", mistake.event), context.hosted.checks.reported
     if key not in reported:
         reported.add(key)
-        log_mistake(mistake, cls, attribute, **fields, kind=context.kind, identity=context.identity)
+        log_mistake(mistake, cls, attribute, owner, **fields, kind=context.kind, identity=context.identity)
 
 
-def log_mistake(mistake: Mistake, cls: type, attribute: str, **fields: str) -> None:
+def report_in_turn(mistake: Mistake, context: GrainCell, turn: Turn | None, **fields: str) -> None:
+    """Log a mistake of the running method, hook or background task, even if its call is not being checked."""
+    if (grain := grain_in(context)) is None:
+        return
+    if turn is None or turn.is_over:
+        attribute = task_function_name()
+    else:
+        contract = context.hosted.kind.contract
+        attributes = {} if contract is None else {one.name: one.attribute for one in contract.methods.values()}
+        attribute = attributes.get(turn.method, turn.method if hasattr(type(grain), turn.method) else "on_receive")
+    report(mistake, context, type(grain), attribute, **fields)
+
+
+def task_function_name() -> str:
+    task = asyncio.current_task()
+    return getattr(task and task.get_coro(), "__name__", "task")
+
+
+def log_mistake(mistake: Mistake, cls: type, attribute: str, owner: str = "", /, **fields: str) -> None:
     method = f"{cls.__name__}.{attribute}"
-    logger = f"{LOGGER}.{method}"
+    logger = f"{LOGGER}.{owner or method}"
     get_logger(logger).warning(
         mistake.event,
         method=method,

@@ -29,6 +29,7 @@ from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 from dbgrains.reminders.calls import is_acknowledged, mark_acknowledged
 from dbgrains.renamed import moved_to_sibling
 from dbgrains.state.checks.call_record import record_of
+from dbgrains.state.checks.mistakes import CALL_BEFORE_ROLLBACK, report_in_turn
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.sql_transaction import SqlTransaction
 from dbgrains.state.commit.value_in_memory import ValueInMemory
@@ -37,6 +38,7 @@ from dbgrains.state.receipts.receipt import Receipt
 from dbgrains.state.session import session_of
 
 if TYPE_CHECKING:
+    from dbgrains.core.grains.host import HostCluster
     from dbgrains.state.commit.draft import Draft
 
 T = TypeVar("T")
@@ -72,7 +74,7 @@ class Block:
 
     # Set on entry:
     _direct_call: str
-    """The block's first call or publish, which a rollback cannot undo. Empty unless its method is being checked."""
+    """The block's first call or publish, which a rollback cannot undo. Empty if it has made none."""
     _changes: Changes
     _receipt: Receipt | None
     """None unless the block wraps a method whose call may be a duplicate."""
@@ -96,6 +98,7 @@ class Block:
                 f"{self.keyword}(self). Its class needs a State, StateMap or StateList attribute"
             )
         self._session = session
+        self._cluster: HostCluster = session.context._system.cluster
         self._state = BlockState.CLOSED
         self._outer: Self | None = None
         """The block in which this one is nested."""
@@ -145,6 +148,8 @@ class Block:
         return ValueError(f"Cannot save {self._session.what}: more than {CHANGES_MAX:,} changes in one {self.noun}")
 
     def _record_call(self, name: str) -> None:
+        if (turn := CURRENT_TURN.get()) is not None and turn.cell is not self._session.context:
+            return  # another grain has inherited the context variable
         for block in self._open_blocks():
             block._direct_call = block._direct_call or name
 
@@ -300,7 +305,8 @@ class Block:
         self.acknowledges = self._must_write = False
         self._direct_call = ""
         self._state = BlockState.OPEN
-        # `__aexit__` undoes these three registrations, whatever the outcome.
+        # `__aexit__` undoes these registrations, whatever the outcome.
+        self._cluster._open_transactions += 1
         session.add_open(self._changes)  # a rollback after another call's failure must preserve these saves
         self._reset_token = OPEN_TRANSACTION.set(self)
         self._turn = CURRENT_TURN.get()
@@ -340,6 +346,7 @@ class Block:
 
     def _unregister(self) -> None:
         """Release what the block has held since its entry."""
+        self._cluster._open_transactions -= 1
         self._session.remove_open(self._changes)
         if self._turn is not None and self._has_shield:
             self._turn.cancel_shields -= 1
@@ -405,7 +412,8 @@ class Block:
             receipt.failed(error)
         if (record := record_of(self._session.context)) is not None:
             record.reads.discard_entries()
-            record.call_before_rollback = record.call_before_rollback or self._direct_call
+        if self._direct_call:
+            report_in_turn(CALL_BEFORE_ROLLBACK, self._session.context, self._turn, call=self._direct_call)
         # A reminder or job can be acknowledged only once. If an earlier block of the same call has done that, this one
         # was rejected like a duplicate. One block around the whole method avoids that.
         if self._outer is None and is_acknowledged(self._turn) and isinstance(error, ReminderOutdatedError):

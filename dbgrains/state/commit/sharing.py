@@ -124,7 +124,7 @@ def is_frozen(value: object) -> bool:
     cls: type = type(value)
     if isinstance(value, tuple | frozenset):
         fields: Iterable[object] = value
-    elif (names := _frozen_fields(cls)) is not None:
+    elif (names := frozen_fields(cls)) is not None:
         fields = [getattr(value, name, None) for name in names]
     else:
         return False
@@ -132,7 +132,7 @@ def is_frozen(value: object) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _frozen_fields(cls: type) -> tuple[str, ...] | None:
+def frozen_fields(cls: type) -> tuple[str, ...] | None:
     """The field names of a frozen dataclass, struct or pydantic model. None for any other class."""
     names = tuple(field_names(cls) or ())
     if is_model(cls):

@@ -523,6 +523,10 @@ class ValueInMemory(Generic[T]):
         return snapshot
 
     @property
+    def codec(self) -> VersionedCodec:
+        return self._spec.codec
+
+    @property
     def stored_size(self) -> int:
         return len(self._stored or b"")
 

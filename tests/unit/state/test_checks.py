@@ -382,3 +382,58 @@ async def test_a_deliberate_use_is_silenced_by_its_logger(caplog):
         await cluster.grain(Wallet, "ada").run(body(mutate_item))
 
     assert [record.name for record in caplog.records] == ["dbgrains.checks.Wallet.run"]
+
+
+@pytest.mark.parametrize(
+    ("action", "is_mistake"),
+    [
+        (lambda cluster: cluster.grain(Wallet, "bob").run(body(save)), True),
+        (lambda cluster: cluster.grain(Wallet, "bob").notify(), True),
+        (lambda cluster: cluster.publisher().publish("news", "a"), True),
+        (lambda cluster: cluster.grain(Wallet, "bob").read(), False),
+        (lambda cluster: cluster.grain(Wallet, "bob").run(body(fail)), False),
+    ],
+)
+@pytest.mark.parametrize("is_global", [False, True])
+async def test_a_late_rollback_is_reported_once(cluster, reported, action, is_mistake, is_global):
+    wallet = cluster.grain(Wallet, "ada")
+    for _ in range(25):
+        await wallet.run(body(commit))
+
+    for _ in range(2):
+        await wallet.run(body(then_roll_back(lambda self: action(cluster if is_global else self.context.cluster))))
+
+    assert reported() == [("Wallet.run", mistakes.CALL_BEFORE_ROLLBACK.event)] * is_mistake
+
+
+async def test_a_rollback_in_a_hook_or_handler_names_it(reported):
+    class Listener(Grain):
+        count = State(int, default=0)
+
+        async def on_started(self) -> None:
+            await then_roll_back(lambda self: bob(self).notify())(self)
+
+        async def on_receive(self, message: str) -> None:
+            await self.on_started()
+
+    async with Cluster("bank", kinds=[Wallet, Listener]) as cluster:
+        await cluster.subscribe("news", cluster.grain(Listener, "a"))
+        await cluster.publisher().publish("news", "a", wait_for="delivered")
+
+    assert [method for method, _ in reported()] == ["Listener.on_started", "Listener.on_receive"]
+
+
+@pytest.mark.parametrize("key", [None, "monthly"])
+async def test_a_job_of_on_started_needs_a_key(reported, key):
+    class Plan(Grain):
+        async def on_started(self) -> None:
+            await self.outbox.options(key=key).call_later(60, self.bill)
+
+        async def bill(self) -> None:
+            await self.outbox.call_later(60, self.bill)
+
+    async with Cluster("bank", kinds=[Plan]) as cluster:
+        for identity in ("ada", "eve"):
+            await cluster.grain(Plan, identity).bill()
+
+    assert reported() == ([] if key else [("Plan.on_started", mistakes.JOB_AT_EACH_ACTIVATION.event)])

@@ -57,3 +57,9 @@ def transaction_of(context: object) -> OpenTransaction | None:
     """The block of this activation that the running code is in, if any."""
     block = OPEN_TRANSACTION.get()
     return block if block is not None and block.belongs_to(context) else None
+
+
+def record_direct_call(name: str) -> None:
+    """Record a call or publish in the running code's block, if any, because a rollback cannot undo it."""
+    if (block := OPEN_TRANSACTION.get()) is not None:
+        block._record_call(name)

@@ -1,0 +1,193 @@
+"""Finds state that would load as something else, although its fields round-trip.
+
+Stored bytes lack an object's subclass, its attributes that are not fields, and its identity. An `_Outline` lists those
+for one value, and is usually empty. Otherwise the value is decoded and the two outlines are compared, because a
+validator or `__post_init__` may restore all three.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from inspect import getattr_static
+from itertools import islice
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from dbgrains.serialization import pydantic_api as api
+from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.models import Model
+from dbgrains.serialization.nodes import Container, Entries, Items, Node, Untyped
+from dbgrains.serialization.records import Record
+from dbgrains.state.checks import mistakes
+from dbgrains.state.commit.sharing import frozen_fields
+from dbgrains.state.commit.value_in_memory import is_mutable
+
+if TYPE_CHECKING:
+    from dbgrains.state.encoding.versioned import VersionedCodec
+
+OBJECTS_MAX: Final = 300
+"""The objects of one value that are examined, the outermost first."""
+
+ITEMS_MAX: Final = 50
+"""The items of one collection that are examined: the first and the last ones, which are usually the newest."""
+
+COMPARISONS_MAX: Final = 2_000
+"""For all attributes of one value together. An attribute may lead to all of an application's data."""
+
+DECODED_BYTES_MAX: Final = 256_000
+
+_MISSING: Final = object()
+
+Stored: TypeAlias = tuple["VersionedCodec", object]
+
+
+class Difference(NamedTuple):
+    state: str
+    mistake: mistakes.Mistake
+    found: str
+    """Names of classes and attributes. Values and dict keys may be secret."""
+
+
+class _Position(NamedTuple):
+    path: tuple[int, ...]
+    label: str
+    """The nearest field, such as "Board.players"."""
+
+
+def differences_after_load(values: Iterable[Stored], entries: Iterable[Stored], caller: object) -> list[Difference]:
+    """Check a grain's values, and some of its map entries and list items."""
+    found: list[Difference] = []
+    owners: dict[int, str] = {}
+    for codec, value in values:
+        if is_mutable(value):
+            with suppress(Exception):  # the application's code may raise anything, and a check must not fail its call
+                outline = _Outline(codec, value)
+                for key in outline.mutable:
+                    if (owner := owners.setdefault(key, codec.state)) != codec.state:
+                        found.append(Difference(codec.state, mistakes.SHARED_OBJECT, f"{owner} and {codec.state}"))
+                found += outline.differences(caller)
+    for codec, entry in entries:
+        with suppress(Exception):  # as above
+            # The next call already reads a copy of an entry, so no code can come to rely on an object that it shares.
+            differences = _Outline(codec, entry).differences(caller)
+            found += [one for one in differences if one.mistake is not mistakes.SHARED_OBJECT]
+    return found
+
+
+class _Outline:
+    """What one value has in memory that its bytes lack."""
+
+    def __init__(self, codec: VersionedCodec, value: object) -> None:
+        self._codec, self._value = codec, value
+        self.objects: dict[_Position, object] = {}
+        self.mutable: dict[int, _Position] = {}
+        """The first position of each mutable object, by its id."""
+        self._shared: list[tuple[_Position, _Position]] = []
+        self._subclasses: list[_Position] = []
+        self._attributes: list[tuple[_Position, str, object]] = []
+        todo = [(_Position((), codec.state), codec.node, value)]
+        for position, declared, part in todo:  # grows during the loop
+            node = declared.resolved(part)
+            if isinstance(node, Untyped) and type(part) in (dict, list):
+                node = node.mode.node(type(part))
+            if isinstance(node, Container | Record | Model):
+                self._add(position, node, part)
+                todo += islice(_mutable_parts(position, node, part), OBJECTS_MAX - len(todo))
+
+    def _add(self, position: _Position, node: Node, part: object) -> None:
+        cls: Any = type(part)
+        self.objects[position] = part
+        can_change = cls.__hash__ in (None, object.__hash__) and frozen_fields(cls) is None
+        if can_change and (first := self.mutable.setdefault(id(part), position)) is not position:
+            self._shared.append((first, position))
+        if node.cls in cls.__mro__[1:] and not (api.is_model(cls) and api.generic_origin(cls) is node.cls):
+            self._subclasses.append(position)
+        elif not isinstance(node, Container):
+            self._attributes += [(position, *one) for one in _other_attributes(part).items()]
+
+    def differences(self, caller: object) -> Iterator[Difference]:
+        if not (self._subclasses or self._shared or self._attributes):
+            return
+        codec = self._codec
+        if (snapshot := codec.snapshot(self._value)) is None or len(snapshot) > DECODED_BYTES_MAX:
+            return
+        loaded = _Outline(codec, codec.decode(snapshot, caller)).objects
+        for position in self._subclasses:
+            if position in loaded and (cls := type(self.objects[position])) is not type(loaded[position]):
+                yield Difference(codec.state, mistakes.SUBCLASS, f"{cls.__name__} in {position.label}")
+        for first, second in self._shared:
+            if first in loaded and second in loaded and loaded[first] is not loaded[second]:
+                yield Difference(codec.state, mistakes.SHARED_OBJECT, f"{first.label} and {second.label}")
+        pairs = (
+            (f"{type(loaded[position]).__name__}.{name}", value, getattr(loaded[position], name, _MISSING))
+            for position, name, value in self._attributes
+            if position in loaded
+        )
+        if attribute := _first_unequal(pairs):
+            yield Difference(codec.state, mistakes.UNSTORED_ATTRIBUTE, attribute)
+
+
+def _mutable_parts(position: _Position, node: Node, value: object) -> Iterator[tuple[_Position, Node, object]]:
+    """The direct parts of `value`, except for scalars, and for the items of a set, which have no position."""
+    parts: Iterable[tuple[str, Node, object]] = ()
+    if isinstance(node, Record | Model):
+        parts = ((node.cls.__name__ + step, inner, part) for step, inner, part in node.parts(value))
+    elif isinstance(node, Entries) and isinstance(value, dict):
+        parts = ((position.label, node.item, item) for item in _both_ends(value.values()))
+    elif isinstance(node, Items) and isinstance(value, list | tuple | deque):
+        parts = ((position.label, inner, item) for _, inner, item in node.parts(_both_ends(value)))
+    for index, (label, inner, part) in enumerate(parts):
+        if is_mutable(part):
+            yield _Position((*position.path, index), label), inner, part
+
+
+def _both_ends(items: Any) -> list[object]:
+    if len(items) <= ITEMS_MAX:
+        return list(items)
+    return [*islice(items, ITEMS_MAX // 2), *islice(reversed(items), ITEMS_MAX // 2)]
+
+
+def _other_attributes(value: object) -> dict[str, object]:
+    """The attributes that are not fields. Those of a descriptor, such as a cached property, are its own concern."""
+    cls = type(value)
+    attributes = getattr(value, "__dict__", {}) | ((getattr(value, api.PRIVATE) if api.is_model(cls) else None) or {})
+    names = attributes.keys() - (field_names(cls) or ())
+    return {
+        name: attributes[name]
+        for name in sorted(names)
+        if not name.startswith("__") and not hasattr(getattr_static(cls, name, None), "__get__")
+    }
+
+
+def _first_unequal(pairs: Iterable[tuple[str, Any, Any]]) -> str | None:
+    """The name of the first pair whose values differ. Objects without fields, such as locks, are compared by class.
+
+    `==` has no time limit, and is false for two locks.
+    """
+    todo, seen = list(islice(pairs, COMPARISONS_MAX)), set[tuple[int, int]]()
+    for name, one, other in todo:  # grows during the loop
+        if one is not other and (id(one), id(other)) not in seen:
+            seen.add((id(one), id(other)))
+            if not _is_shallowly_equal(one, other):
+                return name
+            todo += [(name, *pair) for pair in islice(_paired_parts(one, other), COMPARISONS_MAX - len(todo))]
+    return None
+
+
+def _is_shallowly_equal(one: Any, other: Any) -> bool:
+    if isinstance(one, float) and isinstance(other, int | float):  # a running total rounds unlike a recomputed one
+        return math.isclose(one, other, abs_tol=1e-9) or (math.isnan(one) and math.isnan(other))
+    if not (is_mutable(one) or is_mutable(other)):
+        return bool(one == other)
+    is_collection = isinstance(one, dict | list | tuple | deque | set | frozenset)
+    return type(one) is type(other) and (not is_collection or len(one) == len(other))
+
+
+def _paired_parts(one: Any, other: Any) -> Iterable[tuple[object, object]]:
+    if isinstance(one, dict):
+        return ((item, other.get(key, _MISSING)) for key, item in one.items())
+    if isinstance(one, list | tuple | deque):
+        return zip(one, other, strict=True)
+    return ((getattr(one, name, None), getattr(other, name, None)) for name in field_names(type(one)) or ())
