@@ -20,6 +20,7 @@ from dbgrains.migration.schemas import defaults
 from dbgrains.migration.schemas.schema import ANY, ITEM, Default, Field, Type
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization import records
+from dbgrains.serialization.aliases import fields_read_by_name
 from dbgrains.serialization.annotated import AnnotatedNode
 from dbgrains.serialization.models import Model
 from dbgrains.serialization.nodes import Entries, Items, Node, Union, Untyped, Wrapper
@@ -121,11 +122,11 @@ class _Describer:
 
     def _field(self, owner: Node, field: records.Field, path: str) -> Field:
         keys = [field.keys[0]]
-        if owner.in_model:
+        if owner.in_model and field.info is not None:
+            alias = field.info.validation_alias
+            keys += [alias] if isinstance(alias, str) else api.alias_choices(field.info)
+        if field.name in fields_read_by_name(owner):
             keys.append(field.name)
-            if field.info is not None:
-                alias = field.info.validation_alias
-                keys += [alias] if isinstance(alias, str) else api.alias_choices(field.info)
         is_alias_path = len(field.keys) > 1
         return Field(
             field.name,
