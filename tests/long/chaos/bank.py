@@ -1,7 +1,8 @@
 """A bank, written as the manual recommends: keyed deposits, transfers through the outbox, sagas and a ledger.
 
 Each request moves an amount that no other request has, so an entry's amount identifies its request. The sagas are the
-sales of `make workflows`. `bank_audit` has the checks, and `bank_deployment` runs the bank on processes.
+sales of `make workflows`. `bank_audit` has the checks, and `bank_deployment` runs the bank on processes. The
+rehearsal also runs it on the previous release.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ from datetime import timedelta
 from functools import partial
 from random import Random
 
-from dbgrains import Cluster, Grain, GrainError, RequestError, State, StateMap, Topics, readonly, transaction
+from pydantic import BaseModel
+
+from dbgrains import Cluster, Grain, GrainError, RequestError, State, StateMap, Topics, readonly
 from tests.long.chaos.bank_audit import Audit, Entry
 from tests.long.chaos.judge import Call
 from tests.long.chaos.member import now
@@ -23,47 +26,55 @@ from tests.multiprocess.workflows import workflow_orders
 from tests.multiprocess.workflows.workflow_orders import Sale, Sales, decision_of
 
 ACCOUNTS = 10
+PAGE_SIZE = 3
 RETENTION = timedelta(days=1)
 TIMEOUT_S = 10.0
 PLAY_MONEY = 10**9
 """More than any real request moves."""
 
 
-class Book(Grain):
-    length = State(int, default=0)
-    entries = StateMap(int, Entry)
+class Summary(BaseModel):
+    entry_count: int = 0
+
+
+class Book(Grain, transactional=True):
+    """Mutates a model and a map entry. If a commit omits either mutation, the audit finds entries missing."""
+
+    summary = State(Summary, default_factory=Summary)
+    pages = StateMap(int, list[Entry])
 
     @readonly
     async def read(self) -> list[Entry]:
-        return [entry async for _, entry in self.entries.items()]
+        return [entry async for _, page in self.pages.items() for entry in page]
 
     async def _append(self, entry: Entry) -> None:
-        self.length.value += 1
-        await self.entries.put(self.length.value, entry)
+        number, line = divmod(self.summary.value.entry_count, PAGE_SIZE)
+        self.summary.value.entry_count += 1
+        if line == 0:
+            await self.pages.put(number, [entry])
+        else:
+            page = await self.pages.get(number)
+            page.append(entry)
 
 
 class Ledger(Book):
     """One per account. A subscriber commits one message at a time, so a single one would lag on a busy machine."""
 
-    @transaction
     async def on_receive(self, entry: Entry) -> None:
         await self._append(entry)
 
 
 class Account(Book, workflow_orders.Account):
-    @transaction
     async def add(self, cents: int) -> None:
         entry = Entry(self.context.identity, cents)
         self.balance.value += cents
         await self._append(entry)
         await self.outbox.publish(f"entries/{entry.account}", entry)
 
-    @transaction
     async def deposit(self, cents: int) -> int:
         await self.add(cents)
         return self.balance.value
 
-    @transaction
     async def transfer(self, to: Account, cents: int, *, is_allowed: bool) -> None:
         await self.add(-cents)
         await self.outbox.call(to.add, cents)

@@ -44,7 +44,6 @@ from dbgrains import (
     Started,
     State,
     StateLostError,
-    transaction,
 )
 from dbgrains.actor.fence import Fence
 from dbgrains.backends.redis.identity import RedisIdentityStorage
@@ -214,8 +213,7 @@ class Counter(Grain):
         if self.context.fence.is_open:  # as near to the effect as can be
             os.write(self._trace, line)
         try:
-            async with transaction(self):
-                self.count.value += 1
+            await self.count.save(self.count.value + 1)
         except StateLostError:
             os.write(self._losses, f"{now():.6f} {about}\n".encode())
             raise

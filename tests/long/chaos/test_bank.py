@@ -58,6 +58,11 @@ async def publish_without_a_key(*arguments, publish=StoredPublisher.publish, **o
 
 
 ABLATIONS = {
+    "storing mutated map entries": (
+        "state.commit.tracked_objects.TrackedEntries.prepare_commit",
+        lambda _: None,
+        {"key not applied once", "transfer not applied once"},
+    ),
     "stored keys": (
         "state.receipts.keyed_call.KeyReceipt.find",
         do_nothing,

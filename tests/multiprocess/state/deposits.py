@@ -24,7 +24,6 @@ from dbgrains import (
     State,
     readonly,
     run,
-    transaction,
 )
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.postgres_server import PostgresServer
@@ -36,10 +35,9 @@ CONCURRENCY = 64
 TIMEOUT_S = 120.0
 
 
-class Account(Grain):
+class Account(Grain, transactional=True):
     balance = State(int, default=0)
 
-    @transaction
     async def deposit(self, amount: int) -> int:
         self.balance.value += amount
         return self.balance.value

@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Final
 
-from dbgrains import Grain, GrainError, State, WorkflowRun, readonly, transaction, workflow
+from dbgrains import Grain, GrainError, State, WorkflowRun, readonly, workflow
 from tests.multiprocess.workflows.order_load import Load
 
 ACCOUNTS: Final = 100
@@ -27,10 +27,9 @@ ENDINGS: Final = {
 """The states in which a run may end after each decision. An early one follows the start immediately."""
 
 
-class Account(Grain):
+class Account(Grain, transactional=True):
     balance = State(int, default=0)
 
-    @transaction
     async def add(self, cents: int) -> None:
         self.balance.value += cents
 

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from dbgrains import ClusterConfig, Grain, Reminders, StateList, StorageUnavailableError, Topics, transaction
+from dbgrains import ClusterConfig, Grain, Reminders, StateList, StorageUnavailableError, Topics, readonly
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 
@@ -16,20 +16,19 @@ pytestmark = pytest.mark.parametrize(
 )
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=True):
     entries = StateList(str, maxlen=10)
 
-    @transaction
     async def add(self, entry: str) -> None:
         await self.entries.append(entry)
 
-    @transaction
     async def on_receive(self, entry: str) -> None:
         await self.entries.append(entry)
 
     async def stall(self) -> None:
         await asyncio.sleep(OUTAGE_S)
 
+    @readonly
     async def read(self) -> list[str]:
         return sorted(self.entries)
 

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from dbgrains import readonly
 from dbgrains.api.grain import Grain
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import DbgrainsError
 from dbgrains.jobs.extension import Reminders
-from dbgrains.state.transaction import transaction
 from dbgrains.state.value import State
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.simulation.support.random_faults import strike
@@ -22,15 +22,13 @@ from tests.support.simulation import start_with_client
 ACCOUNTS, AT_FIRST = 8, 1000
 
 
-class Account(Grain):
+class Account(Grain, transactional=True):
     balance = State(int, default=AT_FIRST)
 
-    @transaction
     async def send(self, to: str, amount: int) -> None:
         self.balance.value -= amount
         await self.outbox.call(self.context.grain(Account, to).receive_money, amount)
 
-    @transaction
     async def receive_money(self, amount: int) -> None:
         self.balance.value += amount
 
@@ -38,8 +36,9 @@ class Account(Grain):
         """Pay somebody who takes three seconds."""
         left = self.balance.value - amount
         await asyncio.sleep(3)
-        await self.balance.save(left)
+        self.balance.value = left
 
+    @readonly
     async def has(self) -> int:
         return self.balance.value
 

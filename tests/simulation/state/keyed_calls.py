@@ -17,8 +17,7 @@ from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support import tills
 from tests.simulation.support.campaign import Block, campaign, measured
-from tests.simulation.support.random_faults import strike
-from tests.simulation.workflows.generated import insist
+from tests.simulation.support.random_faults import insist, strike
 
 FAULTS = ("crash", "leave", "pause", "stall", "outage", "reset", "lost replies", "lost replies", "lost writes")
 ORDERS = 10

@@ -1,9 +1,10 @@
-"""A grain that records texts and counts them, on a store whose writes can fail."""
+"""Grains that record texts and count them, one for each form of transaction, on a store whose writes can fail."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from dbgrains import (
     StateMap,
     StorageUnavailableError,
     atomic,
+    readonly,
     transaction,
 )
 from dbgrains.state.session import session_of
@@ -32,7 +34,7 @@ class Ledger(Grain):
 
     @transaction
     async def add(self, text: str) -> None:
-        await self.counts.put("all", await self.counts.get("all", 0) + 1)
+        await self._increment()
         self.seen.value.append(text)
 
     async def read(self) -> tuple[str, int]:
@@ -57,6 +59,39 @@ class Ledger(Grain):
 
         store.write = failing
 
+    async def _increment(self) -> None:
+        await self.counts.put("all", await self.counts.get("all", 0) + 1)
+
+
+@dataclass
+class Tally:
+    count: int = 0
+
+
+class TransactionalLedger(Ledger, transactional=True):
+    """Counts by mutating a map entry."""
+
+    tallies = StateMap(str, Tally)
+
+    async def on_started(self) -> None:
+        if await self.tallies.get("all") is None:
+            await self.tallies.put("all", Tally())
+
+    async def on_receive(self, text: str) -> None:
+        await self.add(text)
+
+    async def add(self, text: str) -> None:
+        await self._increment()
+        self.seen.value.append(text)
+
+    @readonly
+    async def read(self) -> tuple[str, int]:
+        return "".join(self.seen.value), (await self.tallies.get("all")).count
+
+    async def _increment(self) -> None:
+        tally = await self.tallies.get("all")
+        tally.count += 1
+
 
 class AtomicLedger(Ledger):
     @atomic
@@ -65,7 +100,7 @@ class AtomicLedger(Ledger):
 
     @atomic
     async def add(self, text: str) -> None:
-        await self.counts.put("all", await self.counts.get("all", 0) + 1)
+        await self._increment()
         self.seen.value.append(text)
         await self.seen.save()
 

@@ -1,4 +1,4 @@
-"""A redelivered topic message is applied once, whether its handler uses `transaction` or `atomic`."""
+"""A redelivered topic message is applied once, with `transactional=True`, `transaction` or `atomic`."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from contextlib import nullcontext, suppress
 import pytest
 
 from dbgrains import atomic, transaction
-from tests.simulation.state.ledger import AtomicLedger, Ledger, publish_in_outage
+from tests.simulation.state.ledger import AtomicLedger, Ledger, TransactionalLedger, publish_in_outage
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=[transaction, atomic])
-def block(request):
+@pytest.fixture(params=[TransactionalLedger, Ledger, AtomicLedger])
+def ledger(request):
     return request.param
 
 
 @pytest.fixture
-def ledger(block):
-    return AtomicLedger if block is atomic else Ledger
+def block(ledger):
+    return atomic if ledger is AtomicLedger else transaction
 
 
 @pytest.mark.parametrize("count", [1, 30])
@@ -79,7 +79,7 @@ def test_task_of_failed_block_saves_nothing(block, ledger, late_s, has_own_block
         async def _count(self, text):
             async with block(self) if has_own_block else nullcontext():
                 await asyncio.sleep(late_s)
-                await self.counts.put("all", await self.counts.get("all", 0) + 1)
+                await self._increment()
                 await self.seen.save([*self.seen.value, text])
 
         async def add(self, text: str) -> None:

@@ -20,7 +20,20 @@ from dbgrains import (
 from dbgrains.errors import StateError
 from dbgrains.reminders.calls import CallId
 from dbgrains.state.session import session_of
-from tests.simulation.state.ledger import Ledger, lose_a_write, publish_in_outage, refuse, store_is_back, stored_after
+from tests.simulation.state.ledger import (
+    Ledger,
+    TransactionalLedger,
+    lose_a_write,
+    publish_in_outage,
+    refuse,
+    store_is_back,
+    stored_after,
+)
+
+
+@pytest.fixture(params=[TransactionalLedger, Ledger])
+def ledger(request):
+    return request.param
 
 
 @pytest.mark.slow
@@ -78,8 +91,8 @@ def test_twice_forwarded_message_is_not_silently_skipped(topic: str, count: int,
     assert caplog.text.count("topic messages skipped") == 2 - count
 
 
-def test_concurrent_blocks_apply_once():
-    class Beside(Ledger):
+def test_concurrent_blocks_apply_once(ledger):
+    class Beside(ledger):
         async def on_receive(self, text: str) -> None:
             await asyncio.gather(*map(super().on_receive, text), return_exceptions=True)
             if len(self.seen.value) < len(text):
@@ -103,18 +116,18 @@ def test_outer_transaction_can_be_retried():
     assert publish_in_outage(Again, "abc", 1, arrives=False) == ("abc", 3)
 
 
-def test_task_saves_independently_after_commit():
-    class Starts(Ledger):
+def test_task_saves_independently_after_commit(ledger):
+    class Starts(ledger):
         async def add(self, text: str) -> None:
             self.task = asyncio.create_task(super().add(text))
 
     assert publish_in_outage(Starts, "a", 0, arrives=False) == ("a", 1)
 
 
-def test_task_of_cancelled_transaction_saves_nothing():
+def test_task_of_cancelled_transaction_saves_nothing(ledger):
     pauses = [0, 3]
 
-    class Impatient(Ledger):
+    class Impatient(ledger):
         async def on_receive(self, text: str) -> None:
             async with asyncio.timeout(1):
                 await super().on_receive(text)
@@ -131,9 +144,9 @@ def test_task_of_cancelled_transaction_saves_nothing():
 
 
 @pytest.mark.slow
-def test_aliased_on_receive_applies_once():
-    class Named(Ledger):
-        on_receive = Ledger.add
+def test_aliased_on_receive_applies_once(ledger):
+    class Named(ledger):
+        on_receive = ledger.add
 
     async def work(cluster: Cluster) -> None:
         await cluster.publisher().publish("kept", "a")
@@ -239,8 +252,8 @@ def test_override_may_run_several_transactions(at_once):
     assert stored_after(lambda cluster: cluster.grain(Splits, "x").add_by("outbox", "abc"), Splits) == ("abc", 3)
 
 
-def test_failure_preserves_concurrent_mutations():
-    class Busy(Ledger):
+def test_failure_preserves_concurrent_mutations(ledger):
+    class Busy(ledger):
         @reentrant
         @transaction
         async def add(self, text: str) -> None:
@@ -255,8 +268,8 @@ def test_failure_preserves_concurrent_mutations():
     assert stored_after(work, Busy) == ("ac", 2)
 
 
-def test_unsent_commit_is_retryable():
-    class Disconnected(Ledger):
+def test_unsent_commit_is_retryable(ledger):
+    class Disconnected(ledger):
         async def on_receive(self, text: str) -> None:
             session_of(self).store.write = refuse
             await self.add(text)
@@ -269,8 +282,8 @@ def test_unsent_commit_is_retryable():
     assert stored_after(work, Disconnected) == ("", 0)
 
 
-def test_timed_out_waiter_does_not_run():
-    class Impatient(Ledger):
+def test_timed_out_waiter_does_not_run(ledger):
+    class Impatient(ledger):
         @reentrant
         async def add_within(self, text: str, timeout_s: float, takes_s: float) -> None:
             with suppress(TimeoutError):

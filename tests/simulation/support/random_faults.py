@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from random import Random
 
+from dbgrains import DbgrainsError, GrainError
 from dbgrains.testing.simulation.simulation import Simulation
+
+RECOVERY_S = 200
 
 
 async def strike(sim: Simulation, draw: Random, faults: Sequence[str]) -> None:
@@ -44,3 +48,15 @@ async def strike(sim: Simulation, draw: Random, faults: Sequence[str]) -> None:
             sim.network.break_streams(member.name)
         case other:
             raise ValueError(f"no fault is called {other!r}")
+
+
+async def insist(call):
+    """Retry `call` through outages. A signal may arrive after its run has finished, and a retry may be rejected."""
+    async with asyncio.timeout(RECOVERY_S):
+        while True:
+            try:
+                return await call()
+            except DbgrainsError as error:
+                if isinstance(error, GrainError) and error.code in ("run_ended", "run_not_retryable"):
+                    return None
+            await asyncio.sleep(0.5)

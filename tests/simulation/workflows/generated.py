@@ -15,11 +15,11 @@ from datetime import timedelta
 from functools import partial
 from zlib import crc32
 
-from dbgrains import DbgrainsError, Grain, GrainError, Reminders, State, transaction, workflow
+from dbgrains import Grain, GrainError, Reminders, State, readonly, workflow
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.campaign import Block, campaign, measured
-from tests.simulation.support.random_faults import strike
+from tests.simulation.support.random_faults import insist, strike
 from tests.simulation.workflows.programs import generate
 
 PROGRAMS = 25
@@ -30,20 +30,19 @@ RETRIES = 3
 IMPORTS = {"asyncio": asyncio, "suppress": suppress, "timedelta": timedelta, "GrainError": GrainError}
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=True):
     entries = State(list[str], default=[])
 
-    @transaction
     async def book(self, entry: str) -> str:
         await asyncio.sleep(self.context.system.random.uniform(0, 0.7))
-        self.entries.value = [*self.entries.value, entry]
+        self.entries.value = [*self.entries.value, entry]  # `read` would see a mutation whose commit was skipped
         return entry
 
-    @transaction
     async def decline(self) -> None:
-        self.entries.value = [*self.entries.value, "rolled back"]
+        self.entries.value.append("rolled back")
         raise GrainError("declined")
 
+    @readonly
     async def read(self) -> list[str]:
         return self.entries.value
 
@@ -194,18 +193,6 @@ async def retry_failures(run, signals) -> None:
             for signal in signals:  # the run has rejected those that arrived while it was failed
                 await insist(signal)
         await asyncio.sleep(1)
-
-
-async def insist(call):
-    """Retry `call` through outages. A signal may arrive after its run has finished, and a retry may be rejected."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            try:
-                return await call()
-            except DbgrainsError as error:
-                if isinstance(error, GrainError) and error.code in ("run_ended", "run_not_retryable"):
-                    return None
-            await asyncio.sleep(0.5)
 
 
 async def scenario(sim: Simulation) -> list[str]:

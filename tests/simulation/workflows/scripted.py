@@ -5,7 +5,8 @@ from textwrap import dedent, indent
 
 from dbgrains.testing.simulation.simulation import Simulation
 from dbgrains.testing.simulation.storm import quiet
-from tests.simulation.workflows.generated import STAGE, Ledger, Program, Runner, insist, programs, retry_failures
+from tests.simulation.support.random_faults import insist
+from tests.simulation.workflows.generated import STAGE, Ledger, Program, Runner, programs, retry_failures
 
 NAME = "scripted"
 

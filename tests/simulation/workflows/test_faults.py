@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains import DbgrainsError, Grain, GrainError, Reminders, StateMap, readonly, transaction, workflow
+from dbgrains import DbgrainsError, Grain, GrainError, Reminders, StateMap, readonly, workflow
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 RUNS = 30
@@ -24,10 +24,9 @@ class Carriers:
 carriers = Carriers(0)
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=True):
     entries = StateMap(int, str)
 
-    @transaction
     async def book(self, entry: str) -> None:
         await asyncio.sleep(carriers.random.uniform(0, 0.3))
         await self.entries.put(await self.entries.count(), entry)
