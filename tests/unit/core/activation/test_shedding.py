@@ -27,13 +27,13 @@ GRAINS = 100
 started: list[str] = []
 
 
-class Till(Grain):
+class Till(Grain, transactional=True):
     total = State(int, default=0)
 
     @idempotent
     async def add(self, label: str = "") -> None:
         started.append(label)
-        await self.total.save(self.total.value + 1)
+        self.total.value += 1
 
     @oneway
     async def add_later(self, label: str) -> None:
@@ -58,9 +58,15 @@ class Till(Grain):
 
 
 class Pricer(Grain):
+    """Has no state and awaits nothing, so its calls take the inline invoker."""
+
     async def quote(self, work_s: float = 1 / CAPACITY) -> None:
         started.append("quote")
         asyncio.get_running_loop().pass_time(work_s)
+
+
+class StatefulPricer(Pricer, transactional=True):
+    price = State(int, default=0)
 
 
 def in_virtual_time(test):
@@ -96,7 +102,7 @@ class BusyDatabase(MemoryDatabase):
 async def a_shop():
     site = MemorySite(BusyDatabase())
     async with cluster_of(
-        1, kinds=[Till, Pricer], site=site, client=True, topics=True, config=ClusterConfig(), seed=1
+        1, kinds=[Till, Pricer, StatefulPricer], site=site, client=True, topics=True, config=ClusterConfig(), seed=1
     ) as shop:
         yield shop
 
@@ -165,19 +171,21 @@ async def test_brief_outage_does_not_shed_burst():
         assert outcomes == {"ok": 3 * GRAINS - CAPACITY, Outcome.MAY_HAVE_RUN: CAPACITY}
 
 
+@pytest.mark.parametrize("kind", [Pricer, StatefulPricer])
 @in_virtual_time
-async def test_backlog_in_link_is_shed():
+async def test_backlog_in_link_is_shed(kind):
     async with a_shop() as shop:
-        outcomes = await offer(lambda n: shop.client.grain(Pricer, str(n % 20), timeout=1).quote(), 2 * CAPACITY, 10)
+        outcomes = await offer(lambda n: shop.client.grain(kind, str(n % 20), timeout=1).quote(), 2 * CAPACITY, 10)
 
         assert set(outcomes) == {"ok", "shed"}
         assert outcomes["ok"] >= 0.9 * 5 * CAPACITY
 
 
+@pytest.mark.parametrize("kind", [Pricer, StatefulPricer])
 @in_virtual_time
-async def test_deadline_counts_from_arrival():
+async def test_deadline_counts_from_arrival(kind):
     async with a_shop() as shop:
-        pricer = shop.client.grain(Pricer, "one", timeout=1)
+        pricer = shop.client.grain(kind, "one", timeout=1)
         await pricer.quote()
         await burst(lambda _: pricer.quote(), 5 * CAPACITY)
         await asyncio.sleep(5)
@@ -213,16 +221,20 @@ async def test_other_grains_still_get_their_bursts(cause):
         assert set(await load) != {"ok"}
 
 
-@pytest.mark.inline_turns  # otherwise its backlog is in its own mailbox, and delays no other grain
+@pytest.mark.parametrize(
+    ("kind", "is_shed"), [pytest.param(Pricer, True, marks=pytest.mark.inline_turns), (StatefulPricer, False)]
+)
 @in_virtual_time
-async def test_only_cpu_hogging_grain_is_shed():
+async def test_cpu_hogging_grain_fails_alone(kind, is_shed):
+    """Inline calls queue in the link, which all grains share. Others queue in the mailbox, and time out there."""
     async with a_shop() as shop:
         hot, others = await asyncio.gather(
-            offer(lambda _: shop.client.grain(Pricer, "hot", timeout=1).quote(), 2 * CAPACITY, 10),
-            offer(lambda n: shop.client.grain(Pricer, str(n % 20), timeout=1).quote(), 10, 10),
+            offer(lambda _: shop.client.grain(kind, "hot", timeout=1).quote(), 2 * CAPACITY, 10),
+            offer(lambda n: shop.client.grain(kind, str(n % 20), timeout=1).quote(), 10, 10),
         )
 
-        assert hot["shed"]
+        assert bool(hot["shed"]) == is_shed
+        assert 0 < hot["ok"] < hot.total()
         assert set(others) == {"ok"}
 
 
