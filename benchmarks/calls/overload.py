@@ -24,7 +24,7 @@ import uvloop
 
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target
-from dbgrains import Cluster, DbgrainsError, Grain, Outcome, State, transaction
+from dbgrains import Cluster, DbgrainsError, Grain, Outcome, State
 from dbgrains.config import RemoteConfig
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.postgres_server import PostgresServer
@@ -38,10 +38,9 @@ TIMEOUT_S: Final = 2.0
 OVERLOAD_S: Final = 16.0
 
 
-class Meter(Grain):
+class Meter(Grain, transactional=True):
     total = State(int, default=0)
 
-    @transaction
     async def record(self, work_s: float) -> None:
         done_at = time.process_time() + work_s
         while time.process_time() < done_at:

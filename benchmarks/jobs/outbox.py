@@ -23,7 +23,7 @@ from benchmarks.harness.catalog import Effort
 from benchmarks.harness.figure import Figure
 from benchmarks.harness.report import Row, Target, ratio_text
 from benchmarks.harness.runner import Case, Sample, callers, interleave
-from dbgrains import Cluster, ClusterConfig, Grain, State, transaction
+from dbgrains import Cluster, ClusterConfig, Grain, State
 from dbgrains.reminders.rules import Plan
 from dbgrains.testing.redis_server import EmbeddedRedis
 
@@ -35,7 +35,7 @@ CELERY: Final = "Celery"
 
 
 class Worker(Grain):
-    """Does jobs, and has money."""
+    """Runs empty jobs without a transaction, as Celery does."""
 
     done = 0
     """Jobs and payments that have arrived at all workers."""
@@ -45,13 +45,13 @@ class Worker(Grain):
         """Do a job."""
         Worker.done += 1
 
-    async def pay(self, other: Worker, cents: int) -> None:
-        """Send money."""
-        async with transaction(self):
-            self.balance.value -= cents
-            await self.outbox.call(other.take, cents)
 
-    @transaction
+class Payer(Worker, transactional=True):
+    async def pay(self, other: Payer, cents: int) -> None:
+        """Send money."""
+        self.balance.value -= cents
+        await self.outbox.call(other.take, cents)
+
     async def take(self, cents: int) -> None:
         """Get money."""
         self.balance.value += cents
@@ -107,10 +107,11 @@ async def _own_queues() -> AsyncIterator[dict[str, JobQueue]]:
     config = ClusterConfig(request_timeout_s=TIMEOUT_S)
     async with (
         EmbeddedRedis(skip_quarantine=True) as server,
-        Cluster("outbox", kinds=[Worker], redis=server.url, config=config) as cluster,
+        Cluster("outbox", kinds=[Worker, Payer], redis=server.url, config=config) as cluster,
     ):
         bare = BareReminders(server.url)
         workers = [cluster.grain(Worker, str(number)) for number in range(GRAINS)]
+        payers = [cluster.grain(Payer, str(number)) for number in range(GRAINS)]
 
         async def store_bare(count: int) -> None:
             await bare.set([str(number) for number in range(count)], 1, Plan("work").as_text())
@@ -121,7 +122,7 @@ async def _own_queues() -> AsyncIterator[dict[str, JobQueue]]:
 
         async def pay(numbers: Iterator[int]) -> None:
             for number in numbers:
-                await workers[number % GRAINS].pay(workers[(number + 7) % GRAINS], 5)
+                await payers[number % GRAINS].pay(payers[(number + 7) % GRAINS], 5)
 
         yield {
             "floor": JobQueue(store_bare, lambda _: bare.call(2)),

@@ -1,6 +1,6 @@
 """State size and grain count: throughput of transactions.
 
-64 callers share one member. Each `@transaction` call changes one record in a list, which writes the whole list to
+64 callers share one member. Each transactional call changes one record in a list, which writes the whole list to
 Redis, without fsync. The baseline is the first row; 25 records are about 1 KB.
 """
 
@@ -16,7 +16,7 @@ from typing import Final
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target, quantity
 from benchmarks.harness.runner import Case, Sample, callers, interleave, measured
-from dbgrains import Cluster, ClusterConfig, Grain, State, transaction
+from dbgrains import Cluster, ClusterConfig, Grain, State
 from dbgrains.testing.redis_server import EmbeddedRedis
 
 CALLERS: Final = 64
@@ -32,13 +32,12 @@ class Line:
     count: int
 
 
-class Basket(Grain):
+class Basket(Grain, transactional=True):
     lines = State(list[Line], default=[])
 
     async def fill(self, count: int) -> None:
-        await self.lines.save([Line(f"article-{number:012}", 0) for number in range(count)])
+        self.lines.value = [Line(f"article-{number:012}", 0) for number in range(count)]
 
-    @transaction
     async def add(self) -> None:
         self.lines.value[0].count += 1
 

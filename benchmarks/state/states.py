@@ -12,7 +12,16 @@ from redis.asyncio import Redis
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target, quantity
 from benchmarks.harness.runner import interleave, one_by_one
-from dbgrains import Cluster, ClusterConfig, DbIdentityLookup, Grain, RedisIdentityStorage, StateMap
+from dbgrains import (
+    Cluster,
+    ClusterConfig,
+    DbIdentityLookup,
+    Grain,
+    RedisIdentityStorage,
+    StateMap,
+    readonly,
+    reentrant,
+)
 from dbgrains.testing.redis_server import EmbeddedRedis
 
 SEATS: Final = 50_000
@@ -20,11 +29,12 @@ ENTRIES: Final = 1_000_000
 PAGE: Final = 200
 
 
-class Hall(Grain):
+class Hall(Grain, transactional=True):
     """Has its seats in a map."""
 
     seats = StateMap(int, str)
 
+    @reentrant  # too many entries for one transaction
     async def fill(self, first: int, until: int) -> None:
         """Put entries into the map."""
         await self.seats.put_many({number: f"guest {number}" for number in range(first, until)})
@@ -33,10 +43,12 @@ class Hall(Grain):
         """Change one entry of the map."""
         await self.seats.put(number, name)
 
+    @readonly
     async def page(self, first: int) -> int:
         """Read the entries from one on."""
         return len([name async for _, name in self.seats.items(first, until=first + PAGE)])
 
+    @readonly
     async def size(self) -> int:
         """Count the entries."""
         return await self.seats.count()

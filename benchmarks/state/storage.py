@@ -16,7 +16,7 @@ from uuid import uuid4
 from benchmarks.fixtures.seeding import STORES, TEMPLATE, Database, a_database, identity_of, installed_stores
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target
-from dbgrains import Cluster, ClusterConfig, Grain, GrainError, State, transaction, workflow
+from dbgrains import Cluster, ClusterConfig, Grain, GrainError, State, workflow
 
 CLUSTER: Final = "shop"
 COPIES: Final = 10_000
@@ -35,10 +35,9 @@ ITEMS: Final = {
 """What the template of each kind represents."""
 
 
-class Counter(Grain):
+class Counter(Grain, transactional=True):
     total = State(int, default=0)
 
-    @transaction
     async def add(self, amount: int) -> int:
         self.total.value += amount
         return self.total.value
@@ -57,11 +56,11 @@ async def call_provider() -> str:
     return f"receipt-{0:020}"
 
 
-class Order(Grain):
+class Order(Grain, transactional=True):
     status = State(str, default="", index=True)
 
     async def open(self) -> None:
-        await self.status.save("open")
+        self.status.value = "open"
 
     @workflow
     async def fulfil(self) -> None:

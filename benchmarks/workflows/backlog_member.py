@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-from dbgrains import Cluster, Grain, RemoteConfig, State, transaction, workflow
+from dbgrains import Cluster, Grain, RemoteConfig, State, workflow
 from dbgrains.core.cluster.internals import internals
 from dbgrains.reminders.messages import QUEUE_KIND
 from dbgrains.run import run
@@ -19,10 +19,9 @@ STEPS_MAX: Final = 200
 LEASE_CHECK_S: Final = 0.05
 
 
-class Account(Grain):
+class Account(Grain, transactional=True):
     balance = State(int, default=0)
 
-    @transaction
     async def deposit(self, cents: int) -> None:
         self.balance.value += cents
 

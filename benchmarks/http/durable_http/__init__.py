@@ -10,7 +10,7 @@ the database, because the systems differ in how much of their work runs on a sec
 An *order* request also validates and stores a pydantic order of 25 lines, or 3 KB. With a *delay*, a relay adds 2 ms to
 each database reply, and asyncpg gets a connection for each request. Restate has no separate database to delay.
 
-- **dbgrains:** a `@transaction` method behind the gateway, with default settings and keys retained for a day. The
+- **dbgrains:** a transactional method behind the gateway, with default settings and keys retained for a day. The
   gateway is a mounted ASGI app, so it skips FastAPI's parameter handling.
 - **asyncpg**, the baseline: one SQL statement through a pool of ten connections, without the default reset query.
 - **Restate:** a virtual object on granian, behind a server with one partition that retains no completed journals.
