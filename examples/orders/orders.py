@@ -16,7 +16,7 @@ from typing import Any
 from orders_grain import OrderActor, OrderBase
 from orders_pb2 import Details, Item
 
-from dbgrains import Cluster, Grain, GrainError, State, reentrant, transaction, workflow
+from dbgrains import Cluster, Grain, GrainError, State, readonly, reentrant, transaction, workflow
 from dbgrains.grpc_server import GrpcServer, GrpcServerConfig
 
 PAYMENT_KEY = "payment"
@@ -30,6 +30,7 @@ class Stock(Grain, transactional=True):
     async def take(self, count: int) -> None:
         self.taken.value += count  # applied once, even if the job is retried
 
+    @readonly
     async def has_taken(self) -> int:
         return self.taken.value
 
@@ -73,6 +74,7 @@ class Payment(Grain, transactional=True):
     async def set_receipt(self, receipt: str) -> None:
         self.receipt.value = receipt
 
+    @readonly
     async def get_receipt(self) -> str:
         return self.receipt.value
 
