@@ -328,14 +328,20 @@ class StateWriter:
     async def check_version(self) -> None:
         """Recreate the grain if the database has lost one of its writes."""
         async with write_lock.holding(self):
-            if type(self.state) is Ended:
-                return
+            await self.find_conflict()
+
+    async def find_conflict(self) -> StateConflictError | None:
+        """Do `check_version` for a caller that holds `lock`. Returns the conflict that has ended the writer, if any."""
+        if type(self.state) is not Ended:
             found = (await self._read()).version
             has_lost_write = found < self.version
             # A deletion resets the version, so losing one brings back a higher version. A write in doubt may too.
             has_lost_deletion = found > self.version and self.in_doubt is None
             if has_lost_write or has_lost_deletion:
                 self._end(SaveReply(SaveCode.CONFLICT, version=found))
+        if type(self.state) is Ended and isinstance(self.state.error, StateConflictError):
+            return self.state.error.again()
+        return None
 
     async def _read(self) -> StoredValues:
         if (readable := capability(self.store, ReadableStore)) is not None:

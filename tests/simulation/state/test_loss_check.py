@@ -13,10 +13,12 @@ from dbgrains import (
     ClusterKind,
     Grain,
     GrainCell,
+    GrainError,
     Props,
     Started,
     State,
     StateLostError,
+    StateMap,
     StorageUnavailableError,
     transaction,
 )
@@ -154,3 +156,62 @@ def test_failed_check_is_retried():
         assert await ledger.read() == ("a", 1)
 
     on_memory_database(scenario, Ledger)
+
+
+class Diary(Grain, transactional=True):
+    last = State(int, default=0)
+    pages = StateMap(int, list[str])
+
+    async def add_page(self) -> None:
+        self.last.value += 1
+        await self.pages.put(self.last.value, [])
+
+    async def write(self, line: str) -> int:
+        page = await self.pages.get(self.last.value)
+        if not line:
+            raise GrainError("the line is empty")
+        page.append(line)
+        return self.last.value
+
+
+def test_failure_on_lost_entry_is_retryable():
+    async def scenario(cluster, database):
+        diary, keyed = cluster.grain(Diary, "x"), cluster.grain(Diary, "x", idempotency_key="a")
+        await diary.add_page()
+        before = database.snapshot()
+        await diary.add_page()
+
+        database.restart(lose_after=before)
+        with pytest.raises(GrainError, match="StateLostError") as raised:
+            await keyed.write("a")
+
+        assert raised.value.retryable
+        assert await keyed.write("a") == 1
+
+    on_memory_database(scenario, Diary)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_down", "error", "checks"),
+    [("a", False, "AttributeError", 1), ("a", True, "AttributeError", 1), ("", False, "is empty", 0)],
+)
+def test_failure_without_loss_keeps_its_error(line, is_down, error, checks):
+    verbs = []
+
+    async def record(verb):
+        verbs.append(verb)
+        if verb == "open" and is_down:
+            raise StorageUnavailableError("no answer")
+
+    async def scenario(cluster, database):
+        diary = cluster.grain(Diary, "x")
+        with pytest.raises(GrainError):
+            await diary.write("")  # activates it
+        database.on_request = record
+
+        with pytest.raises(GrainError, match=error):
+            await diary.write(line)
+
+        assert verbs.count("open") == checks
+
+    on_memory_database(scenario, Diary)
