@@ -57,13 +57,13 @@ class Counter(CounterBase):
         return ActivationRecord(member_id=record.member_id, fencing_token=record.token)
 
 
-class PersistentCounter(Counter):
+class PersistentCounter(Counter, transactional=True):
     """Counts in Redis, which checks each write against the activation record. It needs `DbIdentityLookup`."""
 
     count = State(int, default=0)
 
     async def increment(self) -> CounterValue:
-        await self.count.save(self.count.value + 1)
+        self.count.value += 1
         return CounterValue(value=self.count.value)
 
     async def get_current_value(self) -> CounterValue:

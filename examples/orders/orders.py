@@ -79,18 +79,14 @@ class Payment(Grain, transactional=True):
         return self.receipt.value
 
 
-class Order(OrderBase):
-    """One order. Its calls run one after the other; only `watch` interleaves with them.
-
-    A generated base class does not take `transactional=True`, so the methods have `@transaction`.
-    """
+class Order(OrderBase, transactional=True):
+    """One order. Its calls run one after the other; only `watch` interleaves with them."""
 
     stored = State(bytes, default=b"")  # a Details, encoded
 
     async def on_started(self) -> None:
         self.changed = asyncio.Event()
 
-    @transaction
     async def add(self, request: Item) -> Details:
         if not request.sku or not request.count:
             raise GrainError("an item needs a sku and a count", code="invalid_argument")
@@ -98,7 +94,6 @@ class Order(OrderBase):
         changed.items[request.sku] += request.count
         return await self._save(changed)
 
-    @transaction
     async def place(self) -> Details:
         changed = self._copy("place", Details.OPEN)
         if not changed.items:
@@ -106,14 +101,12 @@ class Order(OrderBase):
         changed.status = Details.PLACED
         return await self._save(changed, [self._payment().collect.options(key=PAYMENT_KEY)])
 
-    @transaction
     async def ship(self) -> Details:
         changed = self._copy("ship", Details.PLACED)
         changed.status = Details.SHIPPED
         takes = [[self._stock(sku).take, count] for sku, count in changed.items.items()]
         return await self._save(changed, [self._payment().settle, True], *takes)
 
-    @transaction
     async def call_off(self) -> Details:
         changed = self._copy("call off", Details.OPEN, Details.PLACED)
         refunds = [[self._payment().settle, False]] if changed.status == Details.PLACED else []
