@@ -63,5 +63,5 @@ def is_for_callers(error: DbgrainsError) -> bool:
     """True if the message of `error` was written for the caller."""
     if isinstance(error, GrainError):
         # When a grain wraps another exception, it prefixes the message with the method and the exception type.
-        return error.code != GrainError.code or str(error) == error.text
+        return error.code != GrainError.code or str(error) == str(error.text)
     return isinstance(error, ArgumentsError | InvalidIdentityError)

@@ -21,7 +21,7 @@ async def main() -> None:
             try:
                 await member.grain(Shop, "main").order(17)
             except NotFoundError as error:
-                print(error.args, repr(error.text))
+                print(error.args, error.text)
 
 
 asyncio.run(main())

@@ -6,6 +6,7 @@ from uuid import UUID
 import pytest
 
 from dbgrains import Cluster, Grain, GrainError, SerializationError, State, workflow
+from dbgrains.extensions.json_api.public_text import is_for_callers
 from dbgrains.testing import cluster_of
 
 ARGUMENTS = [17, 0, None, UUID(int=7), Decimal("2.5"), KeyError("k"), b"\xff", (1, 2), ["a"], {"id": 1}, object()]
@@ -41,7 +42,7 @@ async def error_of(call):
     with pytest.raises(GrainError) as raised:
         await call
     error = raised.value
-    return type(error), str(error), error.args, error.text, error.code, error.outcome
+    return type(error), str(error), error.args, str(error.text), error.code, error.outcome
 
 
 async def test_error_with_any_argument_is_the_same_for_all_callers():
@@ -54,6 +55,17 @@ async def test_error_with_any_argument_is_the_same_for_all_callers():
         for shop in (one, other):
             assert (await error_of(shop.fail(0, True)))[:4] == (NotFoundError, "17", (17,), "17")
             assert (await error_of(shop.order()))[:3] == (NotFoundError, "17", (17,))
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+@pytest.mark.parametrize("argument", [17, UUID(int=7), {"id": 1}])
+async def test_local_handler_gets_the_argument_in_text(argument, is_kept):
+    async with Cluster("shop", kinds=[Shop]) as cluster:
+        with pytest.raises(GrainError) as raised:
+            await cluster.grain(Shop, "a").fail(ARGUMENTS.index(argument), is_kept)
+
+        assert raised.value.text == argument
+        assert is_for_callers(raised.value)
 
 
 @pytest.mark.parametrize("method", ["halve", "touch"])
