@@ -90,6 +90,18 @@ def test_messages_of_all_topics_count():
     assert len(early) < len(final) == 90
 
 
+def test_call_overtakes_single_messages_of_many_topics():
+    early, final = during_backlog([0.25], read(), topics=60)
+
+    assert len(early) < len(final) == 60
+
+
+def test_call_that_can_wait_stays_behind_single_messages():
+    seen, _ = during_backlog([0.25], read(), topics=38)
+
+    assert len(seen) == 38
+
+
 def test_call_overtakes_from_wait_queue():
     early, final = during_backlog([0.25] * 60, read(), mailbox_count_max=4)
 
