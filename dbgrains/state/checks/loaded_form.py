@@ -19,6 +19,7 @@ from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.models import Model
 from dbgrains.serialization.nodes import Container, Entries, Items, Node, Untyped
+from dbgrains.serialization.protobuf import ProtobufNode
 from dbgrains.serialization.records import Record
 from dbgrains.state.checks import mistakes
 from dbgrains.state.commit.sharing import frozen_fields
@@ -92,7 +93,7 @@ class _Outline:
             node = declared.resolved(part)
             if isinstance(node, Untyped) and type(part) in (dict, list):
                 node = node.mode.node(type(part))
-            if isinstance(node, Container | Record | Model):
+            if isinstance(node, Container | Record | Model | ProtobufNode):
                 self._add(position, node, part)
                 todo += islice(_mutable_parts(position, node, part), OBJECTS_MAX - len(todo))
 
@@ -104,7 +105,7 @@ class _Outline:
             self._shared.append((first, position))
         if node.cls in cls.__mro__[1:] and not (api.is_model(cls) and api.generic_origin(cls) is node.cls):
             self._subclasses.append(position)
-        elif not isinstance(node, Container):
+        elif isinstance(node, Record | Model):
             self._attributes += [(position, *one) for one in _other_attributes(part).items()]
 
     def differences(self, caller: object) -> Iterator[Difference]:

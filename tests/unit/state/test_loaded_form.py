@@ -10,6 +10,7 @@ from typing import Any
 
 import pydantic
 import pytest
+from google.protobuf.duration_pb2 import Duration
 
 from dbgrains import Cluster, Grain, State, StateList, StateMap
 from dbgrains.state.checks.mistakes import SHARED_OBJECT, SUBCLASS, UNSTORED_ATTRIBUTE
@@ -92,6 +93,7 @@ async def store(annotation, value, *, transactional=True):
         (dict[str, Card], {"secret": changed(Card(), is_blocked=True)}, UNSTORED_ATTRIBUTE, "Card.is_blocked"),
         (Profile, changed(Profile(), _visits=1), UNSTORED_ATTRIBUTE, "Profile._visits"),
         (Hand, Hand([Card()] * 2), SHARED_OBJECT, "Hand.top and Hand.cards"),
+        (list[Duration], [Duration()] * 2, SHARED_OBJECT, "Box.item and Box.item"),
         (Any, [[0]] * 2, SHARED_OBJECT, "Box.item and Box.item"),
     ],
 )
@@ -106,6 +108,7 @@ async def test_a_difference_is_reported_once(reported, annotation, value, mistak
     [
         (Card, changed(Card(), label="cached", is_blocked=False)),
         (Hand, Hand([Card(), Card()])),
+        (list[Duration], [Duration(), Duration()]),
         (Sequence[Price], [Price(1)] * 2),
         (list[tuple[int, int]], [(1, 2)] * 2),
         (Profile, Profile(nickname="ada")),
