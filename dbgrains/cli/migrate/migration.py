@@ -21,6 +21,7 @@ from dbgrains.migration.checks.state_check import Goals
 from dbgrains.migration.checks.work_check import WorkCheck
 from dbgrains.migration.schemas.edits import edits_of, is_named
 from dbgrains.migration.schemas.record import SchemaRecord
+from dbgrains.migration.schemas.schema import ANY, Schema
 from dbgrains.workflows.checks.check import RunChecker
 
 
@@ -82,9 +83,9 @@ async def _read_record(backend: ExportBackend, program: Cluster, accepted: Accep
     record = await SchemaRecord.read(schemas_in(backend))
     record.add_settings(accepted.settings)
     check = ProgramCheck(program, record, accepted.edits)
-    subjects = {*check.schemas, *record.subjects}
+    owners = {subject.kind or subject.name for subject in (*check.schemas, *record.subjects)}
     for name in accepted.edits:
-        if not is_named(name, set(map(str, subjects))) and all(name != subject.kind for subject in subjects):
+        if not is_named(name, owners):
             raise ConfigError(f"--accept: got {name!r}; expected a name from a warning, such as account.credits")
     defaults = {name for schema in check.schemas.values() for name in schema.defaults()}
     if unknown := sorted(set(accepted.settings) - defaults):
@@ -141,6 +142,10 @@ def _retire_schemas(check: ProgramCheck) -> None:
     """Remove the schemas of which no data remains, and accept the edits that have turned out to damage nothing."""
     record, report, damaged = check.record, check.report, check.report.damaged
     record.add(check.schemas.values())
+    for subject in report.totals.keys() - damaged - set(record.subjects):
+        if report.removed[str(subject)]:  # a removed state that is older than the record, and is known to be no rename
+            siblings = {one.name for one in check.schemas if one[:2] == subject[:2]} | {subject.name}
+            record.add([Schema(subject, ANY, siblings=tuple(sorted(siblings)))])
     for subject in record.subjects:
         current = check.schemas.get(subject)
         is_checked = subject not in check.skipped and (current is not None or subject.kind in check.program.kinds)

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import Final
 
 from dbgrains.cli.backup.databases import ExportBackend
-from dbgrains.cli.backup.scan import ScannedGrain, scan_grains
+from dbgrains.cli.backup.scan import ScannedGrain, read_grains, scan_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
 from dbgrains.cli.migrate.members import EditSender
 from dbgrains.errors import ConfigError
@@ -16,7 +16,7 @@ from dbgrains.migration.rewrite import RewriteState, fingerprint_of
 from dbgrains.migration.schemas.program import application_kinds
 from dbgrains.migration.schemas.schema import Subject
 from dbgrains.migration.schemas.type_changes import Change
-from dbgrains.model.identity import ClusterIdentity, is_system_kind
+from dbgrains.model.identity import ClusterIdentity, is_system_kind, key_form
 from dbgrains.state.session import check_complete
 
 WRITES_MAX: Final = 100
@@ -48,7 +48,7 @@ class StateScan:
         show_progress = progress_reporter("grains checked" if self._sender is None else "grains migrated")
         async for batch in scan_grains(backend, "", self._collections_of):
             for grain in batch:
-                await self._visit(grain)
+                await self._visit(await self._with_unrecorded_collections(backend, grain))
                 self.grains += 1
                 show_progress(self.grains)
         await self._flush()
@@ -61,13 +61,25 @@ class StateScan:
             self._check.count_unhosted(grain)
         return None
 
+    async def _with_unrecorded_collections(self, backend: ExportBackend, grain: ScannedGrain) -> ScannedGrain:
+        """Read a grain again if it has a map that was removed from the code before any schema was recorded."""
+        kind, identity = grain.identity.kind, grain.identity.identity
+        check = self._checks[kind]
+        if more := [one for one in grain.stored.maps if one not in grain.first_pages and check.may_have_declared(one)]:
+            return next(
+                iter(await read_grains(backend, {key_form(kind, identity): [*check.collections, *more]})), grain
+            )
+        return grain
+
     async def _visit(self, grain: ScannedGrain) -> None:
         identity, name = grain.identity, str(grain.identity)
         check = self._checks[identity.kind]
         self.kinds.add(identity.kind)
         check_complete(name, grain.stored)
         values, entries = check.values(name, grain.stored), dict[str, list[bytes]]()
-        for collection in check.collections:
+        for collection in (
+            one for one in grain.first_pages if one in check.collections or check.may_have_declared(one)
+        ):
             offset = 0
             async for page in grain.pages(collection):
                 if keys := check.entries(name, collection, page, offset):

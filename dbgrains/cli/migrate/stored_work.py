@@ -17,13 +17,18 @@ from dbgrains.model.identity import from_key_form
 from dbgrains.reminders.store import StoredReminder
 from dbgrains.serialization.plain import unpacked
 from dbgrains.workflows.checks.check import RunChecker, RunCopy, UnreadableRun
+from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Start, StartRequest
+from dbgrains.workflows.replay.findings import RENAMED_FIELD
 from dbgrains.workflows.replay.probe import check_python
 
 
 async def check_work(backend: ExportBackend, runs: RunChecker, work: WorkCheck) -> RunReport:
     await check_python()
     report = await check_all(runs, _checked_runs(backend, work), _CheckedEntries(backend, runs, work))
+    for run in report.runs:
+        if warning := next((one for one in run.warnings if one.endswith(RENAMED_FIELD.message)), None):
+            work.renamed_in_journal(RunName.parse(run.id).kind, warning, run.id)
     if backend.topics is not None:
         await _check_topics(backend.topics, work)
     return report

@@ -121,12 +121,12 @@ class TypedArguments:
         with suppress(Exception):  # decoded again, for a better error
             in_name_of(NO_CALLER, self._decoders[payload[0]], payload)
             return
-        self.unpack_detached(payload)
+        self.unpack_for(NO_CALLER, payload)
 
-    def unpack_detached(self, payload: bytes) -> tuple[object, ...]:
-        """Decode the arguments only to check them: their grain references cannot call."""
+    def unpack_for(self, caller: object, payload: bytes) -> tuple[object, ...]:
+        """Decode the arguments outside a turn. `caller` creates their grain references."""
         try:
-            arguments: tuple[object, ...] = in_name_of(NO_CALLER, self._unpack, payload)
+            arguments: tuple[object, ...] = in_name_of(caller, self._unpack, payload)
         except InvalidValue as invalid:
             raise invalid.error from None
         return arguments

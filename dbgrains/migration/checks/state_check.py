@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from dbgrains.core.grains.kind import GrainKind
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import OWNER, UNNAMED, StoredValues
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.value_check import Verdict, unreadable
-from dbgrains.migration.schemas.schema import Subject
+from dbgrains.migration.schemas.edits import renamed_state
+from dbgrains.migration.schemas.schema import Schema, Subject
 from dbgrains.migration.schemas.type_changes import Cause, Change
 from dbgrains.serialization.plain import unpacked
-from dbgrains.serialization.references import NO_CALLER
 from dbgrains.state.declaration import Declaration, check_unnamed, declarations_of
 from dbgrains.state.encoding.versioned import split_version
 from dbgrains.state.map import StateMap
+from dbgrains.state.receipts.stored_keys import KEYS
 from dbgrains.state.value import State
 
 
@@ -36,12 +38,20 @@ class StateCheck:
         self._has_single_state = sum(one._is_value for one in declared) == 1
         self._states = {one.name: one for one in declared if self._subject(one.name) in check.schemas}
         recorded = [one.schema for one in check.record.states_of(kind) if one.schema.subject not in check.skipped]
+        self._deployed_names = {schema.siblings for schema in recorded}
+        hosted = check.program.kinds[kind]
+        self._has_factory = isinstance(hosted, GrainKind) and not hosted.classes  # the program has not started
         self._former = {schema.subject.name for schema in recorded}
         self.collections = sorted(
             {name for name, one in self._states.items() if not one._is_value}
             | {schema.subject.name for schema in recorded if schema.form != "State"}
         )
         """The names of the maps and lists that grains may have."""
+
+    def may_have_declared(self, name: str) -> bool:
+        """False for the library's own data, and for what may belong to a subclass that a factory creates."""
+        is_own = not name or name.startswith("@") or name == KEYS or self._subject(name) in self._check.skipped
+        return name in self._former or not (is_own or self._has_factory or self._cls is None)
 
     def values(self, grain: str, stored: StoredValues) -> list[str]:
         """Check a grain's values. Returns the names of those to rewrite, or to erase if the class lacks them."""
@@ -54,7 +64,7 @@ class StateCheck:
                 chosen.append(name)
         for key in stored.values:
             name = stored.values.get(OWNER, b"").decode() if key == UNNAMED else key
-            is_removed = name in self._former and name not in states and key not in states
+            is_removed = self.may_have_declared(name) and name not in states and key not in states
             if is_removed and self._count(name, self._of_undeclared_value(name, key, stored), grain):
                 chosen.append(name)
         return chosen
@@ -64,7 +74,8 @@ class StateCheck:
         state, chosen = self._states.get(name), []
         for position, (key, payload) in enumerate(page, offset):
             if state is None or state._is_value or self._changes(name, "form"):
-                verdict = self._of_undeclared(name)
+                others = (one for one in self._states.values() if not one._is_value)
+                verdict = self._of_undeclared(name, payload, others)
             else:
                 verdict = self._of_payload(state, payload)
                 if damage := self._of_key(state, key, position):
@@ -90,15 +101,29 @@ class StateCheck:
 
         def reload() -> bytes:
             if version != schema.version:
-                state._codec.decode(payload, NO_CALLER)  # runs the upgrade functions
-            return codec.pack(codec.decode(stored, NO_CALLER))
+                state._codec.decode(payload, self._check.program)  # runs the upgrade functions
+            return codec.pack(codec.decode(stored, self._check.program))
 
         verdict = check.check(schema.reader_of(version), stored, reload, unpacked, version)
         if version == schema.version:
             return verdict
-        missing = [edit.change for edit in check.edits("upgrade") if version <= int(edit.change.detail)]
         is_upgraded = schema.first_upgrade(version) is not None  # then no unknown field remains
-        return Verdict([*verdict.damage, *missing], is_outdated=True, removed=() if is_upgraded else verdict.removed)
+        damage = [*verdict.damage, *self._of_upgrades(schema, version, verdict.removed if is_upgraded else ())]
+        return Verdict(damage, is_outdated=True, removed=() if is_upgraded else verdict.removed)
+
+    def _of_upgrades(self, schema: Schema, version: int, dropped: Sequence[str]) -> Iterator[Change]:
+        """Check the way from `version` to the current one. The first function does not get the `dropped` fields."""
+        check = self._check.of(schema.subject)
+        yield from (edit.change for edit in check.edits("upgrade") if version <= int(edit.change.detail))
+        for step in range(version, min(check.first_version or schema.version, schema.version)):
+            if step not in schema.upgrades and not check.has_recorded_upgrade(step):
+                consequence = f"version {step} has no upgrade function, and no record shows that it needs none"
+                yield from check.unless_accepted(Change("", "upgrade", consequence, "restore the function"))
+        for path in dropped:
+            parent, _, key = path.rpartition(".")
+            if key in schema.type.keys_at(parent):
+                remedy = "add it to the class that the function takes, and pass it on"
+                yield from check.unless_accepted(Change(path, "changed", "the upgrade function drops it", remedy))
 
     def _of_default(self, state: State[Any]) -> Verdict:
         """Check a grain that has not stored this value."""
@@ -111,7 +136,9 @@ class StateCheck:
         return Verdict(self._changes(state.name, "generated"), is_outdated=is_stored)
 
     def _of_undeclared_value(self, name: str, key: str, stored: StoredValues) -> Verdict:
-        verdict = self._of_undeclared(name)
+        states = (one for one in self._states.values() if isinstance(one, State))
+        empty = (one for one in states if one._payload_in(stored, has_single_state=self._has_single_state) is None)
+        verdict = self._of_undeclared(name, stored.values[key], empty)
         is_erased = self._goals is not None and self._goals.erases
         if key == UNNAMED and self._cls is not None and not (self._has_single_state or is_erased or verdict.damage):
             try:
@@ -121,8 +148,15 @@ class StateCheck:
                 return Verdict([unreadable(error, b"", bytes)._replace(remedy=remedy)])
         return verdict
 
-    def _of_undeclared(self, name: str) -> Verdict:
-        return Verdict([*self._changes(name, "renamed"), *self._changes(name, "form")], removed=[""])
+    def _of_undeclared(self, name: str, payload: bytes, successors: Iterable[Declaration[Any]]) -> Verdict:
+        """If the state is older than the record, only its data can show that one of `successors` has replaced it."""
+        damage = [*self._changes(name, "renamed"), *self._changes(name, "form")]
+        for one in () if name in self._former else successors:
+            if all(one.name in names for names in self._deployed_names) and one._can_decode(
+                payload, self._check.program
+            ):
+                damage += self._check.of(self._subject(name)).unless_accepted(renamed_state(name, one.name))
+        return Verdict(damage, removed=[""])
 
     def _of_key(self, state: Declaration[Any], key: bytes, position: int) -> list[Change]:
         if not isinstance(state, StateMap):
@@ -133,7 +167,8 @@ class StateCheck:
         with suppress(Exception):  # a subclass of `str` may raise anything
             if state._key_codec.encode(state._key_codec.decode(key)) == key:
                 return []
-        return [Change("", "keys", "its key has another type, so it is not found", "restore the type of the keys")]
+        change = Change("", "keys", "its key has another type, so it is not found", "restore the type of the keys")
+        return self._check.of(self._subject(state.name)).unless_accepted(change)
 
     def _changes(self, name: str, cause: Cause) -> list[Change]:
         """The unaccepted edits of a state as a whole."""

@@ -15,8 +15,9 @@ from typing import Final, NamedTuple
 from dbgrains.migration.checks.differences import Difference, differences
 from dbgrains.migration.schemas.edits import Edit, are_unrelated, is_named
 from dbgrains.migration.schemas.record import SchemaRecord
-from dbgrains.migration.schemas.schema import Subject, Type
+from dbgrains.migration.schemas.schema import ANY, Subject, Type
 from dbgrains.migration.schemas.type_changes import UPGRADE, Cause, Change, rename_remedy
+from dbgrains.serialization.models import NOT_SET
 from dbgrains.util.failure_text import text_of
 
 ERROR_LENGTH_MAX: Final = 300
@@ -43,9 +44,16 @@ class ValueCheck:
         self._edits = [edit for edit in edits if edit.subject == subject and not edit.is_accepted]
         self._accepted = accepted
         self._damage_of = cache(self._find_damage)
+        self.first_version = min((one.schema.version for one in self._history), default=None)
+        """The oldest version that has a recorded schema."""
+
+    def has_recorded_upgrade(self, step: int) -> bool:
+        return any(step in one.schema.upgrades and one.oldest_version <= step for one in self._history)
 
     def edits(self, cause: Cause) -> list[Edit]:
-        return [edit for edit in self._edits if edit.change.cause == cause]
+        """An edit that was rolled back counts only where the data itself shows which code has stored it."""
+        has_evidence = cause in ("renamed", "upgrade")
+        return [edit for edit in self._edits if edit.change.cause == cause and (has_evidence or not edit.is_rollback)]
 
     def unless_accepted(self, change: Change) -> list[Change]:
         return [] if is_named(f"{self._subject}{change.path}", self._accepted) else [change]
@@ -62,7 +70,7 @@ class ValueCheck:
         try:
             loaded = reload()
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
-            return Verdict([unreadable(error, stored, parse)])
+            return Verdict([unreadable(error, stored, parse, current)])
         found: set[Difference] = set()
         if loaded != stored:
             with suppress(TypeError):  # a dict whose keys are objects has no plain form
@@ -99,13 +107,18 @@ class ValueCheck:
         return []
 
 
-def unreadable(error: BaseException, stored: bytes, parse: Callable[[bytes], object]) -> Change:
+def unreadable(error: BaseException, stored: bytes, parse: Callable[[bytes], object], current: Type = ANY) -> Change:
     remedy = f"repair these values, or let the type accept them, or {UPGRADE}"
-    return Change("", "unreadable", f"it does not load: {reason_of(error, stored, parse)}", remedy)
+    return Change("", "unreadable", f"it does not load: {reason_of(error, stored, parse, current)}", remedy)
 
 
-def reason_of(error: BaseException, stored: bytes, parse: Callable[[bytes], object]) -> str:
-    """The message of a decoding error, without the stored values that a validator or upgrade function has quoted."""
+def reason_of(
+    error: BaseException, stored: bytes, parse: Callable[[bytes], object], current: Type | None = None
+) -> str:
+    """The message of a decoding error, without the stored values that a validator or upgrade function has quoted.
+
+    With the `current` type, it also has no stored key other than those of fields.
+    """
     while error.__cause__ is not None and text_of(error.__cause__) in text_of(error):
         error = error.__cause__
     text = text_of(error) or type(error).__name__
@@ -113,15 +126,19 @@ def reason_of(error: BaseException, stored: bytes, parse: Callable[[bytes], obje
         plain = parse(stored)
     except (ValueError, TypeError):
         plain = stored
-    quoted = {one for one in _texts_in(plain) if len(one) >= _QUOTED_LENGTH_MIN and one in text}
+    fields = None if current is None else {key for _, one in current.objects() for f in one.fields for key in f.keys}
+    quoted = {one for one in _texts_in(plain, fields) if len(one) >= _QUOTED_LENGTH_MIN and one in text}
     for one in sorted(quoted, key=len, reverse=True):
         text = re.sub(rf"(?<![^\W_]){re.escape(one)}(?![^\W_])", "***", text)
     return " ".join(text.split())[:ERROR_LENGTH_MAX]
 
 
-def _texts_in(plain: object) -> Iterator[str]:
-    if isinstance(plain, dict | list):
-        for item in plain.values() if isinstance(plain, dict) else plain:
-            yield from _texts_in(item)
+def _texts_in(plain: object, fields: Collection[str] | None) -> Iterator[str]:
+    if isinstance(plain, dict):
+        keys = () if fields is None else plain.keys() - fields
+        yield from _texts_in([*keys, *(value for key, value in plain.items() if key != NOT_SET)], fields)
+    elif isinstance(plain, list):
+        for item in plain:
+            yield from _texts_in(item, fields)
     elif plain is not None:
         yield from (repr(plain), plain.decode(errors="replace") if isinstance(plain, bytes) else str(plain))

@@ -14,6 +14,7 @@ from dbgrains.errors import ConfigError, UnknownMessageTypeError
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.value_check import Verdict, unreadable
 from dbgrains.migration.schemas.schema import Subject
+from dbgrains.migration.schemas.type_changes import Change
 from dbgrains.model.identity import from_key_form
 from dbgrains.pubsub.codec import read_stored
 from dbgrains.reminders.calls import id_of, is_publish, names_of_parameters
@@ -22,7 +23,7 @@ from dbgrains.reminders.sending import check_parameters, job_call
 from dbgrains.reminders.store import StoredReminder
 from dbgrains.remote.serializer import JSON, split_wire_type
 from dbgrains.serialization.plain import unpacked
-from dbgrains.serialization.references import NO_CALLER, in_name_of
+from dbgrains.serialization.references import in_name_of
 
 
 class WorkCheck:
@@ -67,7 +68,7 @@ class WorkCheck:
 
         def reload() -> bytes:
             job_call(method, StoredCall("", name, payload, tuple(parameters)))  # raises if a parameter has moved
-            given = arguments.unpack_detached(payload)
+            given = arguments.unpack_for(self._check.program, payload)
             return arguments.pack((*given, *(one.default for one in arguments.parameters[len(given) :])))
 
         verdict = self._check.of(subject).check(self._check.schemas[subject].type, payload, reload, _parse_arguments)
@@ -86,14 +87,33 @@ class WorkCheck:
             try:
                 self._serializers.decoder(wire)
             except UnknownMessageTypeError:
-                self.unknown_messages.add(name)
+                self._unknown_message(subject, example)
             return
 
         def reload() -> bytes:
-            return self._serializers.encode(in_name_of(NO_CALLER, self._serializers.decoder(wire), payload))[1]
+            return self._serializers.encode(in_name_of(self._check.program, self._serializers.decoder(wire), payload))[
+                1
+            ]
 
         current, parse = self._check.schemas[subject].type, json.loads if serializer == JSON else unpacked
         self._check.count(subject, self._check.of(subject).check(current, payload, reload, parse), example)
+
+    def _unknown_message(self, subject: Subject, example: str) -> None:
+        check = self._check
+        recorded = [one.schema.type for one in check.record.of(subject)]
+        same = [one for one, schema in check.schemas.items() if one.role == "message" and schema.type in recorded]
+        if not same:
+            self.unknown_messages.add(subject.name)
+            return
+        consequence = f"its class seems to have been renamed to {same[0]}, so it is not delivered"
+        change = Change("", "renamed", consequence, "keep the old class until these messages have expired")
+        check.count(subject, Verdict(check.of(subject).unless_accepted(change)), example)
+
+    def renamed_in_journal(self, workflow: str, warning: str, run_id: str) -> None:
+        """Count a replay's warning. The types of steps and signals are known only while the method runs."""
+        kind, _, name = workflow.rpartition(".")
+        subject, change = Subject("workflow", kind, name), Change("", "renamed", warning, "read both names")
+        self._check.report.add(subject, self._check.of(subject).unless_accepted(change), run_id)
 
     def _method(self, kind: str, name: str) -> tuple[Subject, GrainMethod] | None:
         for subject in (Subject("method", kind, name), Subject("workflow", kind, name)):

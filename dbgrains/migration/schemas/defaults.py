@@ -41,7 +41,7 @@ EMPTY_VALUES: Final[Mapping[object, object]] = {
 _CONSTANT_NAMES: Final = frozenset(
     ("list", "tuple", "set", "frozenset", "deque", "dict", "defaultdict", "int", "float", "str", "Decimal", "timedelta")
 )
-"""A function that uses no other names returns a constant, as `lambda: defaultdict(list)` does."""
+"""A function with only these names and constants, such as `lambda: list(TAGS)`, generates nothing."""
 
 
 def of_value(value: object) -> Default:
@@ -58,9 +58,13 @@ def of_factory(factory: Callable[..., object]) -> Default:
             digests = {f".{name}{at}": one for name, field in fields.items() for at, one in field.digests.items()}
             return GENERATED if GENERATED in fields.values() else Default({"": _digest("object"), **digests})
     code = code_of(factory) if isinstance(factory, FunctionType) else None
-    if code is not None and not (code.co_freevars or code.co_argcount) and _CONSTANT_NAMES.issuperset(code.co_names):
-        return Default({"": _digest("function")})
-    return GENERATED
+    if code is None or code.co_freevars or code.co_argcount:
+        return GENERATED
+    names = getattr(factory, "__globals__", {})  # `ULID` is a class, and no constant
+    is_constant = all(
+        name in _CONSTANT_NAMES or (name.isupper() and not callable(names.get(name))) for name in code.co_names
+    )
+    return Default({"": _digest("function")}) if is_constant else GENERATED
 
 
 def of_field(cls: Any, name: str) -> Default | None:

@@ -21,7 +21,7 @@ class Edit(NamedTuple):
     """The recorded schema whose data is affected."""
     id: str
     is_rollback: bool
-    """True if `since` was first deployed after the current schema."""
+    """True if this code, or a deployment before it, has returned from `since` to an earlier schema."""
     is_accepted: bool
 
     @property
@@ -40,7 +40,7 @@ def remedy_for(subject: Subject, change: Change) -> str:
         remedy = wait if "dbgrains migrate" in remedy else remedy.replace(UPGRADE, wait)
     if change.cause in ("unreadable", "unwritten") or (change.cause == "generated" and subject.role == "state"):
         return remedy
-    return f"{remedy}. If this is intended, run `dbgrains migrate --accept {name}`"
+    return f"{remedy}. If this is intended, deploy it and run `dbgrains migrate --accept {name}`"
 
 
 def is_named(name: str, names: Collection[str]) -> bool:
@@ -57,7 +57,9 @@ def edits_of(schemas: Mapping[Subject, Schema], record: SchemaRecord) -> list[Ed
             default = new.defaults().get(f"{subject}{change.path}") if change.cause == "default" else None
             facts = msgspec.json.encode([subject, *change[:3], default], order="deterministic")
             edit_id = sha256(facts).hexdigest()[:16]
-            is_rollback = own is not None and old.number > own.number
+            is_rollback = (own is not None and old.number > own.number) or any(
+                one.number < old.number and one.last_number > old.last_number for one in record.of(old.schema.subject)
+            )
             found.append(Edit(subject, change, old.schema, edit_id, is_rollback, edit_id in old.accepted))
     return found
 
@@ -78,12 +80,14 @@ def successor_of(kind: str, schemas: Collection[Schema], record: SchemaRecord) -
 
 def _changes_of(new: Schema, record: SchemaRecord) -> Iterator[tuple[Subject, Recorded, Change]]:
     history = record.of(new.subject)
+    states = record.states_of(new.subject.kind)
+    was_added = any(new.subject.name not in one.schema.siblings for one in states)
     for old in history:
         if old.schema != new:
-            for change in _of_schema(old, new, history):
+            for change in (*_of_schema(old, new, history), *_of_default(old.schema, new, was_added=was_added)):
                 yield new.subject, old, change
     if new.subject.role == "state":
-        yield from _of_added_state(new, record.states_of(new.subject.kind))
+        yield from _of_added_state(new, states)
 
 
 def _of_added_state(new: Schema, states: Sequence[Recorded]) -> Iterator[tuple[Subject, Recorded, Change]]:
@@ -98,8 +102,12 @@ def _of_added_state(new: Schema, states: Sequence[Recorded]) -> Iterator[tuple[S
         is_similar = old.schema.form == new.form and may_replace(old.schema.type, new.reader_of(old.schema.version))
         later = (one.schema.siblings for one in states if one.last_number > old.last_number)
         if is_similar and not any((was in names) == (name in names) for names in (*later, new.siblings)):
-            consequence = f"it seems to have been renamed to {name!r}, which starts empty"
-            yield old.schema.subject, old, Change("", "renamed", consequence, f"declare {name} with name={was!r}")
+            yield old.schema.subject, old, renamed_state(was, name)
+
+
+def renamed_state(old: str, new: str) -> Change:
+    consequence = f"it seems to have been renamed to {new!r}, which starts empty"
+    return Change("", "renamed", consequence, f"declare {new} with name={old!r}")
 
 
 _GENERATED_STATE = Change(
@@ -112,7 +120,7 @@ _GENERATED_STATE = Change(
 
 def _of_schema(recorded: Recorded, new: Schema, history: Sequence[Recorded]) -> Iterator[Change]:
     old = recorded.schema
-    if old.form != new.form:
+    if old.form and old.form != new.form:
         remedy = f"keep the {old.form}, give the {new.form} another name, and copy the data"
         yield Change("", "form", f"a stored {old.form} does not load as a {new.form}", remedy)
         return
@@ -150,7 +158,11 @@ def _of_options(old: Schema, new: Schema, *, oldest_version: int) -> Iterator[Ch
         if oldest_version <= step:
             remedy = f"restore upgrade={{{step}: ...}} until `dbgrains migrate` says that it can go"
             yield Change("", "upgrade", f"values of version {step} load without their upgrade", remedy, str(step))
-    if old.default is None or new.default is None or old.stores_default:
+
+
+def _of_default(old: Schema, new: Schema, *, was_added: bool) -> Iterator[Change]:
+    """Each write stores a factory's default. So only a grain from before the state `was_added` can lack that."""
+    if old.default is None or new.default is None or old.default.is_generated or (old.stores_default and not was_added):
         return
     if new.default.is_generated or new.default.differs_from(old.default):
         consequence = "stored grains that have never saved this value get its new default"

@@ -25,6 +25,8 @@ _WIDER: Final = {
 }
 """The other types that load every value of a type without a loss."""
 
+_DESCRIPTIONS: Final = {"NoneType": "optional", "choice": "an enum or Literal", "other": "a special class"}
+
 _NUMBERS: Final = frozenset(("int", "float", "Decimal"))
 
 
@@ -73,8 +75,8 @@ def _changes(old: Type, new: Type, path: str) -> Iterator[Change]:
     if old.name == "choice":
         yield from _of_choices(old, new, path)
     elif old.name != new.name and new.name not in _WIDER.get(old.name, ()):
-        was, now = (one.name.removesuffix("Type") for one in (old, new))
-        yield Change(path, "unreadable", f"a stored {was} may not load as {now}, or may change", UPGRADE)
+        was, now = (_DESCRIPTIONS.get(one.name, one.name) for one in (old, new))
+        yield Change(path, "unreadable", f"values may change or not load: the type was {was}, and is {now}", UPGRADE)
         return
     for name, limit in new.limits.items():
         if _is_stricter(name, old.limits.get(name), limit):
@@ -124,10 +126,16 @@ def _by_key(old: Type, new: Type, path: str) -> Iterator[Change]:
         before = next((stored[key] for key in field.keys if key in stored), None)
         yield from _of_field(old, before, field, path)
         for one in () if before else removed:
-            if one.name == field.name or may_replace(one.type, field.type):
+            if _is_reshaped(one, field) or may_replace(one.type, field.type):
                 was, now = one.keys[0], field.keys[0]
                 consequence = f"{was!r} seems to have been renamed to {now!r}, which does not get its stored value"
                 yield Change(f"{path}.{was}", "renamed", consequence, rename_remedy(was, now), now)
+
+
+def _is_reshaped(old: Field, new: Field) -> bool:
+    """True for related names, as when `tag` becomes `tags`, or `city` becomes `address.city`."""
+    is_nested = old.name in new.type.keys_at("") or new.name in old.type.keys_at("")
+    return is_nested or new.name.startswith(old.name) or old.name.startswith(new.name)
 
 
 def _of_field(owner: Type, old: Field | None, new: Field, path: str) -> Iterator[Change]:

@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from dbgrains.errors import ConfigError
+from dbgrains.state.encoding.renamed_fields import renamed_fields
 from dbgrains.workflows.checks.declared_waits import UNKNOWN, declared_waits
 from dbgrains.workflows.records import Entry, Signal
+from dbgrains.workflows.replay.findings import RENAMED_FIELD
 from dbgrains.workflows.signal_type import SignalType
 
 if TYPE_CHECKING:
@@ -56,7 +58,9 @@ class SignalCheck:
         except (ConfigError, TypeError) as error:
             return str(error)
         try:
-            expected.decode(signal.payload, self._program)
+            value = expected.decode(signal.payload, self._program)
         except Exception:  # noqa: BLE001  a validator may raise anything
             return expected.problem
+        if renamed_fields(signal.payload, (value,)):
+            self.warnings.add(f"{signal.name}: {RENAMED_FIELD.message}")
         return ""

@@ -12,6 +12,7 @@ FindingKind: TypeAlias = Literal[
     "long_journal",
     "own_start",
     "dropped_signal",
+    "renamed_field",
 ]
 
 FINDINGS_MAX: Final = 100
@@ -39,6 +40,10 @@ _MESSAGES: Final[dict[FindingKind, str]] = {
         "a workflow has started its own key, and got its existing run. To run again, use another key or "
         "`return workflow.restart(...)`"
     ),
+    "renamed_field": (
+        "a field of a recorded result or signal seems to have been renamed, so it loads with its default. Restore its "
+        "name, or add an alias"
+    ),
     "dropped_signal": (
         "a run has too many signals that do not decode, and has dropped the oldest. Fix their sender, or the type in "
         "`workflow.wait`"
@@ -57,6 +62,7 @@ class Finding(NamedTuple):
 
 
 OWN_START: Final = Finding("own_start")
+RENAMED_FIELD: Final = Finding("renamed_field")
 
 
 class Findings:

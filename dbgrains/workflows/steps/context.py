@@ -21,7 +21,7 @@ from dbgrains.workflows.replay.attempt import NO_RETRIES
 from dbgrains.workflows.replay.execution import require_execution, running_execution
 from dbgrains.workflows.replay.matching import Signature, digest_of
 from dbgrains.workflows.steps.call_step import Call, CallStep
-from dbgrains.workflows.steps.step import run_step
+from dbgrains.workflows.steps.step import check_renames, run_step
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
@@ -123,7 +123,10 @@ class WorkflowContext(GrainCalls):
         def reply_in(ended: AttemptEnded) -> object:
             if method.result is None:
                 return method.accepted
-            return method.reply(in_name_of(self, method.result.unpack, ended.payload))
+            result = in_name_of(self, method.result.unpack, ended.payload)
+            if not execution.is_live:
+                check_renames(execution, method.full_name, ended.payload, result)
+            return method.reply(result)
 
         in_order, stable = method.arguments.normalized(payload)
         step = CallStep(

@@ -29,10 +29,11 @@ from dbgrains.util.failure import is_exit_by_signal
 from dbgrains.util.failure_text import Placeholder
 from dbgrains.util.introspection import captured_values
 from dbgrains.util.tasks import is_cancelled
-from dbgrains.workflows.replay.execution import OutsideMethodError
+from dbgrains.workflows.replay.execution import OutsideMethodError, require_execution
 from dbgrains.workflows.replay.matching import Signature, digest_of
 from dbgrains.workflows.steps.call_step import checked_result
 from dbgrains.workflows.steps.context import CALL_ID, CONTEXT, OutsideGrainError, WorkflowContext, WorkflowSelf
+from dbgrains.workflows.steps.step import check_renames
 
 if TYPE_CHECKING:
     from dbgrains.core.grains.context import ActivationContext
@@ -73,7 +74,10 @@ class FunctionStep:
 
     def decode(self, ended: AttemptEnded) -> Any:
         codec = StateCodec(self._codec.what(), SCALARS[ended.scalar.encode()]) if ended.scalar else self._codec
-        return codec.decode(ended.payload, self._context)
+        result, execution = codec.decode(ended.payload, self._context), require_execution(self._what)
+        if not execution.is_live:
+            check_renames(execution, self.signature.name, ended.payload, result)
+        return result
 
     async def run(self, attempt: Attempt) -> AttemptEnded:
         """Make one attempt, and return its outcome for the journal.

@@ -14,10 +14,12 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from dbgrains.serialization.exceptions.failure_copy import decode_failure
+from dbgrains.state.encoding.renamed_fields import renamed_fields
 from dbgrains.util.failure_text import headline_of
 from dbgrains.workflows.records import AttemptEnded
 from dbgrains.workflows.replay.attempt import Action, keeps_failing
 from dbgrains.workflows.replay.execution import Execution, Request
+from dbgrains.workflows.replay.findings import Finding
 from dbgrains.workflows.replay.shields import Shield
 from dbgrains.workflows.replay.task import current_task
 from dbgrains.workflows.replay.timers import BACKOFF
@@ -54,6 +56,12 @@ async def run_step(execution: Execution, action: Action, decode: Callable[[Attem
         execution.verdicts.note_step_failure(failure, ended.id, is_cleanup=shield.is_in_cleanup)
         raise failure
     return await _result_or_block(execution, action.signature.name, ended, decode)
+
+
+def check_renames(execution: Execution, name: str, payload: bytes, value: object) -> None:
+    """Report a result or signal that earlier code has recorded with other field names."""
+    if renamed_fields(payload, value):
+        execution.findings.add(Finding("renamed_field", name))
 
 
 async def _result_or_block(

@@ -203,6 +203,8 @@ def never():
         ([State(data_with(a=0)), State(with_factory(lambda: defaultdict(list)))], []),
         ([State(data_with(a=0)), State(with_factory(never))], [".b"]),
         ([State(data_with(a=1)), State(data_with(b="x"))], []),
+        ([State(data_with(tag="")), State(data_with(tags=()))], [".tag"]),
+        ([State(data_with(a=0)), State(with_factory(lambda: dict(WIDER)))], []),
         ([State(data_with(a=1)), State(attrs.make_class("Data", {"a": attrs.field(), "b": attrs.field()}))], [".b"]),
         ([State(limited(max_length=5)), State(limited(max_length=10))], []),
         ([State(limited(max_length=5)), State(limited(pattern="@"))], [".a"]),
@@ -242,3 +244,11 @@ def test_rename_in_nested_data_that_is_older_than_the_record():
     [finding] = findings_in(deploy(SchemaRecord({}), cls)[0], cls, [payload])
 
     assert (finding.name, finding.cause) == ("account.data.text", "renamed")
+
+
+def test_error_quotes_no_dict_key():
+    cls = grain_with(data=State(pydantic.create_model("Data", tokens=(dict[str, int], ...))))
+
+    [finding] = findings_in(deploy(SchemaRecord({}), cls)[0], cls, [msgspec.msgpack.encode({"tokens": {"sk_1": "x"}})])
+
+    assert "tokens.*** " in finding.consequence

@@ -8,8 +8,9 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import AliasChoices, BaseModel, Field, SecretStr, field_validator
 
-from dbgrains import ClusterStateError, ConfigError, State, StateList, StateMap, Topics, workflow
-from dbgrains.cli.commands.export_commands import _export, _import
+from dbgrains import ClusterStateError, ConfigError, Grain, State, StateList, StateMap, Topics, workflow
+from dbgrains.cli.backup.databases import reading, schemas_in
+from dbgrains.cli.commands.export_commands import _export, _import, backend_for
 from dbgrains.cli.doctor.command import examine
 from tests.support.migration import Site, found, grain_with, inside
 from tests.support.waiting import until
@@ -291,3 +292,92 @@ async def test_restored_backup_brings_its_schemas(site, tmp_path):
 
     assert (exported.grains, imported.grains, imported.others) == (1, 1, [])
     assert await target.warnings_of(account(0)) == ["account.credits"]
+
+
+class Buyer(Grain):
+    async def pay(self) -> None: ...
+
+
+async def test_references_load(site):
+    async def bill(self, buyer: Buyer) -> None: ...
+
+    async def fill(grain):
+        grain.buyer.value = grain.context.cluster.grain(Buyer, "ada")
+        await grain.outbox.call_later(3600, grain.bill, grain.buyer.value)
+
+    await store(site, cls := grain_with(buyer=State(Buyer), bill=bill), fill)
+
+    assert found(await site.check(cls)) == []
+
+
+async def test_advice_works_after_a_rollback(site):
+    await store(site, account(100), lambda grain: grain.owner.save("Ada"))
+    await site.warnings_of(account(0))
+
+    async with site.running(account(100)):
+        result = await site.migrate(account(100), stores_defaults=True)
+
+    assert (found(result), result.writes) == ([], 1)
+
+
+async def test_data_that_is_older_than_the_record(site):
+    async def fill(grain):
+        grain.total.value, grain.name.value = 5, "Ada"
+        await grain.calls.put(1, "hello")
+
+    await store(site, old := grain_with(total=State(int), name=State(str), calls=StateMap(int, str)), fill)
+    async with reading(backend_for(site.address(old), "")) as backend:
+        await schemas_in(backend).write(dict.fromkeys(await schemas_in(backend).read()))
+    new = grain_with(total=State(int, version=2), owner=State(str))
+
+    async with site.running(new):
+        result = await site.migrate(new)
+        assert found(result) == [("account.name", "renamed", 1), ("account.total", "upgrade", 1)]
+        assert (result.writes, result.removed) == (0, {"account.calls": 1})
+        await site.migrate(new, accept=["account.name", "account.total"])
+        assert found(await site.migrate(new, erases=True)) == []
+        assert (await site.check(new)).removed == {}
+
+
+async def test_upgrade_that_drops_a_field_is_not_stored(site):
+    def upgrade(old: Note) -> NoteWithId:
+        return NoteWithId(old.text)
+
+    await store(site, grain_with(note=State(NoteWithId)), lambda grain: grain.note.save(NoteWithId("a")))
+
+    result = await site.migrate(grain_with(note=State(NoteWithId, upgrade=upgrade)))
+
+    assert (found(result), result.writes) == ([("account.note.id", "changed", 1)], 0)
+
+
+async def test_new_default_of_a_factory_that_a_grain_has_never_stored(site):
+    def release(quota):
+        plan = make_dataclass("Plan", [("quota", int, quota)])
+        return grain_with(owner=State(str), plan=State(plan, default_factory=plan))
+
+    await store(site, grain_with(owner=State(str)), lambda grain: grain.owner.save("Ada"))
+
+    assert [await site.warnings_of(release(quota)) for quota in (100, 0)] == [[], ["account.plan"]]
+    assert found(await site.check(release(0))) == [("account.plan", "default", 1)]
+
+
+async def test_renamed_field_of_a_step_result(site):
+    ended = []
+
+    def release(cls):
+        async def quote() -> cls:
+            return cls(amount=500)
+
+        async def refund(self) -> None:
+            await workflow.step("quote", quote)
+            await workflow.step("end", lambda: ended.append(True))
+            await asyncio.sleep(3600)
+
+        return grain_with(total=State(int), refund=workflow(refund))
+
+    async with site.running(old := release(Dollars)) as cluster:
+        await cluster.grain(old, "a", timeout=30).refund.start()
+        await until(lambda: ended)
+
+    assert found(await site.check(release(AliasedCents))) == []
+    assert found(await site.check(release(Cents))) == [("account.refund", "renamed", 1)]
