@@ -75,6 +75,7 @@ async def export_grains(
     writer: ExportWriter,
     kind: str,
     *,
+    prefix: str = "",
     program: Cluster | None = None,
     on_progress: Callable[[int], None],
 ) -> Exported:
@@ -86,7 +87,8 @@ async def export_grains(
     exported = Exported()
     async with backend.snapshot():
         async for names in backend.grains(kind):
-            new = [name for name in dict.fromkeys(names) if not writer.has(name)]
+            wanted = (name for name in dict.fromkeys(names) if from_key_form(name).identity.startswith(prefix))
+            new = [name for name in wanted if not writer.has(name)]
             for batch in _batches(new, BATCH_SIZE):
                 for name, grain in zip(batch, await throttled(_read_batch(backend, batch, program)), strict=True):
                     if isinstance(grain, ExportedGrain):

@@ -58,6 +58,8 @@ class Head(msgspec.Struct, frozen=True, omit_defaults=True):
     """The kind whose grains are in the file; empty for all."""
     source: str = ""
     """The source database. Resuming an export from another source would omit data of the first grains."""
+    prefix: str = ""
+    """The start of the identities that are in the file."""
 
 
 class ExportedReminder(msgspec.Struct, frozen=True):
@@ -351,6 +353,7 @@ def _head(path: Path, line: bytes) -> Head:
 
 def _described(head: Head) -> str:
     kind = f", kind {head.kind!r}" if head.kind else ""
+    kind += f", prefix {head.prefix!r}" if head.prefix else ""
     return f"cluster {head.cluster!r}{kind}" + (f", read from {head.source:.40}" if head.source else "")
 
 

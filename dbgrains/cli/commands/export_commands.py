@@ -53,6 +53,9 @@ def export(
     address: Address,
     out: Annotated[Path, typer.Option("--out", metavar="FILE", help="The file to write, or to resume.")],
     kind: Annotated[str, typer.Option("--kind", help="Export only grains of this kind, and no topics.")] = "",
+    prefix: Annotated[
+        str | None, typer.Option("--prefix", help="With --kind: only the identities that start with this text.")
+    ] = None,
     postgres: Postgres = "",
     as_json: AsJson = False,
 ) -> None:
@@ -61,10 +64,13 @@ def export(
     An export from PostgreSQL is one consistent snapshot. For a consistent export from Redis, export from a server that
     was started on an RDB copy. With --program, the file also contains the values as JSON.
     """
-    found, is_snapshot = carry_out(lambda: _export(address, out, kind, postgres), as_json=as_json)
+    if prefix is not None and not (prefix and kind):  # an unset shell variable must not export other tenants
+        raise typer.BadParameter("--prefix needs a text and a kind, as in `--kind ticket --prefix acme:`")
+    found, is_snapshot = carry_out(lambda: _export(address, out, kind, postgres, prefix or ""), as_json=as_json)
     is_kind_missing = bool(kind) and not found.grains and not found.changing
     if is_kind_missing:
-        say(f"No grain of kind {kind!r} has saved anything. Check the name of the kind.", stderr=True)
+        selected = f"{kind!r} with the prefix {prefix!r}" if prefix else repr(kind)
+        say(f"No grain of kind {selected} has saved anything. Check the name of the kind.", stderr=True)
     if as_json:
         show_json({"grains": found.grains, "changing": found.changing, "topics": found.topics})
     else:
@@ -126,7 +132,7 @@ def import_(
     sys.exit(EXIT_PROBLEM_FOUND if found.others or left_out else EXIT_GOOD)
 
 
-async def _export(address: Address, path: Path, kind: str, postgres: str) -> tuple[Exported, bool]:
+async def _export(address: Address, path: Path, kind: str, postgres: str, prefix: str = "") -> tuple[Exported, bool]:
     """Export to a file. Also returns whether the file is one snapshot."""
     backend = backend_for(address, postgres)
     await backend.open(is_new=False)
@@ -137,12 +143,12 @@ async def _export(address: Address, path: Path, kind: str, postgres: str) -> tup
             source = "Redis"
         else:
             source = "--program"
-        head = Head(FORMAT_WITHOUT_TOPICS if kind else FORMAT, address.cluster, kind, source)
+        head = Head(FORMAT_WITHOUT_TOPICS if kind else FORMAT, address.cluster, kind, source, prefix)
         with ExportWriter(path, head, resumes=not backend.has_snapshots) as writer:  # resuming would mix two snapshots
             if not writer.is_private:
                 say(f"Other users may be able to read {path}: its permissions cannot be changed.", stderr=True)
             found = await export_grains(
-                backend, writer, kind, program=address.program, on_progress=progress_reporter("exported")
+                backend, writer, kind, prefix=prefix, program=address.program, on_progress=progress_reporter("exported")
             )
             writer.finish(found.changing, await schemas_in(backend).read())
             return found, backend.has_snapshots
