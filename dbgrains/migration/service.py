@@ -140,7 +140,7 @@ class MigrationService(TaskService):
         check = ProgramCheck(self._cluster, record)
         edits = await edits_to_report(check, reminders_of(self._cluster))
         return SchemaReport(
-            [(*subject, schema.digest) for subject, schema in check.schemas.items()],
+            [(role, kind, name, schema.digest) for (role, kind, name), schema in check.schemas.items()],
             [(edit.name, edit.change.consequence, edit.remedy) for edit in edits],
         )
 

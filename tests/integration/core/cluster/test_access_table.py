@@ -46,6 +46,8 @@ from dbgrains.grpc_server import GrpcServer, GrpcServerConfig
 from dbgrains.interfaces.state_index import FindGrains, Index
 from dbgrains.management.member import messages as reports
 from dbgrains.management.member import operator
+from dbgrains.migration.rewrite import RewriteState
+from dbgrains.migration.service import DescribeSchemas, EditStates
 from dbgrains.model.headers import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.pubsub import messages as topics
@@ -108,6 +110,7 @@ def requests(member: Cluster, client: Cluster, actor: PID) -> Iterator[Row]:
     yield Row("@grain/cart/idle", PoisonPill(), EVERY_KIND)
     yield Row("@grain/cart/idle", Stop(), EVERY_KIND)
     yield Row("@grain/cart/idle", ForgetGrain("cart", "idle"), MEMBERS)
+    yield Row("@grain/cart/idle", RewriteState("cart", "idle", [], {}, erases=False, fingerprint=""), MEMBERS)
     yield Row("@grain/dbgrains.reminders/idle", jobs.TendQueue(""), EVERY_KIND)
     for header in (OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER):
         yield Row("@grain/cart/idle", add, MEMBERS, {header: "treasury/main 1"})
@@ -247,6 +250,8 @@ def requests(member: Cluster, client: Cluster, actor: PID) -> Iterator[Row]:
         (ForgetGrain("cart", "forgotten"), OPERATORS),
     ):
         yield Row("$operator", message, allowed)
+    yield Row("$migration", DescribeSchemas(), VIEWERS)
+    yield Row("$migration", EditStates([], "ada"), OPERATORS)
 
     # membership and placement
     yield Row("$gossip", gossip_pb2.GossipRequest(sender=client.member_id), EVERYONE)
@@ -270,7 +275,7 @@ NOT_REQUESTS = {
     *("StoredReport", "StreamItems", "StreamOpened", "SubscriptionChanged", "Timeline", "TopicView", "UnhostedCounts"),
     *("ChunkReply", "ClaimsReply", "Found", "Identities", "PullReply", "ReleasesReply", "SupersedeReply", "ViewTag"),
     *("Block", "Blocks", "Contracts", "Digest", "Entry", "GossipReply", "Heartbeat", "Member", "News", "ProbeReply"),
-    *("Suspects", "Tokens", "Value"),
+    *("Suspects", "Tokens", "Value", "SchemaReport", "StatesEdited"),
     # system messages, which test_indirect_access.py sends
     *("Watch", "Unwatch", "Terminated"),
 }
