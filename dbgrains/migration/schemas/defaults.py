@@ -60,9 +60,9 @@ def of_factory(factory: Callable[..., object]) -> Default:
     code = code_of(factory) if isinstance(factory, FunctionType) else None
     if code is None or code.co_freevars or code.co_argcount:
         return GENERATED
-    names = getattr(factory, "__globals__", {})  # `ULID` is a class, and no constant
+    scope = getattr(factory, "__globals__", {})  # `ULID` is a class, and no constant
     is_constant = all(
-        name in _CONSTANT_NAMES or (name.isupper() and not callable(names.get(name))) for name in code.co_names
+        name in _CONSTANT_NAMES or (name.isupper() and not callable(scope.get(name))) for name in code.co_names
     )
     return Default({"": _digest("function")}) if is_constant else GENERATED
 
