@@ -1,7 +1,7 @@
 # Long runs, included by the Makefile. `make long` lists them; `make long NAME=chaos` and `make chaos` start one.
 
 LONG_RUNS := age bench-page chaos collector compose-test deposits fuzz matrix migration mutants orders packages peers proof \
-    registries rehearsal reminders rolling sim soak states stops twins workflows
+    registries rehearsal reminders repairs rolling sim soak states stops twins workflows
 PEERS ?= remote_peers durable_http workflows steady_state outbox
 PEERS_ENV ?= .matrix/peers
 OPTIMIZED := .matrix/optimized
@@ -73,6 +73,9 @@ rehearsal: $(VENV)/.dev  ## take the bank from 0.7.0 through a year's events, an
 
 reminders: $(VENV)/.dev  ## run 100,000 reminders through a killed member, a Redis outage and a shutdown; ARGS="--count 1000"
 	$(BIN)/python -m tests.multiprocess.reminders.campaign $(ARGS)
+
+repairs: $(VENV)/.dev  ## load, read and repair 200,000 grains with `dbgrains state`; ARGS="--store postgres --grains 20000"
+	$(BIN)/python -m tests.multiprocess.cli.state_at_scale $(ARGS)
 
 rolling: $(VENV)/.dev  ## count failed calls in 20 rolling restarts under load; ARGS="--runs 2 --released 0.7.0 --contracts"
 	$(BIN)/python -m tests.multiprocess.core.cluster.rolling_restart $(ARGS)

@@ -13,6 +13,7 @@ which are tested in `tests/unit/cli` and `tests/multiprocess`.
     program                       loads an application's cluster
     workers/                      the worker processes of `dbgrains run`
     backup/                       the work of `dbgrains export` and `dbgrains import`
+    migrate/, state/              `dbgrains migrate`; `dbgrains state`
     doctor/                       the checks of `dbgrains doctor`
 """
 

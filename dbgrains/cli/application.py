@@ -21,7 +21,7 @@ _USAGE_ERROR: Final[Any] = typer.BadParameter.__base__
 """Base class of usage errors. Depending on the Typer version, it comes from Click or is private."""
 
 
-OTHER_NAMES: Final = {"state": "why KIND/ID --state", "retry": "reminders --retry-failed"}
+OTHER_NAMES: Final = {"retry": "reminders --retry-failed"}
 """Suggestions for command names that users commonly guess."""
 
 

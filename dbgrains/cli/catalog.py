@@ -81,6 +81,9 @@ GROUPS: Final = {
             "Build the indexes of a kind now, and wait until they are complete. Otherwise the first search starts the"
             " build.",
         ),
+        "state": Command(
+            "state.command:state", "Read stored state as JSON lines, or repair and load grains from such a file."
+        ),
         "migrate": Command(
             "migrate.command:migrate", "Try new code on the stored data, or store that data in its current form."
         ),

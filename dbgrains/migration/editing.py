@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from functools import lru_cache
+from hashlib import sha256
+from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.errors import ClusterStateError
 from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.state.commit.changes import Changes
-from dbgrains.state.declaration import indexes_of, new_session
+from dbgrains.state.declaration import Declaration, declarations_of, indexes_of, new_session
 from dbgrains.state.reader import StateReader
 from dbgrains.state.session import StateSession, session_of
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.grains.context import GrainBase
+
+_PAGE: Final = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +33,17 @@ class LockedState:
     cls: type
     grain: GrainBase | None
     """None if the grain is not active."""
+
+    def loaded(self, state: Declaration[Any]) -> object:
+        """The attribute of an active grain; None for an inactive one."""
+        return None if self.grain is None else state.__get__(self.grain, self.cls)
+
+    async def entries(self, name: str, keys: Sequence[bytes]) -> dict[bytes, bytes]:
+        """The stored entries of a map or list. Missing keys are omitted."""
+        found: list[bytes | None] = []
+        while self.stored.version and (page := keys[len(found) : len(found) + _PAGE]):
+            found += await self.session.store.read(self.session.context, name, page)
+        return {key: payload for key, payload in zip(keys, found, strict=False) if payload is not None}
 
     async def write(self, changes: Changes) -> None:
         """Store `changes` with the resulting index entries. Their `saved` callbacks update an active grain."""
@@ -67,3 +83,20 @@ async def locked_state(cell: GrainCell, cls: type, grain: GrainBase | None) -> A
     async with session.locked():
         stored = await StateReader(cell.cluster_identity, cell.system, session.store).stored()
         yield LockedState(session, stored, cls, grain)
+
+
+@lru_cache(maxsize=1024)
+def fingerprint_of(cls: type) -> str:
+    """A digest of the names, fields and versions of a class's states."""
+
+    def facts(state: Declaration[Any]) -> Iterator[object]:
+        yield state.name, type(state).__name__, state._history.version, sorted(state._history.steps)
+        for node in state._codec.reader_of(state._history.version).node.walk():
+            yield [field.keys for field in getattr(node, "fields", ())]
+
+    return sha256(repr([list(filter(None, facts(state))) for state in declarations_of(cls)]).encode()).hexdigest()[:16]
+
+
+def check_fingerprint(cell: GrainCell, cls: type, fingerprint: str) -> None:
+    if fingerprint_of(cls) != fingerprint:
+        raise ClusterStateError(f"member {cell.system.id} has other state types for {cell.kind!r} than --program")

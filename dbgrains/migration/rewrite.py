@@ -6,16 +6,13 @@ repeating a request is harmless.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import suppress
-from functools import lru_cache, partial
-from hashlib import sha256
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.core.grains.context import EditState
-from dbgrains.errors import ClusterStateError
 from dbgrains.interfaces.state_store import MapWrite
-from dbgrains.migration.editing import LockedState, locked_state
+from dbgrains.migration.editing import LockedState, check_fingerprint, locked_state
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.declaration import Declaration, declarations_of, indexes_of, storage_key_of
 from dbgrains.state.encoding.versioned import VersionedCodec
@@ -28,7 +25,7 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.context import GrainBase
 
 
-class RewriteState(EditState, frozen=True):
+class RewriteState(EditState, frozen=True, tag=True):
     """The reply is True if anything was written."""
 
     values: list[str]
@@ -40,8 +37,7 @@ class RewriteState(EditState, frozen=True):
     """Keeps a deployment that starts during a migration from rewriting values with code that was not checked."""
 
     async def apply(self, cell: GrainCell, cls: type, grain: GrainBase | None) -> bool:
-        if fingerprint_of(cls) != self.fingerprint:
-            raise ClusterStateError(f"member {cell.system.id} has other state types for {self.kind!r} than --program")
+        check_fingerprint(cell, cls, self.fingerprint)
         async with locked_state(cell, cls, grain) as locked:
             if not locked.stored.version:  # it was deleted after the scan
                 return False
@@ -53,18 +49,6 @@ class RewriteState(EditState, frozen=True):
             if rewrite.changes.size:
                 await locked.write(rewrite.changes)
             return bool(rewrite.changes.size)
-
-
-@lru_cache(maxsize=1024)
-def fingerprint_of(cls: type) -> str:
-    """A digest of the names, fields and versions of a class's states."""
-
-    def facts(state: Declaration[Any]) -> Iterator[object]:
-        yield state.name, type(state).__name__, state._history.version, sorted(state._history.steps)
-        for node in state._codec.reader_of(state._history.version).node.walk():
-            yield [field.keys for field in getattr(node, "fields", ())]
-
-    return sha256(repr([list(filter(None, facts(state))) for state in declarations_of(cls)]).encode()).hexdigest()[:16]
 
 
 class _Rewrite:
@@ -107,17 +91,13 @@ class _Rewrite:
             if self._erases:
                 self.changes.add(Changes(maps={name: MapWrite(dict.fromkeys(keys))}))
             return
-        loaded = None if locked.grain is None else state.__get__(locked.grain, locked.cls)
+        loaded = locked.loaded(state)
         in_memory = loaded._by_key() if isinstance(loaded, SavedList) else {}
         entries: dict[bytes, bytes | None] = {}
-        while keys:
-            payloads = await locked.session.store.read(self._cell, name, keys)
-            for key, stored in zip(keys, payloads, strict=False):
-                if stored is not None:
-                    value = in_memory[key] if key in in_memory else state._codec.decode(stored, self._cell)
-                    if (payload := self._encode(state._codec, value, stored)) != stored:
-                        entries[key] = payload
-            keys = keys[len(payloads) :]
+        for key, stored in (await locked.entries(name, keys)).items():
+            value = in_memory[key] if key in in_memory else state._codec.decode(stored, self._cell)
+            if (payload := self._encode(state._codec, value, stored)) != stored:
+                entries[key] = payload
         if entries:
             metadata = state._metadata_for(locked.stored, self._cell) if isinstance(state, StateMap) else None
             saved = loaded._drop_unknown_fields if isinstance(loaded, SavedMap) and self._erases else None

@@ -1,4 +1,4 @@
-"""MigrationService: serves the requests of `dbgrains migrate` and `dbgrains doctor` on each member.
+"""MigrationService: serves the requests of `dbgrains migrate`, `state put` and `doctor` on each member.
 
 The schema modules are imported on demand, because a cluster without a database needs none of them.
 """
@@ -20,6 +20,7 @@ from dbgrains.errors import ClusterStateError, ConfigError, DbgrainsError, Grain
 from dbgrains.interfaces.schema_store import SchemaStore, schema_store_of
 from dbgrains.logger import get_logger
 from dbgrains.management.member.operator import NAME_LENGTH_MAX
+from dbgrains.migration.put import PutState
 from dbgrains.migration.rewrite import RewriteState
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.util.failure_text import summary_of
@@ -59,7 +60,7 @@ class SchemaReport(msgspec.Struct, frozen=True):
 class EditStates(msgspec.Struct, frozen=True):
     """Send each edit to its grain, wherever that is. The reply is `StatesEdited`."""
 
-    edits: list[RewriteState]
+    edits: list[RewriteState | PutState]
     asked_by: str
 
 
@@ -82,7 +83,8 @@ def install_migration(cluster: CoreCluster) -> None:
     if cluster.remote is not None:
         for cls in (DescribeSchemas, SchemaReport, EditStates, StatesEdited):
             cluster.remote.serializers.register(cls, f"dbgrains.migration.{cls.__name__}")
-        cluster.remote.serializers.register(RewriteState, EDIT_MESSAGE_PREFIX + RewriteState.__name__)
+        for edit in (RewriteState, PutState):
+            cluster.remote.serializers.register(edit, EDIT_MESSAGE_PREFIX + edit.__name__)
 
 
 class MigrationService(TaskService):
@@ -116,17 +118,19 @@ class MigrationService(TaskService):
                 f"member {cluster.member_id} takes no commands: ClusterConfig.operator_drain is off"
             )
         results = await asyncio.gather(*map(self._edit, request.edits))
-        if count := sum(result.is_changed for result in results):
+        changed = (edit for edit, result in zip(request.edits, results, strict=True) if result.is_changed)
+        if count := sum(isinstance(edit, RewriteState) for edit in changed):  # the owner logs each `PutState`
             asked_by = request.asked_by[:NAME_LENGTH_MAX]
             log.info("state migrated for an operator", cluster=cluster.name, writes=count, asked_by=asked_by)
         return StatesEdited(results)
 
     async def _edit(self, edit: EditState) -> EditResult:
         try:
-            return EditResult(await self._cluster.request(edit.identity, edit.kind, edit, EDIT_TIMEOUT_S))
+            reply = await self._cluster.request(edit.identity, edit.kind, edit, EDIT_TIMEOUT_S)
         except DbgrainsError as error:
             is_rejected = isinstance(error, GrainError) and not error.type_name.startswith(_OUTAGES)
             return EditResult(error=str(error), is_transient=not is_rejected)
+        return EditResult(error=reply) if isinstance(reply, str) else EditResult(reply)
 
     async def _describe(self, request: DescribeSchemas) -> SchemaReport:
         if (store := self._store()) is None:

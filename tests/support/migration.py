@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import io
+import json
 import types
 from contextlib import asynccontextmanager
 from uuid import uuid4
 
+import msgspec
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, Grain, RemoteConfig
@@ -13,6 +16,8 @@ from dbgrains.cli.backup.databases import reading
 from dbgrains.cli.commands.export_commands import backend_for
 from dbgrains.cli.migrate.migration import Accepted, check_data, migrate_data
 from dbgrains.cli.observer import Address
+from dbgrains.cli.state.get import Selection, get_states
+from dbgrains.cli.state.put import Options, put_states
 from dbgrains.migration.checks.state_check import Goals
 
 ACTIONS, RESULTS = {}, {}
@@ -82,6 +87,22 @@ class Site:
         address, accepted = self.address(*kinds), Accepted(accept, settings)
         async with reading(backend_for(address, "")) as backend:
             return await migrate_data(backend, address, accepted, Goals(**goals), self.questions.append)
+
+    async def get(self, cls, identity="", *, prefix="", masks=True):
+        """The lines of `dbgrains state get`, sorted by grain."""
+        address, lines = self.address(cls), []
+        async with reading(backend_for(address, "")) as backend:
+            selection = Selection(cls.contract().kind, identity, prefix)
+            await get_states(backend, address.program, selection, lines.append, masks=masks)
+        return sorted(json.loads(msgspec.json.encode(lines)), key=lambda line: line["grain"])
+
+    async def put(self, cls, *lines, **options):
+        """The numbers of changed and unchanged grains, and the reasons for the skipped ones."""
+        address, file = self.address(cls), io.BytesIO("\n".join(map(json.dumps, lines)).encode())
+        self.differences = {}
+        async with reading(backend_for(address, "")) as backend:
+            result = await put_states(backend, address, file, Options(**options), self.differences.__setitem__)
+        return result.changed, result.unchanged, result.reasons
 
 
 def found(result):

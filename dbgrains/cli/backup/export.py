@@ -23,6 +23,7 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.backends.postgres.small_grains import SmallGrain
 from dbgrains.cli.backup.databases import ExportBackend
 from dbgrains.cli.backup.file_format import ExportedGrain, ExportedReminder, ExportWriter, read_export
+from dbgrains.cli.backup.readable import Readable
 from dbgrains.cli.backup.throttle import throttled
 from dbgrains.cli.backup.topics import export_topics
 from dbgrains.interfaces.state_store import (
@@ -35,13 +36,11 @@ from dbgrains.interfaces.state_store import (
     Write,
     is_last_page,
 )
-from dbgrains.management.member.json_form import JsonForm
-from dbgrains.model.identity import ClusterIdentity, from_key_form, key_form, shard_of
+from dbgrains.model.identity import from_key_form, key_form, shard_of
 from dbgrains.reminders.calls import FORGET, RUN_JOB
 from dbgrains.reminders.rules import Plan
 from dbgrains.reminders.schedule import NEVER_US
 from dbgrains.reminders.store import ReminderChange, StoredReminder
-from dbgrains.state.declaration import DECLARED
 from dbgrains.state.reader import StateReader
 from dbgrains.state.receipts.stored_keys import KEYS
 from dbgrains.state.session import IMPORTED, check_complete, is_partial
@@ -57,8 +56,6 @@ REMINDERS_PER_PART: Final = 500
 ATTEMPTS: Final = 5
 """Attempts to read a grain that keeps changing."""
 
-READABLE_CHARACTERS: Final = 60_000
-
 T = TypeVar("T")
 
 
@@ -68,6 +65,8 @@ class Exported:
     topics: int = 0
     changing: list[str] = field(default_factory=list)
     """Grains that changed during every attempt to read them. They are not in the file."""
+    invalid: list[str] = field(default_factory=list)
+    """Grains with a value that the program cannot load."""
 
 
 async def export_grains(
@@ -84,21 +83,24 @@ async def export_grains(
     `program` is the application's Cluster, whose types add a readable form of the state. `on_progress` receives the
     number of grains so far.
     """
-    exported = Exported()
+    exported, readable = Exported(), Readable(program)
     async with backend.snapshot():
         async for names in backend.grains(kind):
             wanted = (name for name in dict.fromkeys(names) if from_key_form(name).identity.startswith(prefix))
             new = [name for name in wanted if not writer.has(name)]
             for batch in _batches(new, BATCH_SIZE):
-                for name, grain in zip(batch, await throttled(_read_batch(backend, batch, program)), strict=True):
+                for name, grain in zip(batch, await throttled(_read_batch(backend, batch)), strict=True):
                     if isinstance(grain, ExportedGrain):
-                        writer.write(grain)
-                    elif grain is _NotRead.NEEDS_STREAMING and not await _try_streaming(backend, name, program, writer):
+                        writer.write(readable.add_to(grain))
+                    elif grain is _NotRead.NEEDS_STREAMING and not await _try_streaming(
+                        backend, name, readable, writer
+                    ):
                         exported.changing.append(name)
                 on_progress(writer.count)
         if backend.topics is not None and not kind:
             await export_topics(backend.topics, writer)
     exported.changing = [name for name in dict.fromkeys(exported.changing) if not writer.has(name)]  # has duplicates
+    exported.invalid = list(readable.invalid)
     exported.grains, exported.topics = writer.count, len(writer.topics)
     return exported
 
@@ -109,18 +111,13 @@ class _NotRead(Enum):
     """The grain has several parts, or changed during the read."""
 
 
-async def _read_batch(
-    backend: ExportBackend, names: Sequence[str], program: Cluster | None
-) -> list[ExportedGrain | _NotRead]:
+async def _read_batch(backend: ExportBackend, names: Sequence[str]) -> list[ExportedGrain | _NotRead]:
     small = await backend.small_grains(names)
-    reads = (
-        _as_one_part(name, small[name], program) if name in small else _read_small(backend, name, program)
-        for name in names
-    )
+    reads = (_as_one_part(name, small[name]) if name in small else _read_small(backend, name) for name in names)
     return await asyncio.gather(*reads)
 
 
-async def _as_one_part(name: str, grain: SmallGrain, program: Cluster | None) -> ExportedGrain | _NotRead:
+async def _as_one_part(name: str, grain: SmallGrain) -> ExportedGrain | _NotRead:
     if not (grain.version or grain.reminders):
         return _NotRead.NO_DATA
     if len(grain.reminders) > REMINDERS_PER_PART or IMPORTED in grain.values:  # `_parts` checks for a partial import
@@ -133,28 +130,29 @@ async def _as_one_part(name: str, grain: SmallGrain, program: Cluster | None) ->
         values=grain.values,
         maps=grain.maps,
         reminders=[ExportedReminder(one.name, one.due_us, one.plan, one.progress) for one in _by_due(grain.reminders)],
-        readable={} if program is None else await _readable(identity, program),
     )
 
 
-async def _read_small(backend: ExportBackend, name: str, program: Cluster | None) -> ExportedGrain | _NotRead:
+async def _read_small(backend: ExportBackend, name: str) -> ExportedGrain | _NotRead:
     """Read a grain that has one part."""
     try:
-        async for part in _parts(backend, name, program):
+        async for part in _parts(backend, name):
             return _NotRead.NEEDS_STREAMING if part.more else part
     except _ChangedError:
         return _NotRead.NEEDS_STREAMING
     return _NotRead.NO_DATA
 
 
-async def _try_streaming(backend: ExportBackend, name: str, program: Cluster | None, writer: ExportWriter) -> bool:
+async def _try_streaming(backend: ExportBackend, name: str, readable: Readable, writer: ExportWriter) -> bool:
     """Stream the parts of a grain to the file. False if it changed during every attempt."""
     for attempt in range(ATTEMPTS + 1):
         begin = writer.checkpoint()
         try:
             # Reading many idempotency keys takes so long that a busy grain would always change meanwhile.
-            async for part in _parts(backend, name, program, skipped={KEYS} if attempt else ()):
-                writer.write(part)
+            is_first = True
+            async for part in _parts(backend, name, skipped={KEYS} if attempt else ()):
+                writer.write(readable.add_to(part, is_first=is_first))
+                is_first = False
         except _ChangedError:
             writer.roll_back_to(begin)
         else:
@@ -166,9 +164,7 @@ class _ChangedError(Exception):
     """The grain was written to while it was being read."""
 
 
-async def _parts(
-    backend: ExportBackend, name: str, program: Cluster | None, skipped: Collection[str] = ()
-) -> AsyncIterator[ExportedGrain]:
+async def _parts(backend: ExportBackend, name: str, skipped: Collection[str] = ()) -> AsyncIterator[ExportedGrain]:
     """Yield the parts of a grain, if it has stored data. All parts but the last have `more` set."""
     identity = from_key_form(name)
     reader = StateReader(identity, None, backend.states)
@@ -187,12 +183,11 @@ async def _parts(
     check_complete(str(identity), stored)
     found = [ExportedReminder(one.name, one.due_us, one.plan, one.progress) for one in reminders]
     values = {key: value for key, value in stored.values.items() if key != IMPORTED}
-    readable = {} if program is None else await _readable(identity, program)
 
     def new_part(**content: Any) -> ExportedGrain:
         return ExportedGrain(identity.kind, identity.identity, stored.version, maps={}, **content)
 
-    part = new_part(values=values, reminders=found[:REMINDERS_PER_PART], readable=readable)
+    part = new_part(values=values, reminders=found[:REMINDERS_PER_PART])
     size = sum(map(len, values.values()))
     for more in _batches(found[REMINDERS_PER_PART:], REMINDERS_PER_PART):
         yield msgspec.structs.replace(part, more=True)
@@ -222,16 +217,6 @@ async def _parts(
 def _by_due(reminders: Iterable[StoredReminder]) -> list[StoredReminder]:
     """A grain's reminders by due time. An import schedules overdue calls in the order in which it writes them."""
     return sorted(reminders, key=lambda one: (one.due_us, one.name))
-
-
-async def _readable(identity: ClusterIdentity, program: Cluster) -> dict[str, Any]:
-    """A grain's state as JSON, if the application has its class."""
-    kind = program.kinds.get(identity.kind)
-    cls = None if kind is None else kind.class_with_states
-    if cls is None:
-        return {}
-    seen = await DECLARED.look(cls, None, identity, program.system)
-    return {state.name: JsonForm(READABLE_CHARACTERS).of(state.value) for state in seen.states}
 
 
 # --- import -----------------------------------------------------------------------------------------------
@@ -370,7 +355,7 @@ def _digest_of(parts: Sequence[ExportedGrain]) -> str:
     """The id of the grain's last write. A rerun of the import recognizes the grain by it."""
     digest = hashlib.sha256()
     for part in parts:
-        digest.update(msgspec.json.encode(msgspec.structs.replace(part, readable={}), order="deterministic"))
+        digest.update(msgspec.json.encode(msgspec.structs.replace(part, readable={}, errors={}), order="deterministic"))
     return digest.hexdigest()[:32]
 
 

@@ -83,7 +83,9 @@ class ExportedGrain(msgspec.Struct, frozen=True, omit_defaults=True):
     """Entries of maps and lists."""
     reminders: list[ExportedReminder] = []
     readable: dict[str, Any] = {}
-    """The state as JSON, if the export had the application's types. An import ignores it."""
+    """The values and entries of this part as JSON, if the export had the application's types. An import ignores it."""
+    errors: dict[str, str] = {}
+    """The reason for each value in `readable` that does not load, by its path."""
     more: bool = False
     """True if the next line has more of the same grain."""
 

@@ -39,6 +39,13 @@ class ScannedGrain:
     def identity(self) -> ClusterIdentity:
         return self.reader.cluster_identity
 
+    @property
+    def has_more_pages(self) -> bool:
+        return not self.is_whole and not all(is_last_page(page, _FIRST_PAGE_SIZE) for page in self.first_pages.values())
+
+    async def entries(self, name: str) -> Page:
+        return [entry async for page in self.pages(name) for entry in page]
+
     async def pages(self, name: str) -> AsyncIterator[Page]:
         """Yield the entries of a map or list in key order. Later pages may show later writes."""
         page, size = self.first_pages.get(name, ()), _FIRST_PAGE_SIZE

@@ -14,6 +14,7 @@ from dbgrains.cli.observer import Address, Observer, observing
 from dbgrains.cli.options import who_asks
 from dbgrains.core.membership.releases import all_run
 from dbgrains.errors import ClusterStateError, DbgrainsError, Outcome
+from dbgrains.migration.put import PutState
 from dbgrains.migration.rewrite import RewriteState
 from dbgrains.migration.service import (
     EDIT_TIMEOUT_S,
@@ -102,7 +103,7 @@ class EditSender:
         self._observer = observer
         self._turns = count()
 
-    async def send(self, edits: Sequence[RewriteState]) -> list[EditResult]:
+    async def send(self, edits: Sequence[RewriteState | PutState]) -> list[EditResult]:
         """Returns their results in order. Raises ClusterStateError if an outage lasts."""
         results: dict[int, EditResult] = {}
         until = self._observer.cluster.system.now() + RETRY_FOR_S
@@ -121,7 +122,7 @@ class EditSender:
                 raise ClusterStateError(f"{results[left[0]].error}. Repeat the command when that is fixed")
             await asyncio.sleep(RETRY_S)
 
-    async def _try(self, kind: str, edits: list[RewriteState]) -> list[EditResult]:
+    async def _try(self, kind: str, edits: list[RewriteState | PutState]) -> list[EditResult]:
         check_releases(self._observer)
         failure = f"no member hosts kind {kind!r}"
         if hosts := [member for member in self._observer.members if kind in member.kinds]:

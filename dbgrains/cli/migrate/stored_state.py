@@ -12,7 +12,8 @@ from dbgrains.cli.migrate.members import EditSender
 from dbgrains.errors import ConfigError
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.state_check import Goals, StateCheck
-from dbgrains.migration.rewrite import RewriteState, fingerprint_of
+from dbgrains.migration.editing import fingerprint_of
+from dbgrains.migration.rewrite import RewriteState
 from dbgrains.migration.schemas.program import application_kinds
 from dbgrains.migration.schemas.schema import Subject
 from dbgrains.migration.schemas.type_changes import Change

@@ -108,7 +108,7 @@ class ValueCheck:
 
 
 def unreadable(error: BaseException, stored: bytes, parse: Callable[[bytes], object], current: Type = ANY) -> Change:
-    remedy = f"repair these values, or let the type accept them, or {UPGRADE}"
+    remedy = f"repair these values with `dbgrains state put`, or let the type accept them, or {UPGRADE}"
     return Change("", "unreadable", f"it does not load: {reason_of(error, stored, parse, current)}", remedy)
 
 

@@ -50,7 +50,7 @@ class Draft(Generic[T]):
         # that item, so the save stays valid. Any other waiting save was computed without our changes, and would undo
         # the commit. Record the valid ones now, so that `_committed` can reject the others.
         self._included_saves = {
-            save for save in self._waiting_saves() if save.kind is SaveKind.MUTATION and not save.is_replaced
+            save for save in memory.waiting_saves() if save.kind is SaveKind.MUTATION and not save.is_replaced
         }
         """Plain saves that wait for the write lock, and whose mutations are already part of `value`."""
         self._included_save_later = memory.history.last_requested
@@ -137,13 +137,9 @@ class Draft(Generic[T]):
         if self._memory.draft is self:  # other calls may run before `close`, and must not detach from a committed value
             self._memory.draft = None
         self._memory.invalidate_reads()
-        for save in self._waiting_saves():
+        for save in self._memory.waiting_saves():
             if save not in self._included_saves and save is not self._commit_save:
                 save.is_conflicting = True
-
-    def _waiting_saves(self) -> list[ValueSave[object]]:
-        memory = self._memory
-        return [save for changes in memory.session.open_changes or () for save in changes.saves if save.of is memory]
 
     def close(self, *, is_committed: bool) -> None:
         """End the transaction: leave its value in memory if it has committed, and otherwise undo its mutations."""

@@ -341,6 +341,26 @@ class ValueInMemory(Generic[T]):
             save = self.new_save(value, SaveKind.MUTATION if may_have_changed else SaveKind.SAME_VALUE)
         return self.changes(save, self.encode_save(save))
 
+    def start_repair(self, payload: bytes | None) -> Changes:
+        """Replace the value by an operator's, and return the changes that store it. The caller holds the write lock.
+
+        The grain sees the new object before the write, so that a `save_later` during the write changes that object.
+        """
+        self._replace(self._decoded(payload))
+        self._has_unknown_fields, self.used_outside_methods = None, NO_OBJECT
+        self.invalidate_reads()
+        for waiting in self.waiting_saves():  # they were computed from the old value, and would undo this
+            waiting.is_conflicting = True
+        save, index = self.new_save(self.current, SaveKind.MUTATION), self._spec.index
+        encoded = Encoded(payload, None if index is None else index.codec.encode(self.current), self.current)
+        if self.has_pending_save:
+            self.record_valid(save, encoded)
+        return self.changes(save, encoded)
+
+    def waiting_saves(self) -> list[ValueSave[object]]:
+        """The saves of this value that wait for their block, or behind a transaction."""
+        return [save for changes in self.session.open_changes or () for save in changes.saves if save.of is self]
+
     def prepare_save_in_place(self) -> None:
         """Make `current` ready to be saved by the running code. Raises StateError if it lacks that code's mutations."""
         if self.draft is not None:

@@ -46,6 +46,7 @@ from dbgrains.grpc_server import GrpcServer, GrpcServerConfig
 from dbgrains.interfaces.state_index import FindGrains, Index
 from dbgrains.management.member import messages as reports
 from dbgrains.management.member import operator
+from dbgrains.migration.put import PutState
 from dbgrains.migration.rewrite import RewriteState
 from dbgrains.migration.service import DescribeSchemas, EditStates
 from dbgrains.model.headers import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER
@@ -111,6 +112,7 @@ def requests(member: Cluster, client: Cluster, actor: PID) -> Iterator[Row]:
     yield Row("@grain/cart/idle", Stop(), EVERY_KIND)
     yield Row("@grain/cart/idle", ForgetGrain("cart", "idle"), MEMBERS)
     yield Row("@grain/cart/idle", RewriteState("cart", "idle", [], {}, erases=False, fingerprint=""), MEMBERS)
+    yield Row("@grain/cart/idle", PutState("cart", "idle", b"{}", {}, None, "", "ada"), MEMBERS)
     yield Row("@grain/dbgrains.reminders/idle", jobs.TendQueue(""), EVERY_KIND)
     for header in (OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER):
         yield Row("@grain/cart/idle", add, MEMBERS, {header: "treasury/main 1"})

@@ -1,0 +1,257 @@
+"""StateJson: converts the stored bytes of one declared state to JSON, and JSON to the bytes that replace them."""
+
+from __future__ import annotations
+
+import datetime
+import uuid
+from base64 import b64decode, b64encode
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from dbgrains.errors import StorageUnavailableError
+from dbgrains.interfaces.state_store import StoredValues
+from dbgrains.migration.checks.value_check import reason_of
+from dbgrains.migration.json_state.from_json import (
+    ABSENT,
+    InvalidJsonError,
+    Mistakes,
+    forms_of,
+    from_json,
+    stored_positions,
+)
+from dbgrains.migration.json_state.positions import Position, position_of
+from dbgrains.migration.json_state.to_json import Json, comparable, to_json
+from dbgrains.migration.schemas import defaults
+from dbgrains.serialization.aliases import with_aliases
+from dbgrains.state.declaration import Declaration, declarations_of
+from dbgrains.state.encoding.keys import KeyCodec
+from dbgrains.state.encoding.versioned import split_version
+from dbgrains.state.list import StateList
+from dbgrains.state.map import StateMap
+from dbgrains.state.value import State
+
+_RAW_KEY: Final = "$bytes:"
+"""Precedes the base64 of a map's key that does not have the declared type."""
+
+_KEY_TYPES: Final = (datetime.datetime, datetime.date, uuid.UUID, str, int, bytes)
+
+
+class Stored(NamedTuple):
+    """A stored value, entry or item."""
+
+    payload: bytes | None
+    plain: Any
+    """`ABSENT` if nothing is stored, and there is no constant default."""
+    error: str = ""
+    """The reason why it does not load."""
+
+
+NOTHING: Final = Stored(None, ABSENT)
+
+
+class StateJson:
+    """`caller` is the cluster or activation on whose behalf the grain references in the values would call."""
+
+    def __init__(self, state: Declaration[Any], caller: object, *, has_single_state: bool) -> None:
+        self.state, self._caller, self._has_single_state = state, caller, has_single_state
+        self.attribute = state._attribute
+        """The name of the state in the JSON."""
+
+    @cached_property
+    def _position(self) -> Position:
+        return position_of(self.state._codec.node)
+
+    # --- reading ------------------------------------------------------------------------------------------
+
+    def value_in(self, stored: StoredValues) -> Stored:
+        """The value of a `State`."""
+        assert isinstance(self.state, State)
+        payload = self.state._payload_in(stored, has_single_state=self._has_single_state)
+        return self._default if payload is None else self.read(payload)
+
+    @cached_property
+    def _default(self) -> Stored:
+        state = self.state
+        assert isinstance(state, State)
+        if state._has_factory and defaults.of_factory(state._default) == defaults.GENERATED:
+            return NOTHING
+        if (default := state._default()) is None:
+            return Stored(None, None)
+        packed = state._codec.pack(default)
+        return NOTHING if packed is None else Stored(None, self._plain_of(packed))
+
+    def read(self, payload: bytes) -> Stored:
+        """A value as it loads, with its unknown fields. As it is stored if it does not load, or differs each time."""
+        codec = self.state._codec
+        try:
+            loaded = codec.pack(codec.decode(payload, self._caller)) or payload
+            is_upgraded = split_version(loaded)[0] != split_version(payload)[0]
+            if loaded != payload and (is_upgraded or codec.pack(codec.decode(payload, self._caller)) == loaded):
+                return Stored(payload, self._plain_of(codec.with_unknown_fields(loaded, payload) or loaded))
+        except Exception as error:  # noqa: BLE001 - a validator may raise anything
+            return Stored(payload, self._plain_of(payload), reason_of(error, payload, self._plain_of))
+        return Stored(payload, self._plain_of(payload))
+
+    def _plain_of(self, payload: bytes) -> Any:
+        codec = self.state._codec
+        try:
+            return with_aliases(codec.node, codec.unpack_plain(payload))
+        except (ValueError, TypeError, RecursionError):  # it is damaged, or has objects as keys
+            return msgspec.Raw(split_version(payload)[1])
+
+    def json_of(self, stored: Stored, *, masks: bool) -> Json:
+        return to_json(self._position, stored.plain, masks=masks)
+
+    def name_of_key(self, key: bytes) -> str:
+        """The JSON key of a map's entry."""
+        with suppress(ValueError, OverflowError):
+            value = self._keys.decode(key)
+            if self._keys.encode(value) == key and not (name := str(msgspec.to_builtins(value))).startswith(_RAW_KEY):
+                return name
+        return _RAW_KEY + b64encode(key).decode()
+
+    @cached_property
+    def _keys(self) -> KeyCodec:
+        """The codec of the keys' base class, which also reads those that an enum no longer has."""
+        assert isinstance(self.state, StateMap)
+        declared = self.state._key_codec.cls
+        return KeyCodec(self.state._what, next(one for one in _KEY_TYPES if issubclass(declared, one)))
+
+    # --- writing ------------------------------------------------------------------------------------------
+
+    def key_named(self, name: str) -> bytes:
+        """The inverse of `name_of_key`. Raises InvalidJsonError."""
+        try:
+            if name.startswith(_RAW_KEY):
+                return b64decode(name.removeprefix(_RAW_KEY), validate=True)
+            return self._keys.encode(msgspec.convert(name, self._keys.cls, strict=False))
+        except ValueError as error:
+            raise InvalidJsonError([(self.path_of(name), f"this is not a valid key: {error}")]) from None
+
+    def path_of(self, key: str | int) -> str:
+        return f"{self.attribute}[{key!r:.80}]"
+
+    def replace_value(self, given: Json, stored: Stored, *, is_new: bool) -> Stored | None:
+        """The value of a `State` after a put, or None if it stays. A grain that `is_new` also stores its defaults."""
+        state = self.state
+        assert isinstance(state, State)
+        if given is None and self._default.plain is None:  # a missing value loads as the default
+            return self._default if is_new or stored.plain is not None else None
+        found = self._replace(given, NOTHING if is_new else stored, self.attribute)
+        if found is not None and found.payload is not None and state._index is not None:
+            try:
+                state._index.codec.encode(state._codec.decode(found.payload, self._caller))
+            except ValueError as error:
+                raise InvalidJsonError([(self.attribute, str(error))]) from None
+        return found
+
+    def replace_entries(self, given: Mapping[str, Json], stored: Mapping[bytes, bytes]) -> dict[bytes, Stored]:
+        """The entries of a map that `given` adds or changes."""
+        assert isinstance(self.state, StateMap)
+        changed: dict[bytes, Stored] = {}
+        seen, mistakes = set[bytes](), Mistakes()
+        for name, value in given.items():
+            with mistakes:
+                key, path = self.key_named(name), self.path_of(name)
+                if key in seen:
+                    raise InvalidJsonError([(path, "this key occurs twice")])
+                seen.add(key)
+                if key not in stored and not _is_valid_key(self.state._key_codec, key):
+                    raise InvalidJsonError([(path, f"this key is not a valid {self.state._key_codec.cls.__name__}")])
+                if found := self._replace(value, self.read(stored[key]) if key in stored else NOTHING, path):
+                    changed[key] = found
+        mistakes.raise_all()
+        return changed
+
+    def replace_items(self, given: Sequence[Json], stored: Sequence[Stored]) -> list[Stored] | None:
+        """All items of a list after a put, or None if it stays."""
+        assert isinstance(self.state, StateList)
+        items, mistakes = list[Stored](), Mistakes()
+        for number, position in enumerate(stored_positions(given, [self._forms_of(one) for one in stored])):
+            with mistakes:
+                old = NOTHING if position is None else stored[position]
+                items.append(self._replace(given[number], old, self.path_of(number)) or old)
+        mistakes.raise_all()
+        if [self._exact(one) for one in items] == [self._exact(one) for one in stored]:
+            return None
+        if len(items) > self.state._maxlen:
+            raise InvalidJsonError([(self.attribute, f"{len(items):,} items; expected at most {self.state._maxlen:,}")])
+        return items
+
+    def _replace(self, given: Json, stored: Stored, path: str) -> Stored | None:
+        """Validate and encode `given`. None if it equals `stored`, which then need not be valid."""
+        if comparable(given) in self._forms_of(stored):
+            return None
+        codec, caller = self.state._codec, self._caller
+        try:
+            codec.check_known(split_version(stored.payload or b"")[0])
+        except StorageUnavailableError as error:
+            raise InvalidJsonError([(path, str(error))]) from None
+        plain, has_unknown_fields = from_json(self._position, given, stored.plain, path)
+        try:
+            unchecked = codec.pack_plain(plain)
+            payload = codec.encode(codec.decode(unchecked, caller), caller, bytes_max=len(stored.payload or b""))
+        except Exception as error:  # noqa: BLE001 - a validator may raise anything
+            raise InvalidJsonError([(path, reason_of(error, b"", lambda _: plain))]) from None
+        for source in filter(None, (unchecked if has_unknown_fields else None, stored.payload)):
+            payload = codec.with_unknown_fields(payload, source) or payload
+        found = Stored(payload, self._plain_of(payload))
+        return None if stored.plain is not ABSENT and self._exact(found) == self._exact(stored) else found
+
+    def _forms_of(self, stored: Stored) -> set[Any]:
+        if stored.plain is ABSENT:
+            return set()
+        return forms_of(self._position, stored.plain)
+
+    def _exact(self, stored: Stored) -> object:
+        return comparable(self.json_of(stored, masks=False))
+
+
+def states_of(cls: type, caller: object) -> dict[str, StateJson]:
+    """The states of a class, by their names in the JSON."""
+    declared = declarations_of(cls)
+    has_single_state = sum(one._is_value for one in declared) == 1
+    return {one._attribute: StateJson(one, caller, has_single_state=has_single_state) for one in declared}
+
+
+class GrainJson(NamedTuple):
+    state: dict[str, Json]
+    errors: dict[str, str]
+    """The reason for each value that does not load, by its path."""
+
+
+def grain_json(
+    states: Iterable[StateJson],
+    stored: StoredValues,
+    entries: Mapping[str, Sequence[tuple[bytes, bytes]]],
+    *,
+    masks: bool,
+) -> GrainJson:
+    """The JSON of these states of one grain. `entries` has those of its maps and lists, by their stored names."""
+    found = GrainJson({}, {})
+
+    def shown(state: StateJson, value: Stored, key: str | int | None = None) -> Json:
+        if value.error:
+            found.errors[state.attribute if key is None else state.path_of(key)] = value.error
+        return state.json_of(value, masks=masks)
+
+    for one in states:
+        pairs = entries.get(one.state.name, ())
+        if isinstance(one.state, StateMap):
+            named = ((one.name_of_key(key), payload) for key, payload in pairs)
+            found.state[one.attribute] = {name: shown(one, one.read(payload), name) for name, payload in named}
+        elif isinstance(one.state, StateList):
+            found.state[one.attribute] = [shown(one, one.read(item), at) for at, (_, item) in enumerate(pairs)]
+        elif (value := one.value_in(stored)).plain is not ABSENT:
+            found.state[one.attribute] = shown(one, value)
+    return found
+
+
+def _is_valid_key(codec: KeyCodec, key: bytes) -> bool:
+    with suppress(Exception):  # a subclass of `str` may raise anything
+        return codec.encode(codec.decode(key)) == key
+    return False

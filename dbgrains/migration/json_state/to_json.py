@@ -1,0 +1,122 @@
+"""Converts the plain form of a value to JSON.
+
+JSON lacks bytes, timestamps, NaN and keys other than strings. They become strings where the type tells them apart from
+text. Elsewhere, as in a `dict[str, Any]`, they become an object with one of the `TAGS`, so that nothing is lost.
+"""
+
+from __future__ import annotations
+
+import datetime
+import math
+from base64 import b64encode
+from collections.abc import Hashable, Mapping, Sequence
+from decimal import Decimal
+from typing import Any, Final, TypeAlias
+
+import msgspec
+from google.protobuf.message import Message
+
+from dbgrains.migration.json_state.messages import message_to_json
+from dbgrains.migration.json_state.positions import UNTYPED, Fields, Position
+from dbgrains.serialization.plain import packed
+from dbgrains.serialization.tree import dump
+
+Json: TypeAlias = Any
+"""Dicts with string keys, lists and scalars. A number with a fraction is a `Decimal` if it was parsed."""
+
+MASK: Final = "**********"
+
+TAGS: Final[Mapping[str, type]] = {
+    "$bytes": bytes,
+    "$datetime": datetime.datetime,
+    "$float": float,
+    "$map": dict,
+    "$msgpack": object,
+}
+"""A `$map` has pairs of a key and a value. `$msgpack` has the bytes of anything else, such as a lone surrogate."""
+
+_TAG_OF: Final = {cls: tag for tag, cls in TAGS.items()}
+
+_INT_BITS_MAX: Final = 4096
+"""Python does not convert much longer ints to text."""
+
+
+def to_json(at: Position, plain: Any, *, masks: bool) -> Json:
+    """With `masks`, each secret and each unknown field is replaced by `MASK`."""
+    if plain is None:
+        return None
+    if masks and at.is_secret:
+        return MASK
+    if type(plain) is dict:
+        if (fields := at.fields(plain)) is not None:
+            return _object(fields, plain, masks=masks)
+    elif type(plain) in (list, tuple):
+        if (positions := at.items(len(plain))) is not None:
+            items = in_json_order(at, plain)
+            return [to_json(inner, item, masks=masks) for inner, item in zip(positions, items, strict=True)]
+    elif at.has_scalars and type(plain) is not msgspec.Raw:
+        return _scalar(at, plain)
+    # The type does not describe this value, so any part of it may be one of that type's secrets.
+    if masks and at.has_secret:
+        return MASK
+    return to_json(UNTYPED, plain, masks=masks) if type(plain) in (dict, list, tuple) else _scalar(UNTYPED, plain)
+
+
+def in_json_order(at: Position, items: Sequence[Any]) -> Sequence[Any]:
+    """Sort the items of a set, whose stored order differs between processes."""
+    if not at.is_set:
+        return items
+    try:
+        return sorted(items) if {type(item) for item in items} <= {int, float, str} else sorted(items, key=repr)
+    except TypeError:  # numbers and strings
+        return sorted(items, key=repr)
+
+
+def key_to_json(fields: Fields, key: object) -> Json:
+    if key in fields.names:
+        return fields.names[key]
+    return str(key) if type(key) is int and fields.key.is_int else to_json(fields.key, key, masks=False)
+
+
+def is_tagged(value: Json) -> bool:
+    return type(value) is dict and len(value) == 1 and next(iter(value)) in TAGS
+
+
+def comparable(value: Json) -> Hashable:
+    """A form that is equal for equal JSON, whatever the order of keys. 1 equals 1.0, but not true."""
+    if type(value) is dict:
+        return frozenset((key, comparable(item)) for key, item in value.items())
+    if type(value) is list:
+        return tuple(map(comparable, value))
+    if type(value) is bool:
+        return bool, value
+    return float(value) if type(value) is Decimal else value
+
+
+def _object(fields: Fields, plain: Mapping[Any, object], *, masks: bool) -> Json:
+    pairs = [
+        [key_to_json(fields, key), to_json(fields.position(key), value, masks=masks)]
+        for key, value in plain.items()
+        if not fields.is_metadata(key)
+    ]
+    found = {key: value for key, value in pairs if type(key) is str}
+    return found if len(found) == len(pairs) and not is_tagged(found) else {"$map": pairs}
+
+
+def _scalar(at: Position, plain: Any) -> Json:
+    cls = type(plain)
+    if cls is bool or (cls is int and plain.bit_length() <= _INT_BITS_MAX) or (cls is float and math.isfinite(plain)):
+        return plain
+    if cls is str and (plain.isascii() or plain.encode(errors="ignore").decode() == plain):
+        return plain
+    if cls is bytes and issubclass(at.string_means, Message):
+        return message_to_json(at.string_means, plain)
+    if cls is bytes:
+        text = b64encode(plain).decode()
+    elif cls is datetime.datetime:
+        text = plain.isoformat()
+    elif cls is float:
+        text = str(Decimal(plain))  # NaN, Infinity or -Infinity
+    else:
+        return {"$msgpack": b64encode(packed(plain, dump)).decode()}
+    return text if at.string_means is cls else {_TAG_OF[cls]: text}

@@ -1,0 +1,63 @@
+"""PutState: replaces states of one grain by an operator's JSON, in one write.
+
+The owner compares the JSON with what is stored, after its pending saves. So a mask stands for the current secret, and
+repeating a request is harmless.
+"""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from dbgrains.core.grains.context import EditState
+from dbgrains.logger import get_logger
+from dbgrains.management.member.operator import NAME_LENGTH_MAX
+from dbgrains.migration.editing import check_fingerprint, locked_state
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.grains.context import GrainBase
+
+encode_states: Final = msgspec.json.Encoder(decimal_format="number").encode
+
+_decode_states: Final = msgspec.json.Decoder(float_hook=Decimal).decode
+
+log = get_logger(__name__)
+
+
+class PutState(EditState, frozen=True, tag=True):
+    """The reply is True if anything was written, or the reason why the grain was skipped."""
+
+    states: bytes
+    """A JSON object of states. For a map, it has only the entries to add or change."""
+    removed: dict[str, list[bytes]]
+    """The keys of the entries to remove from each map."""
+    version: int | None
+    """The version that the grain must have: 0 for a new grain, and None for any."""
+    fingerprint: str
+    asked_by: str
+
+    async def apply(self, cell: GrainCell, cls: type, grain: GrainBase | None) -> bool | str:
+        from dbgrains.migration.repair import Repair  # members start without the JSON modules
+
+        check_fingerprint(cell, cls, self.fingerprint)
+        async with locked_state(cell, cls, grain) as locked:
+            repair = Repair(locked)
+            reply = await repair.apply(_decode_states(self.states), self.removed, self.version)
+        if reply is True:
+            grain_log = log.bind(kind=self.kind, identity=self.identity, asked_by=self.asked_by[:NAME_LENGTH_MAX])
+            grain_log.info("state changed for an operator", states=repair.changed, version=locked.session.version)
+        return reply
+
+
+def reason_to_skip(expected: int | None, stored: int) -> str:
+    """Empty if a line with the `expected` version may change a grain that has the `stored` one."""
+    if expected is None or expected == stored:
+        return ""
+    if not stored:
+        return "its line has a version, but it is not stored: it was deleted, or this is another database"
+    if not expected:
+        return "it already exists, and its line has no version"
+    return f"it has changed since version {expected}"

@@ -1,0 +1,372 @@
+"""The JSON of stored values: what it shows, and that it converts back to the same value."""
+
+import enum
+import json
+from collections import deque
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from ipaddress import IPv4Address
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
+from uuid import UUID, uuid4
+
+import msgspec
+import pytest
+from google.protobuf.descriptor_pb2 import DescriptorProto
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import (
+    AwareDatetime,
+    Base64Bytes,
+    BaseModel,
+    ConfigDict,
+    Field,
+    RootModel,
+    SecretStr,
+    create_model,
+    field_validator,
+)
+from pydantic.alias_generators import to_camel
+
+from dbgrains import State, StateMap
+from dbgrains.migration.json_state.from_json import InvalidJsonError
+from dbgrains.migration.json_state.states import NOTHING, states_of
+from dbgrains.migration.json_state.to_json import MASK
+from tests.support.migration import grain_with
+
+
+class Color(enum.StrEnum):
+    RED = "red"
+    BLUE = "blue"
+
+
+class Level(enum.IntEnum):
+    LOW = 1
+    HIGH = 2
+
+
+class Point(NamedTuple):
+    x: int
+    data: bytes
+
+
+@dataclass(frozen=True)
+class Cell:
+    row: int
+
+
+class Options(TypedDict, total=False):
+    size: int
+
+
+class Cat(msgspec.Struct, tag=True, rename="camel"):
+    whisker_count: int
+
+
+class Dog(msgspec.Struct, tag=True):
+    bone: bytes
+
+
+class Card(BaseModel):
+    kind: Literal["card"] = "card"
+    name: str
+    number: SecretStr
+
+
+class Cash(BaseModel):
+    kind: Literal["cash"] = "cash"
+    name: str
+    number: str
+
+
+class Wallet(BaseModel):
+    model_config = ConfigDict(alias_generator=to_camel)
+    owner_name: str = ""
+    pin: str = Field("", repr=False)
+    cards: list[Card | Cash] = []
+    token: UUID = Field(default_factory=uuid4)
+
+
+def state_of(annotation):
+    return states_of(grain_with(value=State(annotation, default_factory=lambda: None)), None)["value"]
+
+
+def stored(state, value):
+    return state.read(state.state._codec.encode(value))
+
+
+def through_text(value):
+    return json.loads(msgspec.json.encode(value), parse_float=Decimal)
+
+
+def shown(state, found, *, masks=True):
+    return through_text(state.json_of(found, masks=masks))
+
+
+def put(state, given, before=NOTHING):
+    """The value after a put; `before` itself if nothing changes."""
+    found = state.replace_value(given, before, is_new=before is NOTHING) or before
+    return None if found.payload is None else state.state._codec.decode(found.payload)
+
+
+ZONES = st.sampled_from([UTC, timezone(timedelta(hours=9))])
+TIMES = st.datetimes(datetime(1900, 1, 1), datetime(2200, 1, 1), timezones=ZONES)
+TEXTS = st.text() | st.sampled_from([MASK, "NaN", "$bytes", "$map", "aGk=", "1", "2026-01-02T00:00:00Z"])
+KEYS = [
+    (str, TEXTS),
+    (int, st.integers(-(2**63), 2**63 - 1)),
+    (bytes, st.binary()),
+    (UUID, st.uuids()),
+    (date, st.dates()),
+    (datetime, TIMES),
+    (Color, st.sampled_from(Color)),
+    (Level, st.sampled_from(Level)),
+]
+HASHABLE = [*KEYS, (bool, st.booleans()), (tuple[int, str], st.tuples(st.integers(0, 9), TEXTS))]
+UNTYPED = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | TEXTS | st.binary(),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TEXTS | st.integers(0, 9), inner, max_size=3),
+    max_leaves=5,
+)
+LEAVES = [
+    *HASHABLE,
+    (int, st.integers(-(2**80), 2**80)),
+    (float, st.floats(allow_nan=False)),
+    (Decimal, st.decimals(allow_nan=False, allow_infinity=False)),
+    (time, st.times()),
+    (timedelta, st.timedeltas(timedelta(days=-999), timedelta(days=999))),
+    (IPv4Address, st.ip_addresses(v=4)),
+    (Point, st.builds(Point, st.integers(0, 9), st.binary())),
+    (Options, st.fixed_dictionaries({}, optional={"size": st.integers(0, 9)})),
+    (Card, st.builds(Card, name=TEXTS, number=st.text(max_size=9))),
+    (Any, UNTYPED),
+]
+
+
+@st.composite
+def types_and_values(draw, depth=3):
+    """An annotation, and a strategy for its values."""
+    form = draw(st.sampled_from(["leaf", "list", "set", "dict", "optional", "dataclass", "model"])) if depth else "leaf"
+    if form == "leaf":
+        return draw(st.sampled_from(LEAVES))
+    key, keys = draw(st.sampled_from(HASHABLE))
+    if form == "set":
+        return set[key], st.sets(keys, max_size=3)
+    inner, values = draw(types_and_values(depth - 1))
+    if form == "list":
+        return list[inner], st.lists(values, max_size=3)
+    if form == "dict":
+        return dict[key, inner], st.dictionaries(keys, values, max_size=3)
+    if form == "optional":
+        return inner if inner is Any else inner | None, st.none() | values
+    if form == "dataclass":
+        cls = make_dataclass("Row", [("one_field", inner), ("label", key)])
+        return cls, st.builds(cls, values, keys)
+    config = ConfigDict(alias_generator=draw(st.sampled_from([None, to_camel])))
+    cls = create_model("Row", __config__=config, one_field=(inner, ...), label=(key, ...))
+    return cls, st.builds(cls.model_construct, one_field=values, label=keys)
+
+
+@given(st.data())
+def test_json_of_any_value_converts_back(data):
+    annotation, values = data.draw(types_and_values())
+    state = state_of(annotation)
+    one, other = (stored(state, data.draw(values)) for _ in range(2))
+    value = state.state._codec.decode(one.payload)
+
+    assert not one.error
+    assert state.replace_value(shown(state, one), one, is_new=False) is None
+    assert state.replace_value(shown(state, one, masks=False), one, is_new=False) is None
+    assert put(state, shown(state, one, masks=False)) == value
+    assert put(state, shown(state, one, masks=False), other) == value
+
+
+@given(st.data())
+def test_key_of_any_map_converts_back(data):
+    annotation, keys = data.draw(st.sampled_from([*KEYS, (str, st.just("$bytes:aGk="))]))
+    state = states_of(grain_with(entries=StateMap(annotation, int)), None)["entries"]
+    key = state.state._key_codec.encode(data.draw(keys))
+
+    assert list(state.replace_entries({state.name_of_key(key): 1}, {})) == [key]
+
+
+NOON = datetime(2026, 12, 24, 12, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "expected"),
+    [
+        (bytes, b"hi", "aGk="),
+        (create_model("Body", data=(str | bytes, ...)), {"data": b"hi"}, {"data": {"$bytes": "aGk="}}),
+        (datetime | None, NOON, "2026-12-24T12:00:00+00:00"),
+        (create_model("Due", at=(AwareDatetime, ...)), {"at": NOON}, {"at": "2026-12-24T12:00:00+00:00"}),
+        (create_model("File", data=(Base64Bytes, ...)), {"data": b"aGk="}, {"data": "aGk="}),
+        (dict[str, Any], {"at": NOON}, {"at": {"$datetime": "2026-12-24T12:00:00+00:00"}}),
+        (dict[str, str], {"$bytes": "x"}, {"$map": [["$bytes", "x"]]}),
+        (dict[int, float], {7: float("-inf")}, {"7": "-Infinity"}),
+        (dict[Cell, int], {Cell(1): 2}, {"$msgpack": "gYGjcm93AQI="}),
+        (str, "\ud83d", {"$msgpack": "xwMC7aC9"}),
+        (set[int], {10, 9, -1}, [-1, 9, 10]),
+        (deque[Decimal], deque([Decimal("19.90")]), ["19.90"]),
+        (list[Cat | Dog], [Cat(3), Dog(b"hi")], [{"type": "Cat", "whisker_count": 3}, {"type": "Dog", "bone": "aGk="}]),
+        (RootModel[list[bytes]], [b"hi"], ["aGk="]),
+        (DescriptorProto, DescriptorProto(reserved_name=["id"]), {"reserved_name": ["id"]}),
+    ],
+)
+def test_value_has_plain_json_where_its_type_allows(annotation, value, expected):
+    state = state_of(annotation)
+    value = annotation.model_validate(value) if hasattr(annotation, "model_validate") else value
+
+    assert shown(state, stored(state, value)) == expected
+    assert put(state, expected) == value
+
+
+def wallet(*numbers):
+    cards = [Card(name=f"card {number}", number=f"secret {number}") for number in numbers]
+    state = state_of(Wallet)
+    found = stored(state, Wallet(ownerName="Ada", pin="0815", cards=[*cards, Cash(name="coins", number="12")]))
+    return state, found, shown(state, found)
+
+
+def numbers_in(value):
+    return [(card.name, card.number.get_secret_value()) for card in value.cards if isinstance(card, Card)]
+
+
+def test_secrets_are_masked_and_survive_an_edit():
+    state, before, line = wallet(1, 2)
+    assert [line["pin"], *(card["number"] for card in line["cards"])] == [MASK, MASK, MASK, "12"]
+
+    line["owner_name"], line["cards"][1]["name"] = "Ada L.", "new name"
+    token = line.pop("token")
+    after = put(state, line, before)
+
+    assert (after.owner_name, after.pin, str(after.token)) == ("Ada L.", "0815", token)
+    assert numbers_in(after) == [("card 1", "secret 1"), ("new name", "secret 2")]
+    assert after.model_fields_set == {"owner_name", "pin", "cards"}
+
+
+def test_items_keep_their_secrets_if_others_come_and_go():
+    state, before, line = wallet(1, 2, 3)
+    line["cards"][0:2] = [{"kind": "card", "name": "card 4", "number": "secret 4"}]
+
+    assert numbers_in(put(state, line, before)) == [("card 4", "secret 4"), ("card 3", "secret 3")]
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        lambda cards: cards[::-1],
+        lambda cards: [*cards, cards[0]],
+        lambda cards: [card | {"name": "?"} for card in cards],
+        lambda cards: [cards[1] | {"name": "?"}],
+    ],
+    ids=["reordered", "copied", "all edited", "edited and moved"],
+)
+def test_mask_without_a_single_secret_is_rejected(edit):
+    state, before, line = wallet(1, 2)
+
+    with pytest.raises(InvalidJsonError, match=r"value\.cards\[\d\]\.number: this mask matches no single"):
+        put(state, line | {"cards": edit(line["cards"])}, before)
+
+
+def test_mask_in_a_new_grain_is_rejected():
+    state, _, line = wallet(1)
+
+    with pytest.raises(InvalidJsonError) as raised:
+        put(state, line)
+
+    assert [path for path, _ in raised.value.mistakes] == ["value.pin", "value.cards[0].number"]
+
+
+def test_removing_one_of_several_masks_is_rejected():
+    state = state_of(list[SecretStr])
+
+    with pytest.raises(InvalidJsonError, match="no single stored secret"):
+        put(state, [MASK], stored(state, [SecretStr("a"), SecretStr("b")]))
+
+
+class OldLogin(BaseModel):
+    email: str
+    password: SecretStr
+    recovery: str
+
+
+class Login(BaseModel):
+    email: str
+    password: SecretStr
+    hint: str = ""
+
+    @field_validator("email")
+    @classmethod
+    def has_at(cls, email):
+        if "@" not in email:
+            raise ValueError(f"{email} has no at sign")
+        return email
+
+
+def test_invalid_value_is_shown_as_stored_and_can_be_repaired():
+    old, state = state_of(OldLogin), state_of(Login)
+    before = state.read(stored(old, OldLogin(email="nobody", password="hunter2", recovery="words")).payload)
+
+    assert shown(state, before) == {"email": "nobody", "password": MASK, "recovery": MASK}
+    assert "email Value error, *** has no at sign" in before.error
+    assert state.replace_value(shown(state, before), before, is_new=False) is None
+    with pytest.raises(InvalidJsonError, match=r"value\.hint: this mask"):
+        put(state, {"email": "a@b", "password": MASK, "hint": MASK}, before)
+    after = state.replace_value({"email": "a@b", "password": MASK}, before, is_new=False)
+
+    assert old.state._codec.decode(after.payload) == OldLogin(email="a@b", password="hunter2", recovery="words")
+
+
+def test_value_of_another_type_is_masked_if_the_declared_one_has_secrets():
+    payload = stored(state_of(list[str]), ["hunter2"]).payload
+
+    assert [shown(state, state.read(payload)) for state in (state_of(Login), state_of(int))] == [MASK, ["hunter2"]]
+
+
+@dataclass
+class Line:
+    sku: str
+    price: Decimal = Decimal(0)
+    count: Annotated[int, msgspec.Meta(gt=0)] = 1
+    id: int = field(default=0)
+
+
+@pytest.mark.parametrize(
+    ("given", "mistakes"),
+    [
+        (
+            [{"sku": "a", "prize": 1}, {"sku": "b", "cout": 1}],
+            r"\[0\]\.prize: .*did you mean 'price'.*\[1\]\.cout: .*did you mean 'count'",
+        ),
+        ([{"sku": 7}], r"Expected `str`, got `int` - at `\$\[0\]\.sku`"),
+        ([{"sku": "a", "count": 0}], r"Expected `int` >= 1 - at `\$\[0\]\.count`"),
+        ([{"sku": "a", "id": 1234567890123456800}], r"\[0\]\.id: a tool seems to have rounded"),
+    ],
+)
+def test_mistake_names_its_field(given, mistakes):
+    state = state_of(list[Line])
+
+    with pytest.raises(InvalidJsonError, match=mistakes):
+        put(state, given, stored(state, [Line("a", id=1234567890123456789)]))
+
+
+def test_numbers_from_other_tools_keep_their_value():
+    given = json.loads('{"sku": "a", "price": 0.10000000000000000001, "count": 5.0}', parse_float=Decimal)
+
+    assert put(state_of(Line), given) == Line("a", Decimal("0.10000000000000000001"), 5)
+
+
+def test_true_is_not_equal_to_one():
+    state = state_of(dict[str, Any])
+
+    assert put(state, {"a": True}, stored(state, {"a": 1}))["a"] is True
+
+
+def test_message_keeps_its_unknown_fields():
+    state, unknown = state_of(DescriptorProto), b"\xf8\x07\x05"
+    before = stored(state, DescriptorProto.FromString(DescriptorProto(name="a").SerializeToString() + unknown))
+
+    assert put(state, {"name": "b"}, before).SerializeToString() == b"\n\x01b" + unknown
+    with pytest.raises(InvalidJsonError, match="nme"):
+        put(state, {"nme": "b"}, before)
