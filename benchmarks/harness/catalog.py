@@ -16,7 +16,7 @@ SUBJECTS: Final = {
     "http": ("gateway", "durable_http", "steady_state"),
     "workflows": ("workflows", "long_workflows", "backlog", "heavy_steps", "cluster_limit"),
     "jobs": ("reminders", "outbox", "cheap_jobs"),
-    "state": ("states", "scaling", "find", "storage"),
+    "state": ("states", "scaling", "find", "list_page", "storage"),
     "topics": ("pubsub", "many_subscribers", "large_topic"),
     "activations": (
         "activation", "memory", "large_member", "garbage_collection", "large_database", "identity", "lookups",

@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import MethodType, TracebackType
@@ -26,7 +27,7 @@ from dbgrains.config.checks import UrlObject
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.core.grains.reference import GrainReference, attribute_of, bind_headers, contract_of
-from dbgrains.core.grains.search import Page
+from dbgrains.core.grains.search import Page, StateOf, ValuePage
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StreamLostError
 from dbgrains.extensions.django.hooks import headers_of_blocking_call
 from dbgrains.model.identity import ClusterIdentity, check_name
@@ -38,6 +39,7 @@ from dbgrains.workflows.sync import SyncRun, SyncWorkflow
 G = TypeVar("G")
 P = ParamSpec("P")
 T = TypeVar("T")
+V = TypeVar("V")
 
 
 class SyncCluster:
@@ -414,10 +416,16 @@ class SyncSearch(_Items, Generic[T]):
         item: T = super().__next__()
         return item
 
-    def page(self, size: int, *, after: str | None = None) -> Page[T]:
-        """Return up to `size` items, at most 1,000. `after` is the `next` cursor of the previous page."""
-        page = self._thread.run(self._stream.page(size, after=after))
-        return Page([self._read(item) for item in page.items], page.next)
+    @overload
+    def page(self, size: int, *, after: str | None = None, values: None = None) -> Page[T]: ...
+
+    @overload
+    def page(self, size: int, *, after: str | None = None, values: StateOf[V | None]) -> ValuePage[T, V]: ...
+
+    def page(self, size: int, *, after: str | None = None, values: StateOf[Any] | None = None) -> Page[T]:
+        """Return up to `size` items, at most 1,000. For `after` and `values`, see `Search.page`."""
+        page: Page[Any] = self._thread.run(self._stream.page(size, after=after, values=values))
+        return replace(page, items=[self._read(item) for item in page.items])
 
     def count(self) -> int:
         """Return the number of matching items, up to the `limit` of the search."""

@@ -67,6 +67,7 @@ class LockedState:
             self.session.index = IndexWrite(self.stored.index_versions) if self.stored.index_versions else None
         else:
             changes.index |= found.values
+            self.session.index = replace(self.session.index or found, versions=found.versions)
 
 
 @asynccontextmanager

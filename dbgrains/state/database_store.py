@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
@@ -26,10 +27,11 @@ from dbgrains.interfaces.state_store import (
     StoredValues,
     Write,
 )
-from dbgrains.model.identity import key_form, shard_of
+from dbgrains.model.identity import ClusterIdentity, key_form, shard_of
+from dbgrains.state.reader import look_at_each
 
 if TYPE_CHECKING:
-    from dbgrains.lookups.db.storage import IndexedStorage, PagedIndexStorage, ValueStorage
+    from dbgrains.lookups.db.storage import IdentityStorage, IndexedStorage, PagedIndexStorage, ValueStorage
 
 SHARD_PAGE: Final = 8
 """Extra entries that a search reads from each shard, so that it rarely needs a second round."""
@@ -45,6 +47,14 @@ class ReplicatedStorage(Protocol):
     ) -> SaveReply: ...
 
     async def wait_for_replica(self, shard: int) -> None: ...
+
+
+class BatchingStorage(Protocol):
+    """A ValueStorage that reads several grains of a shard in one request."""
+
+    async def _look_many(
+        self, shard: int, keys: Sequence[str], names: Sequence[str]
+    ) -> Sequence[Mapping[str, bytes] | None]: ...
 
 
 class DatabaseStateStore:
@@ -82,6 +92,22 @@ class DatabaseStateStore:
     async def look(self, identity: FencedContext) -> StoredValues:
         # `open` does not write here: fencing uses the activation records.
         return await self._storage.open(*_shard_and_key(self._storage, identity))
+
+    async def look_many(
+        self, grains: Sequence[ClusterIdentity], names: Sequence[str]
+    ) -> Sequence[Mapping[str, bytes] | None]:
+        shards = cast("IdentityStorage", self._storage).shards
+        locations = [(shard_of(key := key_form(one.kind, one.identity), shards), key) for one in grains]
+        if (batching := capability(self._storage, BatchingStorage)) is None:
+            return await look_at_each([self._storage.open(*location) for location in locations], names)
+        by_shard = defaultdict[int, list[str]](list)
+        for shard, key in locations:
+            by_shard[shard].append(key)
+        reads = [batching._look_many(shard, keys, names) for shard, keys in by_shard.items()]
+        if len(reads) == 1:
+            return await reads[0]
+        replies = dict(zip(by_shard, map(iter, await asyncio.gather(*reads)), strict=True))
+        return [next(replies[shard]) for shard, _ in locations]
 
     async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
         send = self._storage.write if self._replicated is None else self._replicated.write_replicated

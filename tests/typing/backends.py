@@ -19,6 +19,7 @@ from dbgrains.cli.backup.databases import ListedReminders
 from dbgrains.interfaces.capabilities import ReleasesOnLeave, RenewsOnRequest, capability
 from dbgrains.interfaces.state_index import IndexedStore, PagedIndexStore
 from dbgrains.interfaces.state_store import (
+    BatchReadableStore,
     KeepsReminders,
     ReadableStore,
     ReplicatedStore,
@@ -39,7 +40,7 @@ from dbgrains.reminders.store import (
     ReadsInBulk,
     StagesJobs,
 )
-from dbgrains.state.database_store import DatabaseStateStore, PagedDatabaseStore, ReplicatedStorage
+from dbgrains.state.database_store import BatchingStorage, DatabaseStateStore, PagedDatabaseStore, ReplicatedStorage
 from dbgrains.state.memory import MemoryStateStore
 
 
@@ -58,6 +59,8 @@ def state_stores(store: MemoryStateStore | PostgresStateStore | PagedDatabaseSto
 def database_stores(postgres: PostgresStateStore, adapter: DatabaseStateStore, redis: RedisIdentityStorage) -> None:
     _transactional: TransactionalStore = postgres
     _sampling: list[SamplesGrains] = [postgres, adapter, redis]
+    _batching: list[BatchReadableStore] = [postgres, adapter]
+    _batching_storage: BatchingStorage = redis
     _replicated_store: ReplicatedStore = adapter
     _replicated_storage: ReplicatedStorage = redis
 

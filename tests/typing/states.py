@@ -17,8 +17,11 @@ from dbgrains import (
     Search,
     SingleNodeIdentityLookup,
     State,
+    StateIndex,
     StateList,
     StateMap,
+    SyncCluster,
+    ValuePage,
     atomic,
     transaction,
 )
@@ -107,6 +110,29 @@ async def find(cluster: Cluster) -> None:
     assert_type(await cluster.find(Order).page(20), Page[Order])
     assert_type(await cluster.find(Order).count(), int)
     _ = Order.status < 5  # type: ignore[operator]  # pyright: ignore[reportOperatorIssue]
+
+
+@dataclass
+class TicketData:
+    """Has the indexed fields."""
+
+    tenant: str
+
+
+class Ticket(Grain, transactional=True):
+    """Is listed with its values."""
+
+    data = State(TicketData)
+    views = State(int, default=0)
+    inbox = StateIndex(data, "tenant")
+
+
+async def list_page(cluster: Cluster, blocking: SyncCluster) -> None:
+    """A page knows the type of its values."""
+    found = cluster.find(Ticket, Ticket.inbox.where(tenant="acme"))
+    assert_type(await found.page(50, values=Ticket.data), ValuePage[Ticket, TicketData])
+    assert_type((await found.page(50, values=Ticket.views)).values, list[int])
+    assert_type(blocking.find(Ticket, Ticket.inbox.where()).page(50, values=Ticket.data).values, list[TicketData])
 
 
 class Usher(Hall):

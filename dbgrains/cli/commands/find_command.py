@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import base64
 import sys
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
-from dbgrains.cli.observer import Address, observing
+from dbgrains.cli.observer import PROGRAM_VARIABLE, Address, observing
 from dbgrains.cli.options import AsJson, inspects_cluster
-from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, say, show_json
+from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, json_lines, say, show_json
+from dbgrains.errors import ConfigError
 from dbgrains.extensions.json_api.host_service import ask_host
 from dbgrains.interfaces.state_index import IndexProgress
+from dbgrains.state.declaration import DECLARED, indexes_of
 from dbgrains.state.search.find import AddToIndexes, FindTyped, find_entries, find_identities
 
 SHOWN: int = 100
@@ -37,15 +39,18 @@ def find(
     after: Annotated[str, typer.Option("--after", metavar="CURSOR", help="Continue after an earlier page.")] = "",
     descending: Annotated[bool, typer.Option("--descending", help="Largest value first.")] = False,
     count: Annotated[bool, typer.Option("--count", help="Print only the number of matching grains.")] = False,
+    values: Annotated[
+        str, typer.Option("--values", metavar="STATE", help="Also print this state as JSON. Needs --program.")
+    ] = "",
     as_json: AsJson = False,
 ) -> None:
     """Find grains by their indexed state, as in `find order status=open`. Does not activate them.
 
-    All conditions must refer to the same state field. Write a datetime as 2026-12-24T18:00:00Z. Without conditions,
-    lists all grains of a kind that has `listed=True`.
+    All conditions must refer to the same state, or to the first fields of a StateIndex: `tenant=acme status=open`.
+    Write a datetime as 2026-12-24T18:00:00Z. Without conditions, lists all grains of a kind that has `listed=True`.
     """
     try:
-        last = base64.urlsafe_b64decode(after)
+        last = base64.urlsafe_b64decode(after + "==")  # `page` omits the padding
     except ValueError:
         raise typer.BadParameter(f"--after: got {after!r:.80}; expected the cursor of an earlier page") from None
     search = FindTyped(kind, conditions or [], count=0, after=last, descending=descending, counts=count)
@@ -56,12 +61,20 @@ def find(
         else:
             say(str(total))
         sys.exit(EXIT_GOOD)
-    grains, more = carry_out(lambda: _find(address, search, limit), as_json=as_json)
-    if as_json:
-        show_json({"grains": grains, "after": more or None})
+    if values and address.program is None:
+        raise typer.BadParameter(
+            f"--values needs the classes: give --program MODULE:CLUSTER, or set {PROGRAM_VARIABLE}"
+        )
+    shown: list[object] = []
+    if values:
+        grains, shown, more = carry_out(lambda: _find_values(address, search, limit, values), as_json=as_json)
     else:
-        for name in grains:
-            say(f"{kind}/{name}")
+        grains, more = carry_out(lambda: _find(address, search, limit), as_json=as_json)
+    if as_json:
+        show_json({"grains": grains, "after": more or None} | ({"values": shown} if values else {}))
+    else:
+        for position, name in enumerate(grains):
+            say(f"{kind}/{name}" + (f"  {json_lines(shown[position], indent=None)[0]}" if values else ""))
         if more:
             say(f"More grains match: run this command with --after {more}, or with --limit 0.", stderr=True)
     sys.exit(EXIT_GOOD)
@@ -86,6 +99,36 @@ async def _find(address: Address, asked: FindTyped, limit: int) -> tuple[list[st
             if not names or not after or has_reached_limit:
                 break
     return found, base64.urlsafe_b64encode(after).decode()
+
+
+async def _find_values(
+    address: Address, asked: FindTyped, limit: int, attribute: str
+) -> tuple[list[str], list[object], str]:
+    """Like `_find`, with the JSON of one state of each grain. Its secrets are masked."""
+    from dbgrains.cli.state.get import class_of  # other searches start faster without these
+    from dbgrains.migration.json_state.states import states_of
+
+    assert address.program is not None
+    cls: Any = class_of(address.program, asked.kind)
+    states = {name: one for name, one in states_of(cls, address.program).items() if one.state._is_value}
+    if attribute not in states:
+        raise ConfigError(f"--values: got {attribute!r:.80}; expected one of the States {', '.join(states)}")
+    try:
+        conditions = indexes_of(cls).conditions(cls, asked.conditions)
+        DECLARED.search_for(cls, asked.kind, conditions)
+    except (TypeError, ValueError) as error:
+        raise ConfigError(str(error)) from error
+    found, shown, after = list[str](), list[object](), base64.urlsafe_b64encode(asked.after).decode()
+    async with observing(address) as observer:
+        search = observer.cluster.find(cls, *conditions, descending=asked.descending)
+        while not limit or len(found) < limit:
+            size = min(limit - len(found), PAGE) if limit else PAGE
+            page = await search.page(size, after=after, values=getattr(cls, attribute))
+            found += (grain.cluster_identity.identity for grain in page.items)
+            shown += map(states[attribute].json_of_value, page.values)
+            if not (after := page.next or ""):
+                break
+    return found, shown, after
 
 
 @inspects_cluster()

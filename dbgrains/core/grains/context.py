@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.core.grains.contract import GrainContract
     from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.interfaces.state_index import FindGrains, FoundGrains, IndexProgress
+    from dbgrains.interfaces.state_index import FindGrains, FoundGrains, IndexProgress, ReadValues, ValuesRead
     from dbgrains.model.identity import ClusterIdentity
 
 
@@ -110,6 +110,16 @@ class StateLoader(Protocol):
 
     async def find(self, cls: type, cluster: Any, search: FindGrains) -> FoundGrains:
         """Run one page of a query for a class that this member hosts."""
+
+    def values_of(
+        self,
+        cls: type,
+        search: FindGrains,
+        caller: object,
+        read: Callable[[ReadValues], Awaitable[ValuesRead]],
+        state: object,
+    ) -> Callable[[Sequence[bytes]], Awaitable[list[tuple[str, Any]]]]:
+        """A function from the entries of a page to the identities and values of the grains that still match."""
 
     def typed_search(self, cls: type, kind: str, conditions: Sequence[str]) -> FindGrains:
         """Parse conditions from the command line, such as `status=open`, into a query."""

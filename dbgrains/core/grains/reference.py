@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.contract import GrainContract
     from dbgrains.core.grains.host import HostCluster
     from dbgrains.core.grains.method import CallMessage, GrainMethod
-    from dbgrains.interfaces.state_index import FindGrains, FoundGrains
+    from dbgrains.interfaces.state_index import FindGrains, FoundGrains, ReadValues, ValuesRead
 
 G = TypeVar("G", bound="TypedGrain")
 
@@ -117,6 +117,10 @@ class GrainCalls:
         """Run one request of a search, on this member or on one that hosts the kind."""
         raise NotImplementedError
 
+    async def _read_values(self, request: ReadValues) -> ValuesRead:
+        """Read stored values for a page of a search, on this member or on one that hosts the kind."""
+        raise NotImplementedError
+
     def find(self, cls: type[G], *conditions: Any, limit: int | None = None, descending: bool = False) -> Search[G]:
         """Find the grains of a class whose saved state matches the conditions, ordered by the indexed value.
 
@@ -124,9 +128,9 @@ class GrainCalls:
             page = await cluster.find(Order, Order.due < today).page(20, after=cursor)
             total = await cluster.find(Order, Order.status == "open").count()
 
-        No grain is activated. The state needs `index=True`; a search without conditions needs `listed=True` on the
-        class. Two conditions are two bounds for the same state. Raises ClusterStateError while the index is incomplete.
-        `descending=True` reverses the order.
+        No grain is activated. A condition needs `index=True` on its state, or comes from `StateIndex.where`. A search
+        without conditions needs `listed=True` on the class. Two conditions are two bounds for the same state. Raises
+        ClusterStateError while the index is incomplete. `descending=True` reverses the order.
         """
         kind = contract_of(cls).kind
         states = cls.__dbgrains_states__
@@ -138,7 +142,8 @@ class GrainCalls:
             check_count("limit", limit)
         check_flag("descending", descending)
         query = msgspec.structs.replace(states.search_for(cls, kind, conditions), descending=descending)
-        return Search(query, limit, self._find_entries, partial(self.grain, cls))
+        values_of = partial(states.values_of, cls, query, self, self._read_values)
+        return Search(query, limit, self._find_entries, partial(self.grain, cls), values_of)
 
 
 def contract_of(cls: object) -> GrainContract:

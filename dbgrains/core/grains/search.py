@@ -7,11 +7,11 @@ A search is a range of index entries. A cursor is the last entry of a page, so t
 from __future__ import annotations
 
 from base64 import b64decode, urlsafe_b64encode
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar, overload
 from urllib.parse import unquote
 
 from msgspec.structs import replace
@@ -20,9 +20,12 @@ from dbgrains.config import check_count
 from dbgrains.core.grains.page_reader import PageReader
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_index import END_OF_VALUE, FindGrains, FoundGrains, identity_in
+from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.util.search_restart import SearchRestart
 
 G = TypeVar("G")
+V = TypeVar("V")
+V_co = TypeVar("V_co", covariant=True)
 
 BATCH: Final = 200
 """Entries that one request reads."""
@@ -43,6 +46,23 @@ class Page(Generic[G]):
     """A URL-safe cursor to pass as `after` for the next page; None on the last page."""
 
 
+@dataclass(frozen=True)
+class ValuePage(Page[G], Generic[G, V]):
+    """A page with a stored value of each grain, from `page(..., values=...)`."""
+
+    values: list[V]
+    """The value of each grain in `items`. Changing one has no effect on its grain."""
+
+
+class StateOf(Protocol[V_co]):
+    """A `State`, which this package cannot import."""
+
+    def _stored_value(self, stored: StoredValues, caller: object, *, has_single_state: bool) -> V_co: ...
+
+
+_ValuesOf: TypeAlias = Callable[[object], Callable[[Sequence[bytes]], Awaitable[list[tuple[str, Any]]]]]
+
+
 class Search(AsyncIterator[G]):
     """The grains that `cluster.find` matches. Iterate with `async for`, or call `page` or `count`.
 
@@ -56,7 +76,9 @@ class Search(AsyncIterator[G]):
         limit: int | None,
         run: Callable[[FindGrains], Awaitable[FoundGrains]],
         grain: Callable[[str], G],
+        values_of: _ValuesOf | None = None,
     ) -> None:
+        self._grain, self._values_of = grain, values_of
         self._query = query
         self._limit = limit
         self._run = run
@@ -81,11 +103,24 @@ class Search(AsyncIterator[G]):
         batches = read_batches(self._run, self._query, self._limit, self._grain_at)
         return PageReader(f"search for {self._query.kind}", batches)
 
-    async def page(self, size: int, *, after: str | None = None) -> Page[G]:
+    @overload
+    async def page(self, size: int, *, after: str | None = None, values: None = None) -> Page[G]: ...
+
+    @overload
+    async def page(self, size: int, *, after: str | None = None, values: StateOf[V | None]) -> ValuePage[G, V]: ...
+
+    async def page(self, size: int, *, after: str | None = None, values: StateOf[Any] | None = None) -> Page[G]:
         """Return up to `size` grains, at most 1,000. `after` is the `next` cursor of the previous page.
+
+        `values` is a `State` of the class, such as `Ticket.data`. The page then has its stored value for each grain.
+        That can be None only if the search is on another state. A grain that no longer matches is omitted, so such a
+        page may be short although `next` is set. A value that does not load raises StorageCorruptError.
 
         Raises ValueError for a cursor that is malformed or belongs to another index.
         """
+        if values is not None and self._values_of is None:
+            raise TypeError("page: values= needs a search of `cluster.find`")
+        read_rows = None if values is None or self._values_of is None else self._values_of(values)
         check_count("page: size", size, maximum=PAGE_SIZE_MAX)
         if self._limit is not None:
             raise ConfigError("page: this search has a limit; remove limit= from find(...), the page size replaces it")
@@ -93,7 +128,10 @@ class Search(AsyncIterator[G]):
         # One extra entry shows whether there is a next page.
         entries = [entry async for batch in read_batches(self._run, query, size + 1, bytes) for entry in batch]
         cursor = urlsafe_b64encode(entries[size - 1]).decode().rstrip("=") if len(entries) > size else None
-        return Page([self._grain_at(entry) for entry in entries[:size]], cursor)
+        if read_rows is None:
+            return Page([self._grain_at(entry) for entry in entries[:size]], cursor)
+        rows = await read_rows(entries[:size])
+        return ValuePage([self._grain(identity) for identity, _ in rows], cursor, [value for _, value in rows])
 
     async def count(self) -> int:
         """Return the number of matching grains, up to the `limit` of the search. The database counts them."""

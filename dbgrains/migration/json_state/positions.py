@@ -20,7 +20,7 @@ from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.models import METADATA, Model
 from dbgrains.serialization.nodes import NODES_MAX, Entries, Items, Leaf, Node, Union, Untyped, Wrapper
 from dbgrains.serialization.protobuf import ProtobufNode
-from dbgrains.serialization.records import Field, Record
+from dbgrains.serialization.records import Field, Record, is_hidden
 from dbgrains.serialization.tree import node_of
 
 _ANY: Final = node_of(Any, is_stored=True)
@@ -118,10 +118,17 @@ class Fields:
         """The inverse of `names`."""
         self.key = position_of(*(one.key for one in nodes if isinstance(one, Entries)) if not self.classes else ())
         """The position of the keys."""
+        in_models = [one for one in self.classes if one.in_model]
+        self._older_keys = {key for one in in_models for f in one.fields if f.info for key in api.alias_choices(f.info)}
+        self._sees_all_keys = any(api.WHOLE in api.decorated(one.cls).validated for one in in_models)
         self.rejects_unknown = any(isinstance(one, Record) and _forbids_unknown(one) for one in nodes)
 
     def knows(self, key: object) -> bool:
         return bool(self._others) or key in self.names or key in self.keys or self.is_metadata(key)
+
+    def ignores(self, key: object) -> bool:
+        """True for an unknown field that no alias or validator can read."""
+        return not (self.knows(key) or key in self._older_keys or self._sees_all_keys)
 
     def is_metadata(self, key: object) -> bool:
         return key in METADATA and bool(self.classes)
@@ -182,8 +189,8 @@ def _paired(node: Model | Record) -> frozenset[str]:
 
 def _part_of(owner: Model | Record, field: Field) -> _Part:
     if len(field.keys) > 1 or field.name in _paired(owner):
-        return _Part(_ANY, defaults.is_hidden(owner.cls, field) or _has_secret([field.node]))
-    return _Part(field.node, defaults.is_hidden(owner.cls, field))
+        return _Part(_ANY, is_hidden(owner.cls, field) or _has_secret([field.node]))
+    return _Part(field.node, is_hidden(owner.cls, field))
 
 
 def _parts_of_array(node: Node, index: int) -> list[_Part]:
@@ -197,7 +204,7 @@ def _parts_of_array(node: Node, index: int) -> list[_Part]:
 def _has_secret(nodes: Iterable[Node]) -> bool:
     for node in (one for root in nodes for one in root.walk()):
         fields = node.fields if isinstance(node, Model | Record) else ()
-        if api.is_secret(node.cls) or any(defaults.is_hidden(node.cls, field) for field in fields):
+        if api.is_secret(node.cls) or any(is_hidden(node.cls, field) for field in fields):
             return True
     return False
 

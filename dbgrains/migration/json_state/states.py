@@ -106,6 +106,11 @@ class StateJson:
     def json_of(self, stored: Stored, *, masks: bool) -> Json:
         return to_json(self._position, stored.plain, masks=masks)
 
+    def json_of_value(self, value: object) -> Json:
+        """The JSON of a loaded value, with masks."""
+        packed = None if value is None else self.state._codec.pack(value)
+        return None if packed is None else to_json(self._position, self._plain_of(packed), masks=True)
+
     def name_of_key(self, key: bytes) -> str:
         """The JSON key of a map's entry."""
         with suppress(ValueError, OverflowError):
@@ -142,9 +147,9 @@ class StateJson:
         if given is None and self._default.plain is None:  # a missing value loads as the default
             return self._default if is_new or stored.plain is not None else None
         found = self._replace(given, NOTHING if is_new else stored, self.attribute)
-        if found is not None and found.payload is not None and state._index is not None:
+        if found is not None and found.payload is not None and (state._index is not None or state._field_indexes):
             try:
-                state._index.codec.encode(state._codec.decode(found.payload, self._caller))
+                state._spec.keys_of(state._codec.decode(found.payload, self._caller))
             except ValueError as error:
                 raise InvalidJsonError([(self.attribute, str(error))]) from None
         return found

@@ -18,7 +18,7 @@ from dbgrains.migration.schemas.schema import Default
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotations import field_names, is_typed_dict
 from dbgrains.serialization.plain import packed, plain_of
-from dbgrains.serialization.records import Field
+from dbgrains.serialization.records import hides_value
 from dbgrains.util.introspection import code_of
 
 PARTS_MAX: Final = 100
@@ -85,15 +85,6 @@ def of_field(cls: Any, name: str) -> Default | None:
     return UNKNOWN if _is_secret(declared) and not found.is_generated else found
 
 
-def is_hidden(cls: Any, field: Field) -> bool:
-    """True for a field with `repr=False` or `exclude=True`, which counts as a secret."""
-    return _hides(field.info) or (not is_typed_dict(cls) and _hides(_declaration(cls, field.name)))
-
-
-def _hides(declared: object) -> bool:
-    return getattr(declared, "repr", True) is False or bool(getattr(declared, "exclude", False))
-
-
 def _is_required(declared: Any, default: object) -> bool:
     if api.is_field_info(declared):
         return bool(declared.is_required())
@@ -120,7 +111,7 @@ def _declaration(cls: Any, name: str) -> Any:
 def _is_secret(declared: object) -> bool:
     """A field of a secret type may have a plain string as its default."""
     has_secret_type = "Secret" in str(getattr(declared, "annotation", None) or getattr(declared, "type", ""))
-    return has_secret_type or _hides(declared)
+    return has_secret_type or hides_value(declared)
 
 
 def _digests(value: Any, at: str) -> Iterator[tuple[str, str]]:

@@ -38,6 +38,7 @@ from dbgrains.state.commit.value_save import ValueSave as ValueSave
 if TYPE_CHECKING:
     from dbgrains.state.commit.draft import Draft
     from dbgrains.state.encoding.versioned import VersionedCodec
+    from dbgrains.state.search.fields import FieldsCodec
     from dbgrains.state.search.index import IndexCodec
     from dbgrains.state.session import StateSession
 
@@ -54,13 +55,16 @@ _IMMUTABLE: Final = (int, str, type(None), float, bytes, Enum, date, time, timed
 
 NO_METADATA: Final[Mapping[str, bytes]] = MappingProxyType({})
 
+_NO_KEYS: Final[Mapping[str, bytes | None]] = MappingProxyType({})
+
 
 class Encoded(NamedTuple):
     """A value that was checked and encoded for a write."""
 
     payload: bytes | None
     """None removes the stored value."""
-    index_key: bytes | None
+    index_keys: Mapping[str, bytes | None]
+    """The value's key by index name."""
     copy: Any
     """The value as it would be loaded."""
 
@@ -70,6 +74,14 @@ class SavedIndex(NamedTuple):
 
     name: str
     codec: IndexCodec
+    default: bytes | None
+
+
+class FieldIndex(NamedTuple):
+    """An index on the fields of a state."""
+
+    name: str
+    codec: FieldsCodec
     default: bytes | None
 
 
@@ -83,6 +95,14 @@ class ValueSpec(msgspec.Struct, frozen=True):
     index: SavedIndex | None = None
     bytes_max: int = 0
     """A size that is accepted even if it exceeds the codec's limit."""
+    field_indexes: tuple[FieldIndex, ...] = ()
+
+    def keys_of(self, value: object) -> dict[str, bytes | None]:
+        """The key of a loaded value in each index."""
+        keys = {one.name: one.codec.encode(value) for one in self.field_indexes} if self.field_indexes else {}
+        if self.index is not None:
+            keys[self.index.name] = self.index.codec.encode(value)
+        return keys
 
 
 class _Baseline(Enum):
@@ -351,8 +371,8 @@ class ValueInMemory(Generic[T]):
         self.invalidate_reads()
         for waiting in self.waiting_saves():  # they were computed from the old value, and would undo this
             waiting.is_conflicting = True
-        save, index = self.new_save(self.current, SaveKind.MUTATION), self._spec.index
-        encoded = Encoded(payload, None if index is None else index.codec.encode(self.current), self.current)
+        save = self.new_save(self.current, SaveKind.MUTATION)
+        encoded = Encoded(payload, self._spec.keys_of(self.current), self.current)
         if self.has_pending_save:
             self.record_valid(save, encoded)
         return self.changes(save, encoded)
@@ -380,7 +400,7 @@ class ValueInMemory(Generic[T]):
         self.history.last_requested, self.last_valid = 0, None
 
     def record_valid(self, save: ValueSave[T], encoded: Encoded) -> None:
-        self.last_valid = ValidForm(save.number, encoded.payload, encoded.index_key)
+        self.last_valid = ValidForm(save.number, encoded.payload, encoded.index_keys)
 
     @property
     def has_unchecked_changes(self) -> bool:
@@ -480,13 +500,15 @@ class ValueInMemory(Generic[T]):
     def encode(self, value: T, *, keeps_unknown_fields: bool = True, packed: bytes | None = None) -> Encoded:
         """Check and encode `value`. Raises as `save` does. `packed` is `pack(value)`, if the caller has it."""
         if value is None and self.make_default() is None:
-            return Encoded(None, None, None)  # nothing needs to be stored, because a missing value loads as the default
+            return Encoded(None, self._spec.keys_of(None), None)  # a missing value loads as the default
         spec = self._spec
-        index_key = None if spec.index is None else spec.index.codec.encode(value)
+        keys = _NO_KEYS if spec.index is None else {spec.index.name: spec.index.codec.encode(value)}
         # A stored value that already exceeds the size limit can still be saved, as long as it does not grow.
         bytes_max = max(spec.bytes_max, len(self._stored or b""))
         payload, loaded = spec.codec.encode_and_copy(value, self.session.context, bytes_max=bytes_max, packed=packed)
-        return Encoded(self._with_unknown_fields(payload) if keeps_unknown_fields else payload, index_key, loaded)
+        for one in spec.field_indexes:  # from the copy, because a model's validators may convert a field
+            keys = {**keys, one.name: one.codec.encode(loaded)}
+        return Encoded(self._with_unknown_fields(payload) if keeps_unknown_fields else payload, keys, loaded)
 
     def _with_unknown_fields(self, payload: bytes) -> bytes:
         """Add the stored fields that this version of the class lacks to `payload`."""
@@ -497,29 +519,31 @@ class ValueInMemory(Generic[T]):
         return payload if complete is None else complete
 
     def encode_default(self, default: T) -> Encoded:
-        """Encode a default. It has a payload only if a factory made it, which may return something else next time."""
+        return Encoded(self._payload_of_default(default), self._spec.keys_of(default), default)
+
+    def _payload_of_default(self, default: T) -> bytes | None:
+        """A default is stored only if a factory made it, which may return something else next time."""
         payload = None
         is_empty = default is None or (isinstance(default, list | dict | set) and not default)
         if self._spec.has_factory and not is_empty:
             with suppress(TypeError, ValueError):  # a placeholder, which the grain replaces before it saves
                 payload = self._spec.codec.encode(default, self.session.context)
-        return Encoded(payload, None if self._spec.index is None else self._spec.index.default, default)
+        return payload
 
     def changes(self, save: ValueSave[T], encoded: Encoded) -> Changes:
         """Attach the encoded value to `save`, and return the changes that write it with any unstored metadata."""
-        index = {} if self._spec.index is None else {self._spec.index.name: encoded.index_key}
-        save.payload, save.index = encoded.payload, index
+        save.payload, save.index = encoded.payload, encoded.index_keys
         values = {self.storage_key: save.payload}
         if not self._metadata:
-            return Changes(values=values, index=index, saves=[save])
-        return Changes(values={**values, **self._metadata}, index=index, saves=[save], saved=self._metadata_saved)
+            return Changes(values=values, index=save.index, saves=[save])
+        return Changes(values={**values, **self._metadata}, index=save.index, saves=[save], saved=self._metadata_saved)
 
     def _metadata_saved(self) -> None:
         self._metadata = NO_METADATA
 
     def store_default_with_next_write(self) -> None:
         """Persist a default that a factory made, such as an id, with the grain's next write."""
-        if self._stored is None and (payload := self.encode_default(self.current).payload) is not None:
+        if self._stored is None and (payload := self._payload_of_default(self.current)) is not None:
             self._stored = payload
             self.session.defaults = {**self.session.defaults, self.storage_key: payload, **self._metadata}
 

@@ -5,6 +5,7 @@ They are structs because each write creates them, and a struct is smaller and fa
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Generic, TypeVar
 
@@ -51,7 +52,7 @@ class ValidForm(msgspec.Struct, gc=False):
 
     number: int
     payload: bytes | None
-    index_key: bytes | None
+    index_keys: Mapping[str, bytes | None]
 
 
 class ValueSave(msgspec.Struct, Generic[T], eq=False):
@@ -64,7 +65,7 @@ class ValueSave(msgspec.Struct, Generic[T], eq=False):
     replacements_at_start: int
     payload: bytes | None = None
     """The bytes to write. None deletes the stored value."""
-    index: dict[str, bytes | None] = {}
+    index: Mapping[str, bytes | None] = {}
     """The value's key by index name. Empty if the state has no index."""
     is_conflicting: bool = False
     """True if a transaction or a `save_later` changed the value after it was read. Writing it would undo that."""

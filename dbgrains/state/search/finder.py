@@ -53,21 +53,21 @@ log = get_logger(__name__)
 def search_for(cls: type, indexes: ClassIndexes, kind: str, conditions: Sequence[Condition]) -> FindGrains:
     """Build the search for grains that match all conditions. Raises TypeError if no index supports it."""
     what = f"find({cls.__qualname__}, ...)"
+    names = {one._what: name for name, one in indexes.declared.items()}
     for condition in conditions:
         if not isinstance(condition, Condition):
             raise TypeError(
                 f"{what}: got {described_type(condition)}; expected a condition for a state of the class, such as "
                 f'{cls.__qualname__}.status == "open"'
             )
-        known = indexes.states.get(condition.state.name)
-        if known is None or known._what != condition.state._what:
+        if condition.state._what not in names:
             raise TypeError(f"{what}: {condition.state._what} is not a state of this class")
     if not conditions and LISTED not in indexes.versions:
         raise TypeError(
             f"find({cls.__qualname__}): its grains are not listed. Write class {cls.__qualname__}(Grain, listed=True)"
         )
     found = reduce(and_, conditions) if conditions else None  # `&` intersects the ranges of conditions on one state
-    name = LISTED if found is None else found.state.name
+    name = LISTED if found is None else names[found.state._what]
     index = Index(encoded(kind), name, indexes.base_versions[name])
     entries = KeyRange() if found is None else found.entries
     until = index.end if entries.until is None else index.beginning + entries.until
@@ -120,7 +120,9 @@ class Finder:
     def add_all(self, indexes: ClassIndexes, kind: str, *, begins: bool) -> IndexProgress:
         """Start to build all indexes of a kind, unless that build is running. Return its progress immediately."""
         if not indexes.versions:
-            raise ClusterStateError(f"kind {kind!r} has no index: its class has neither listed=True nor index=True")
+            raise ClusterStateError(
+                f"kind {kind!r} has no index: its class has neither listed=True nor index=True, nor a StateIndex"
+            )
         return self._start_build(indexes, kind, tuple(indexes.versions), 0.0 if begins else math.inf).progress
 
     def _start_build(self, indexes: ClassIndexes, kind: str, names: tuple[str, ...], interval_s: float) -> IndexBuild:

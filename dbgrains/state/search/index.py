@@ -6,8 +6,8 @@
     cluster.find(Order, Order.status == "open")
 
 `IndexCodec` encodes values as bytes that sort in the same order. A comparison with a declared state returns a
-`Condition`, which is a range of such bytes. `ClassIndexes` has all indexes of a class.
-`dbgrains/interfaces/state_index` defines how they are stored, and `finder` runs searches.
+`Condition`, which is a range of such bytes. `ClassIndexes` has all indexes of a class, including
+those of `state_index`. `dbgrains/interfaces/state_index` defines how they are stored, and `finder` runs searches.
 """
 
 from __future__ import annotations
@@ -20,20 +20,22 @@ import types
 import typing
 import uuid
 from base64 import urlsafe_b64encode
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from decimal import Decimal
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 import msgspec
 
 from dbgrains.config import described
 from dbgrains.errors import ConfigError
-from dbgrains.interfaces.state_index import BASE_MARK, END_OF_VALUE, LISTED, IndexWrite, joined
+from dbgrains.interfaces.state_index import BASE_MARK, END_OF_VALUE, LISTED, IndexWrite, joined, versions_in
 from dbgrains.interfaces.state_store import KeyRange
 from dbgrains.serialization.annotations import meaning
 
 if TYPE_CHECKING:
+    from dbgrains.state.commit.value_in_memory import FieldIndex, SavedIndex
+    from dbgrains.state.search.state_index import StateIndex
     from dbgrains.state.value import State
 
 VALUE_BYTES_MAX: Final = 1024
@@ -47,7 +49,7 @@ _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 _MICROSECOND: Final = datetime.timedelta(microseconds=1)
 
-_TYPED: Final = re.compile(r"(\w+)(<=|>=|==|=|<|>)(.*)", re.DOTALL)
+_TYPED: Final = re.compile(r"([\w.]+)(<=|>=|==|=|<|>)(.*)", re.DOTALL)
 
 _AFTER_VALUE: Final = END_OF_VALUE + b"\xff"
 """Sorts after all entries of one value, and before those of the next value."""
@@ -97,6 +99,8 @@ _FORMS: Final[Mapping[type, Callable[[Any], bytes]]] = {
 }
 """A subclass must precede its base class: `bool` before `int`, and `datetime` before `date`."""
 
+INDEXED_TYPES: Final = f"one of {', '.join(known.__name__ for known in _FORMS)}, or an enum of them"
+
 _EXAMPLES: Final[Mapping[type, str]] = {
     datetime.datetime: "2026-12-24T18:00:00Z",
     datetime.date: "2026-12-24",
@@ -112,16 +116,15 @@ class IndexCodec:
 
     def __init__(self, what: str, annotation: object) -> None:
         self._what = what
-        cls = _class_in(annotation)
+        cls = class_in(annotation)
         self._enum = cls if isinstance(cls, type) and issubclass(cls, Enum) else None
         if self._enum is not None:
             cls = _only({type(member.value) for member in self._enum})
         found = _form_of(cls) if isinstance(cls, type) else None
         if found is None:
-            names = ", ".join(known.__name__ for known in _FORMS)
             raise ConfigError(
-                f"{what}: index=True: values of type {described(annotation)} have no order in an index; expected one "
-                f"of {names}, or an enum of them. Store the value to search by in a separate State"
+                f"{what}: index=True: values of type {described(annotation)} have no order in an index; expected "
+                f"{INDEXED_TYPES}. For the fields of a value, declare a StateIndex"
             )
         self._cls = found
         self._encode = _FORMS[found]
@@ -141,13 +144,7 @@ class IndexCodec:
         """
         if value is None or value != value:  # NaN
             return None
-        data = self.encode_part(value)
-        if len(data) > VALUE_BYTES_MAX:
-            raise ValueError(
-                f"{self._what}: its value has {len(data):,} bytes; expected at most {VALUE_BYTES_MAX:,}, because it "
-                "has an index"
-            )
-        return data
+        return check_length(self._what, self.encode_part(value))
 
     def typed(self, text: str) -> Any:
         """Parse a value that a user has typed. Raises TypeError if it is invalid."""
@@ -176,21 +173,29 @@ class IndexCodec:
             raise ValueError(f"{self._what}: this {self.form} cannot be indexed: {error}") from None
 
 
+def check_length(what: str, data: bytes) -> bytes:
+    if len(data) > VALUE_BYTES_MAX:
+        raise ValueError(
+            f"{what}: its value has {len(data):,} bytes; expected at most {VALUE_BYTES_MAX:,}, because it has an index"
+        )
+    return data
+
+
 def _form_of(cls: type) -> type | None:
     """The class in `_FORMS` that determines how values of `cls` sort."""
     return cls if cls in _FORMS else next((known for known in _FORMS if issubclass(cls, known)), None)
 
 
-def _class_in(annotation: object) -> Any:
+def class_in(annotation: object) -> Any:
     """The only class of an annotation, apart from None."""
     found = meaning(annotation)
     match typing.get_origin(found):
         case typing.Annotated:
-            return _class_in(typing.get_args(found)[0])
+            return class_in(typing.get_args(found)[0])
         case typing.Literal:
             return _only({type(value) for value in typing.get_args(found)})
         case typing.Union | types.UnionType:
-            return _only({_class_in(part) for part in typing.get_args(found)} - {type(None)})
+            return _only({class_in(part) for part in typing.get_args(found)} - {type(None)})
     return found
 
 
@@ -201,7 +206,7 @@ def _only(classes: set[Any]) -> Any:
 class Condition:
     """A range of the values of one state, for `cluster.find`. A comparison such as `Order.due < today` creates it."""
 
-    def __init__(self, state: State[Any], entries: KeyRange, text: str) -> None:
+    def __init__(self, state: State[Any] | StateIndex, entries: KeyRange, text: str) -> None:
         self.state = state
         self.entries = entries
         self.text = text
@@ -212,7 +217,7 @@ class Condition:
         if other.state is not self.state:
             raise TypeError(
                 f"{self.state._what}, {other.state._what}: these are conditions for two states, and an index covers "
-                "one. Search by the more selective one and filter the results, or combine both values in one more State"
+                "one. Make both values fields of one State, and declare a StateIndex on them"
             )
         ends = [end for end in (self.entries.until, other.entries.until) if end is not None]
         entries = KeyRange(max(self.entries.first, other.entries.first), min(ends, default=None))
@@ -243,7 +248,7 @@ def compared(state: State[Any], operator: str, value: object) -> Condition:
         if not codec.is_text or not isinstance(value, str):
             raise TypeError(f"{state._what}: startswith needs a string state and a string prefix")
         first = codec.encode_part(value)
-        return Condition(state, KeyRange(first, _after_all(first)), text)
+        return Condition(state, KeyRange(first, after_all(first)), text)
     data = codec.encode(value)
     if data is None:  # None or NaN
         raise TypeError(f"{state._what}: {value} is not indexed; find all grains, and filter the results")
@@ -258,10 +263,18 @@ def compared(state: State[Any], operator: str, value: object) -> Condition:
     return Condition(state, ranges[operator], text)
 
 
-def _after_all(beginning: bytes) -> bytes | None:
+def after_all(beginning: bytes) -> bytes | None:
     """The smallest bytes that sort after everything with this prefix."""
     shorter = beginning.rstrip(b"\xff")
     return shorter[:-1] + bytes((shorter[-1] + 1,)) if shorter else None
+
+
+class TypedCondition(NamedTuple):
+    """A condition from the command line, whose value is not parsed yet."""
+
+    name: str
+    operator: str
+    text: str
 
 
 class ClassIndexes:
@@ -272,13 +285,20 @@ class ClassIndexes:
 
     def __init__(self, states: Iterable[State[Any]], *, is_listed: bool, has_single_state: bool) -> None:
         """`states` are those with an index. `has_single_state`: the class has exactly one State."""
-        self.states = {state.name: state for state in states}
+        self.declared: dict[str, State[Any] | StateIndex] = {}
+        """By index name, the object that creates its conditions."""
+        self.states: dict[str, State[Any]] = {}
+        """By index name, the state that it covers."""
+        self.saved: dict[str, SavedIndex | FieldIndex] = {}
+        self.on_fields: dict[str, StateIndex] = {}
+        for state in states:
+            self.on_fields |= {one._attribute: one for one in state._field_indexes}
+            declared: tuple[State[Any] | StateIndex, ...] = (state, *state._field_indexes)
+            for one in declared:
+                if (index := one._index) is not None:
+                    self.declared[index.name], self.states[index.name], self.saved[index.name] = one, state, index
         self.has_single_state = has_single_state
-        self.base_versions = {
-            name: _version_of(name, state._index.codec.form, state._index.default)
-            for name, state in self.states.items()
-            if state._index is not None
-        }
+        self.base_versions = {name: _version_of(name, one.codec.form, one.default) for name, one in self.saved.items()}
         """By index name, a hash of its name, type and default. A search needs only this to match."""
         if is_listed:  # `listed=True` adds an index of all grains of the class
             self.base_versions[LISTED] = _version_of(LISTED)
@@ -301,38 +321,64 @@ class ClassIndexes:
         marks = {name: self.base_versions[name] for name in names}
         return marks | {name + UPGRADES_MARK: self.versions[name] for name in names if name != LISTED}
 
-    def of(self, value_of: Callable[[State[Any]], Any]) -> IndexWrite:
-        """All index entries of a grain, computed from its state values."""
+    def of(self, value_of: Callable[[State[Any]], Any], rejected: dict[str, str] | None = None) -> IndexWrite:
+        """All index entries of a grain, computed from its state values.
+
+        A value from before its index existed may not fit, such as a long string. It gets no entry. For a `StateIndex`,
+        the grain then also lacks that index's version, so that a build finds it, and `rejected` gets the reason.
+        """
         values: dict[str, bytes | None] = {LISTED: b""} if LISTED in self.versions else {}
+        versions, loaded = self.all_versions, dict[str, object]()
         for name, state in self.states.items():
-            value = value_of(state)
+            if state.name not in loaded:
+                loaded[state.name] = value_of(state)
             try:
-                values[name] = state._index and state._index.codec.encode(value)
-            except ValueError:  # such as a long string from before the index existed
+                values[name] = self.saved[name].codec.encode(loaded[state.name])
+            except (ValueError, TypeError) as error:
+                if name not in self.on_fields and not isinstance(error, ValueError):
+                    raise
                 values[name] = None
-        return IndexWrite(self.all_versions, values)
+                if name in self.on_fields:
+                    versions = joined(versions_in(versions) - {self.versions[name]})
+                    if rejected is not None:
+                        rejected[name] = str(error)
+        return IndexWrite(versions, values)
 
-    def conditions(self, cls: type, texts: Iterable[str]) -> list[Condition]:
-        """Parse conditions such as `status=open`. Raises TypeError if no index supports one of them."""
-        return [self._condition(cls, text) for text in texts]
+    def conditions(self, cls: type, texts: Sequence[str]) -> list[Condition]:
+        """Parse conditions such as `status=open`. Raises TypeError if no index supports them."""
+        states = {self.states[name]._attribute: self.states[name] for name in self.saved if name not in self.on_fields}
+        known = f"States of {cls.__qualname__} with an index: {', '.join(states) or 'none'}"
+        conditions = [_parse(text, known) for text in texts]
+        if (unknown := next((one for one in conditions if one.name not in states), None)) is None:
+            return [_of_state(states[one.name], one) for one in conditions]
+        problems = []
+        for index in self.on_fields.values():
+            try:
+                return [index._typed_condition(conditions)]
+            except TypeError as error:
+                problems.append(str(error))
+        text = texts[conditions.index(unknown)]
+        raise TypeError(
+            ". ".join(problems) or f"{text!r:.80} can't be searched for: {unknown.name!r:.80} has no index. {known}"
+        )
 
-    def _condition(self, cls: type, text: str) -> Condition:
-        known = {state._attribute: state for state in self.states.values()}
-        parts = _TYPED.fullmatch(text)
-        if parts is None or parts[1] not in known:
-            names = ", ".join(known) or "none"
-            wrong = (
-                "is not a condition: expected STATE=VALUE, or with <, <=, >, >=, or =PREFIX* for strings"
-                if parts is None
-                else f"can't be searched for: {parts[1]!r:.80} has no index"
-            )
-            raise TypeError(f"{text!r:.80} {wrong}. States of {cls.__qualname__} with an index: {names}")
-        attribute, operator, value = parts.groups()
-        state = known[attribute]
-        assert state._index is not None
-        if operator == "=" and value.endswith("*"):
-            return compared(state, "startswith", value[:-1])
-        return compared(state, "==" if operator == "=" else operator, state._index.codec.typed(value))
+
+def _parse(text: str, advice: str) -> TypedCondition:
+    if (parts := _TYPED.fullmatch(text)) is None:
+        raise TypeError(
+            f"{text!r:.80} is not a condition: expected STATE=VALUE, or with <, <=, >, >=, or =PREFIX* for strings. "
+            f"{advice}"
+        )
+    name, operator, value = parts.groups()
+    if operator == "=" and value.endswith("*"):
+        return TypedCondition(name, "startswith", value[:-1])
+    return TypedCondition(name, "==" if operator == "=" else operator, value)
+
+
+def _of_state(state: State[Any], condition: TypedCondition) -> Condition:
+    _, operator, text = condition
+    assert state._index is not None
+    return compared(state, operator, text if operator == "startswith" else state._index.codec.typed(text))
 
 
 def _version_of(*parts: object) -> str:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.kind import GrainKind
     from dbgrains.core.grains.method import CallMessage, GrainMethod
     from dbgrains.core.grains.streams import StreamChannel
-    from dbgrains.interfaces.state_index import FindGrains, FoundGrains
+    from dbgrains.interfaces.state_index import FindGrains, FoundGrains, ReadValues, ValuesRead
     from dbgrains.workflows.records import AttemptEnded
 
 CONTEXT: Final = ContextVar["WorkflowContext"]("dbgrains_workflow")
@@ -97,6 +97,9 @@ class WorkflowContext(GrainCalls):
 
     async def _find_entries(self, search: FindGrains) -> FoundGrains:
         return await self.cluster._find_entries(search)
+
+    async def _read_values(self, request: ReadValues) -> ValuesRead:
+        return await self.cluster._read_values(request)
 
     async def _send_request(
         self,

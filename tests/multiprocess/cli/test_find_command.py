@@ -8,11 +8,13 @@ import os
 import subprocess
 import sys
 from contextlib import ExitStack
+from dataclasses import dataclass, field
+from datetime import date
 from pathlib import Path
 
 import pytest
 
-from dbgrains import Cluster, Grain, State
+from dbgrains import Cluster, Grain, State, StateIndex
 from dbgrains.cli.backup.file_format import FORMAT, ExportWriter, Head, check_export
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
@@ -39,6 +41,44 @@ class Order(Grain, listed=True):
     async def be(self, status: str, number: int) -> None:
         await self.status.save(status)
         await self.number.save(number)
+
+
+@dataclass
+class TicketData:
+    tenant: str
+    due: date | None
+    token: str = field(default="hunter2", repr=False)
+
+
+class Ticket(Grain, transactional=True):
+    data = State(TicketData)
+    inbox = StateIndex(data, "tenant", "due")
+
+    async def put(self, data: TicketData) -> None:
+        self.data.value = data
+
+
+def desk():
+    return Cluster("desk", kinds=[Ticket], redis=os.environ["DESK_REDIS"])
+
+
+async def test_fields_of_an_index_are_searched_with_their_values(monkeypatch):
+    async with EmbeddedRedis(skip_quarantine=True) as redis:
+        monkeypatch.setenv("DESK_REDIS", redis.url)
+        find = ("find", "ticket", "--program", f"{__name__}:desk", "--timeout", "30")
+        async with desk() as cluster:
+            for name, due in {"a": None, "b": date(2030, 5, 9), "c": date(2030, 5, 1)}.items():
+                await cluster.grain(Ticket, name, timeout=30).put(TicketData("acme", due))
+            assert (await run("index", *find[1:]))[0] == 0
+            in_range = await run(*find, "tenant=acme", "due>2030-05-01")
+            first = json.loads((await run(*find, "inbox.tenant=acme", "--values", "data", "--limit", "2", "--json"))[1])
+            rest = await run(*find, "tenant=acme", "--values", "data", "--after", first["after"])
+            skipping = await run(*find, "due=null")
+
+    assert in_range[1] == "ticket/b\n"
+    assert (first["grains"], [one["due"] for one in first["values"]]) == (["c", "b"], ["2030-05-01", "2030-05-09"])
+    assert rest[1] == 'ticket/a  {"tenant": "acme", "due": null, "token": "**********"}\n'
+    assert 'needs StateIndex(data, "due")' in skipping[2]
 
 
 async def test_indexes_are_added_to_stored_grains():

@@ -43,7 +43,7 @@ from dbgrains.core.grains.streams import StreamCancel, StreamNext
 from dbgrains.errors import MessageError
 from dbgrains.extensions.json_api.calls import CallWithJson
 from dbgrains.grpc_server import GrpcServer, GrpcServerConfig
-from dbgrains.interfaces.state_index import FindGrains, Index
+from dbgrains.interfaces.state_index import FindGrains, Index, ReadValues
 from dbgrains.management.member import messages as reports
 from dbgrains.management.member import operator
 from dbgrains.migration.put import PutState
@@ -171,6 +171,7 @@ def requests(member: Cluster, client: Cluster, actor: PID) -> Iterator[Row]:
         (FindGrains("cart", "total", "", b"", index.end), MEMBERS),
         (FindGrains("order.fulfil", "run_state", "", states.beginning, states.end), FULFIL | VIEWERS),
         (FindTyped("cart", [], 1), CART),
+        (ReadValues("cart", ["ada"], ["total"]), OPERATORS),
         (AddToIndexes("cart"), OPERATORS),
         (runs.CountRuns("order.fulfil", ()), VIEWERS),
         (runs.CountUnhosted("order.fulfil"), VIEWERS),

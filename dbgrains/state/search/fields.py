@@ -1,0 +1,128 @@
+"""FieldsCodec: encodes several fields of a value as bytes that sort like the tuple of those fields.
+
+    0x01 <field> 0x00 0x01     a value, as `IndexCodec` encodes it
+    0x02                       None or NaN, which sort last
+
+`IndexCodec` escapes each zero byte as 0x00 0xFF. So no text contains the end mark, and the entries of one tenant never
+start with the bytes of another.
+"""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import Sequence
+from difflib import get_close_matches
+from typing import Any, Final
+
+from dbgrains.errors import ConfigError
+from dbgrains.interfaces.state_store import KeyRange
+from dbgrains.serialization.annotations import name_of
+from dbgrains.serialization.models import Model
+from dbgrains.serialization.nodes import Node
+from dbgrains.serialization.pydantic_api import is_secret
+from dbgrains.serialization.records import Record, is_hidden
+from dbgrains.state.search.index import INDEXED_TYPES, IndexCodec, after_all, check_length, class_in
+
+_VALUE: Final = b"\x01"
+
+_END: Final = b"\x00\x01"
+
+_NONE: Final = b"\x02"
+
+_PYDANTIC_MARKERS: Final = {"EmailStr": str, "PastDate": datetime.date, "FutureDate": datetime.date} | dict.fromkeys(
+    ("AwareDatetime", "PastDatetime", "FutureDatetime"), datetime.datetime
+)
+"""Annotations of pydantic whose values have a standard class."""
+
+
+class FieldsCodec:
+    """`paths` such as "customer.country" name fields of the type `tree`. Raises ConfigError, which names `what`."""
+
+    __slots__ = ("_codecs", "_fields", "_what")
+
+    def __init__(self, what: str, tree: Node, paths: Sequence[str]) -> None:
+        self._what = what
+        self._codecs = {path: _codec_at(what, tree, path) for path in paths}
+        self._fields = [(path.split("."), codec) for path, codec in self._codecs.items()]
+
+    @property
+    def form(self) -> str:
+        return " ".join(f"{path}:{codec.form}" for path, codec in self._codecs.items())
+
+    def encode(self, value: object) -> bytes | None:
+        """None for None, which is not indexed. Raises as `IndexCodec.encode` does."""
+        if value is None:
+            return None
+        data = b""
+        for names, codec in self._fields:
+            part: Any = value
+            for name in names:
+                part = part.get(name) if isinstance(part, dict) else getattr(part, name, None)
+            data += _NONE if part is None or part != part else _VALUE + codec.encode_part(part) + _END
+        return check_length(self._what, data)
+
+    def typed(self, path: str, text: str) -> object:
+        """Parse a value that a user has typed. `null` is None, except in a string."""
+        codec = self._codecs[path]
+        return None if text == "null" and not codec.is_text else codec.typed(text)
+
+    def range_of(self, values: Sequence[object], bounds: Sequence[tuple[str, object]]) -> KeyRange:
+        """The entries whose first fields have these `values`, and whose next field is within all `bounds`."""
+        codecs = list(self._codecs.values())
+        prefix = b"".join(
+            _NONE if value is None or value != value else _VALUE + codec.encode_part(value) + _END
+            for codec, value in zip(codecs, values, strict=False)
+        )
+        if not bounds:
+            return KeyRange(prefix, after_all(prefix))
+        codec, first, until = codecs[len(values)], prefix + _VALUE, prefix + _NONE
+        for operator, bound in bounds:
+            if bound is None or bound != bound:
+                raise TypeError(f"{self._what}: got {bound} as a bound of a range; omit that condition instead")
+            if operator == "startswith" and not codec.is_text:
+                raise TypeError(f"{self._what}: startswith needs a string field")
+            start = prefix + _VALUE + codec.encode_part(bound) + (b"" if operator == "startswith" else _END)
+            end = after_all(start) or until
+            if operator in (">", ">=", "startswith"):
+                first = max(first, end if operator == ">" else start)
+            if operator in ("<", "<=", "startswith"):
+                until = min(until, start if operator == "<" else end)
+        return KeyRange(first, until)
+
+
+def _codec_at(what: str, tree: Node, path: str) -> IndexCodec:
+    nodes = [tree]
+    for name in path.split("."):
+        nodes = [_field_of(what, owner, name, path) for node in nodes for owner in node.alternatives]
+    classes = {_standard_class(class_in(node.annotation)) for node in nodes}
+    try:
+        return IndexCodec(f"{what}: field {path}", classes.pop() if len(classes) == 1 else None)
+    except ConfigError:
+        raise ConfigError(
+            f"{what}: field {path!r} of type {name_of(nodes[0].annotation)} has no order in an index; expected "
+            f"{INDEXED_TYPES}"
+        ) from None
+
+
+def _field_of(what: str, owner: Node, name: str, path: str) -> Node:
+    if not isinstance(owner, Record | Model):
+        raise ConfigError(
+            f"{what}: {name_of(owner.annotation)} has no field {name!r}; expected a dataclass or a model. To index a "
+            "whole value, write State(..., index=True)"
+        )
+    fields = {field.name: field for field in owner.fields}
+    if name not in fields:
+        similar = get_close_matches(name, fields, n=1)
+        advice = f"did you mean {similar[0]!r}?" if similar else f"it has {', '.join(fields)}"
+        raise ConfigError(f"{what}: {owner.cls.__name__} has no field {name!r}; {advice}")
+    if is_hidden(owner.cls, fields[name]) or any(is_secret(one.cls) for one in fields[name].node.alternatives):
+        raise ConfigError(
+            f"{what}: field {path!r} is a secret, or has repr=False or exclude=True, and cursors would reveal it. "
+            "Index a digest of it in another field"
+        )
+    return fields[name].node
+
+
+def _standard_class(cls: Any) -> Any:
+    is_of_pydantic = isinstance(cls, type) and cls.__module__.startswith("pydantic.")
+    return _PYDANTIC_MARKERS.get(cls.__name__, cls) if is_of_pydantic else cls
