@@ -16,7 +16,7 @@ from dbgrains.core.cluster.client_guard import EDIT_MESSAGE_PREFIX
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.service import TaskService
 from dbgrains.core.grains.context import EditState
-from dbgrains.errors import ClusterStateError, ConfigError, DbgrainsError, GrainError
+from dbgrains.errors import ClusterStateError, ConfigError, DbgrainsError, GrainError, IdentityRefusedError
 from dbgrains.interfaces.schema_store import SchemaStore, schema_store_of
 from dbgrains.logger import get_logger
 from dbgrains.management.member.operator import NAME_LENGTH_MAX
@@ -127,6 +127,8 @@ class MigrationService(TaskService):
     async def _edit(self, edit: EditState) -> EditResult:
         try:
             reply = await self._cluster.request(edit.identity, edit.kind, edit, EDIT_TIMEOUT_S)
+        except IdentityRefusedError as error:
+            return EditResult(error=str(error))
         except DbgrainsError as error:
             is_rejected = isinstance(error, GrainError) and not error.type_name.startswith(_OUTAGES)
             return EditResult(error=str(error), is_transient=not is_rejected)

@@ -39,8 +39,6 @@ class GivenLine(NamedTuple):
 
 def parse_line(line: Json) -> GivenLine:
     """Raises InvalidJsonError."""
-    if type(line) is dict and "dbgrains_export" in line:
-        raise InvalidJsonError([("", "this is an export. Use `dbgrains import` for it")])
     if type(line) is not dict:
         raise InvalidJsonError([("", f"expected an object such as {_EXAMPLE}")])
     mistakes = [(key, unknown_name(key, _KEYS, "a key of a line")) for key in line if key not in _KEYS]

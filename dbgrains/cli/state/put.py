@@ -140,6 +140,8 @@ class _FileCheck:
             raise ConfigError("\n".join(["Nothing was written. Correct the file:", *texts, *more]))
 
     def _parse(self, item: Item) -> GivenLine | None:
+        if type(item.value) is dict and "dbgrains_export" in item.value:
+            raise ConfigError("this file is an export. Use `dbgrains import` for it")
         try:
             if item.mistake:
                 raise InvalidJsonError([("", item.mistake)])
@@ -174,7 +176,7 @@ class _FileCheck:
         try:
             check = LineCheck(self._states_of(line.grain.kind), line.state, stored, entries)
         except InvalidJsonError:
-            if not (reason and line.version and stored.version):
+            if not (reason and line.version):
                 raise
             # Its masks and invalid values belong to an earlier version, and must not keep the other lines from a put.
             self.expected.add(line.name, is_changed=True, reason=reason)

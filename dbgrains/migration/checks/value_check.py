@@ -119,8 +119,7 @@ def reason_of(
 
     With the `current` type, it also has no stored key other than those of fields.
     """
-    while error.__cause__ is not None and text_of(error.__cause__) in text_of(error):
-        error = error.__cause__
+    error = innermost(error)
     text = text_of(error) or type(error).__name__
     try:
         plain = parse(stored)
@@ -131,6 +130,13 @@ def reason_of(
     for one in sorted(quoted, key=len, reverse=True):
         text = re.sub(rf"(?<![^\W_]){re.escape(one)}(?![^\W_])", "***", text)
     return " ".join(text.split())[:ERROR_LENGTH_MAX]
+
+
+def innermost(error: BaseException) -> BaseException:
+    """The cause whose message the others only wrap."""
+    while error.__cause__ is not None and text_of(error.__cause__) in text_of(error):
+        error = error.__cause__
+    return error
 
 
 def _texts_in(plain: object, fields: Collection[str] | None) -> Iterator[str]:

@@ -9,10 +9,11 @@ from __future__ import annotations
 import datetime
 from base64 import b64decode
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from difflib import get_close_matches
+from itertools import cycle
 from typing import Any, Final
 
 import msgspec
@@ -39,9 +40,17 @@ ABSENT: Final[Any] = object()
 _EXACT_MAX: Final = 2**53
 """Tools such as jq round larger ints."""
 
+_FLOAT_MAX: Final = 2**1023
+
 _NO_SECRET: Final = (
     "this mask matches no single stored secret, as in a new grain or a reordered list. Write the value itself; "
     "`dbgrains state get --secrets` shows it"
+)
+
+
+_FORMER_FIELD: Final = (
+    ". A removed field can stay only where it is stored: delete it from the line, or from all grains with `dbgrains "
+    "migrate --erase-removed`. `dbgrains export` copies it"
 )
 
 
@@ -72,13 +81,27 @@ class Mistakes:
             raise InvalidJsonError(self._found)
 
 
-def from_json(at: Position, given: Json, stored: Any, path: str) -> tuple[Any, bool]:
-    """The plain form of `given` in place of `stored`, and whether it has unknown fields. Raises InvalidJsonError."""
-    reader = _Reader()
+def from_json(at: Position, given: Json, stored: Any, path: str) -> Any:
+    """The plain form of `given`, which replaces `stored`. Raises InvalidJsonError."""
+    reader = _Reader(has_secret=at.has_secret)
     plain = reader.read(at, given, stored, path)
     if reader.mistakes:
         raise InvalidJsonError(reader.mistakes)
-    return plain, reader.has_unknown_fields
+    return plain
+
+
+def with_unknown_fields(at: Position, loaded: Any, source: Any) -> Any:
+    """`loaded` is the plain form of what the class has read from `source`. Add the fields that it has ignored.
+
+    A save can only match list items by their content. Here they still have their positions.
+    """
+    if type(loaded) is dict and type(source) is dict and (fields := at.fields(loaded)) is not None:
+        known = {key: with_unknown_fields(fields.position(key), item, source.get(key)) for key, item in loaded.items()}
+        return known | {key: item for key, item in source.items() if key not in known and fields.ignores(key)}
+    is_same_list = type(loaded) is list and type(source) is list and len(loaded) == len(source) and not at.is_set
+    if is_same_list and (positions := at.items(len(loaded))) is not None:
+        return list(map(with_unknown_fields, positions, loaded, source))
+    return loaded
 
 
 def forms_of(at: Position, stored: Any) -> set[Hashable]:
@@ -86,41 +109,62 @@ def forms_of(at: Position, stored: Any) -> set[Hashable]:
     return {comparable(to_json(at, stored, masks=masks)) for masks in (True, False)}
 
 
-def stored_positions(given: Sequence[Json], stored: Sequence[Iterable[Hashable]]) -> list[int | None]:
+def stored_positions(at: Position, given: Sequence[Json], stored: Sequence[Iterable[Hashable]]) -> list[int | None]:
     """For each given item of a list, the position of the stored item that it stands for. `stored` has their `forms_of`.
 
-    Items have no identity, and a wrong pair would give one item the secret of another. So an item with a mask gets a
-    position only if the list leaves no doubt: no item has moved and only this one was edited, or the item is unchanged,
-    unique, and still in order.
+    Items have no identity, and a wrong pair would give one item the secret of another. So an item with a masked secret
+    gets a position only if the list leaves no doubt: no item has moved and only this one was edited, or the item is
+    unchanged, unique, and still in order.
     """
-    by_form = defaultdict[Hashable, list[int]](list)
+    by_form = defaultdict[Hashable, dict[int, None]](dict)
     for position, forms in enumerate(stored):
         for form in forms:
-            by_form[form].append(position)
-    matches = [by_form.get(comparable(item), []) for item in given]
-    in_place = {form: set(positions) for form, positions in by_form.items()}
-    is_kept = [position in in_place.get(comparable(item), ()) for position, item in enumerate(given)]
-    has_moved = any(found and not kept for found, kept in zip(matches, is_kept, strict=True))
-    if len(given) >= len(stored) and not has_moved:
-        is_edit = len(given) == len(stored)  # otherwise a changed item may be a new one
-        is_only_edit = is_kept.count(False) == 1
-        return [
-            position if is_kept[position] or (is_edit and (is_only_edit or not _has_mask(item))) else None
-            for position, item in enumerate(given)
-        ]
-    unique = [found[0] for found in matches if len(found) == 1]
+            by_form[form][position] = None
+    matches = [by_form.get(comparable(item), {}) for item in given]
+    is_masked = list(map(_has_mask, given))
+    is_secret = [masked and at.has_secret for masked in is_masked]
+    found: list[int | None] = []
+    if len(given) >= len(stored) and all(position in one for position, one in enumerate(matches) if one):
+        edited = {position for position in range(len(stored)) if not matches[position]}
+        for position in range(len(stored)):
+            may_be_new = len(given) > len(stored) and not is_masked[position]
+            is_doubtful = position in edited and (may_be_new or (is_secret[position] and len(edited) > 1))
+            found.append(None if is_doubtful else position)
+        return found + [None] * (len(given) - len(stored))
+    unique = [next(iter(one)) for one in matches if len(one) == 1]
     is_in_order = unique == sorted(set(unique))
-    return [
-        found[0] if found and ((len(found) == 1 and is_in_order) or not _has_mask(item)) else None
-        for item, found in zip(given, matches, strict=True)
-    ]
+    candidates = {id(one): cycle(one) for one in matches}
+    for one, secret in zip(matches, is_secret, strict=True):
+        is_doubtful = secret and (len(one) > 1 or not is_in_order)
+        found.append(None if is_doubtful else next(candidates[id(one)], None))
+    return found
 
 
-def unknown_name(name: object, known: Iterable[str], what: str) -> str:
-    """The reason for a name that is not `what`, such as "a field of Ticket"."""
+def check_not_rounded(given: Json, stored: Callable[[], Iterable[object]], path: str) -> None:
+    """Raise InvalidJsonError if `given` has a number that is one of the `stored` ints after a trip through a float."""
+    if not (numbers := set(_large_numbers(given))):
+        return
+    exact = {one for one in _large_numbers(list(stored())) if abs(one) < _FLOAT_MAX}
+    if (numbers - exact) & {Decimal(repr(float(one))) for one in exact}:
+        reason = "a tool seems to have rounded a large integer, as jq does before 1.7. Edit the file with another one"
+        raise InvalidJsonError([(path, reason)])
+
+
+def _large_numbers(value: Any) -> Iterator[int | Decimal]:
+    if type(value) in (dict, list, tuple):
+        for item in value.values() if type(value) is dict else value:
+            yield from _large_numbers(item)
+    elif type(value) in (int, Decimal) and not -_EXACT_MAX <= value <= _EXACT_MAX:
+        yield value
+
+
+def unknown_name(name: object, known: Iterable[str], what: str, advice: str = "") -> str:
+    """The reason for a name that is not `what`, such as "a field of Ticket". `advice` is for one that is no typo."""
     known = list(known)
     similar = get_close_matches(str(name), known, n=1)
-    return f"this is not {what}; " + (f"did you mean {similar[0]!r}?" if similar else f"it has {', '.join(known[:20])}")
+    return f"this is not {what}; " + (
+        f"did you mean {similar[0]!r}?" if similar else f"it has {', '.join(known[:20])}{advice}"
+    )
 
 
 def _has_mask(value: Json) -> bool:
@@ -132,9 +176,10 @@ def _has_mask(value: Json) -> bool:
 class _Reader:
     """Collects all mistakes of one value."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_secret: bool) -> None:
+        self._has_secret = has_secret
+        """If so, a mask is no text in any position, because an edit may have moved it there."""
         self.mistakes: list[tuple[str, str]] = []
-        self.has_unknown_fields = False
 
     def read(self, at: Position, given: Json, stored: Any, path: str) -> Any:
         is_message = issubclass(at.string_means, Message) and given is not None and not is_tagged(given)
@@ -145,9 +190,9 @@ class _Reader:
         if stored is not ABSENT and comparable(given) in forms_of(at, stored):
             return stored
         try:
-            if given == MASK and at.has_secret:
+            if given == MASK and (self._has_secret or at.has_secret):
                 raise ValueError(_NO_SECRET)
-            return message_from_json(at.string_means, given, stored) if is_message else _scalar(at, given, stored)
+            return message_from_json(at.string_means, given, stored) if is_message else _scalar(at, given)
         except ValueError as error:
             self.mistakes.append((path, str(error)))
             return None
@@ -158,7 +203,7 @@ class _Reader:
         if len(set(positions)) > 1:  # a tuple, whose positions identify its items
             found = [index if index < len(old) else None for index in range(len(given))]
         else:
-            found = stored_positions(given, [forms_of(positions[0], item) for item in old] if given else [])
+            found = stored_positions(positions[0], given, [forms_of(positions[0], one) for one in old]) if given else []
         return [
             self.read(inner, item, ABSENT if index is None else old[index], f"{path}[{number}]")
             for number, (inner, item, index) in enumerate(zip(positions, given, found, strict=True))
@@ -176,7 +221,6 @@ class _Reader:
             return {}
         stored_keys = {comparable(key_to_json(fields, key)): key for key in old}
         unknown = [key for key in old if not fields.knows(key)]
-        self.has_unknown_fields |= bool(unknown)
         found: dict[Any, Any] = {}
         for name, item in pairs:
             inner = f"{path}.{name}" if fields.classes else f"{path}[{name!r:.80}]"
@@ -185,7 +229,7 @@ class _Reader:
                 self.mistakes.append((inner, "this key occurs twice"))
             elif key not in old and (not fields.knows(key) or fields.is_metadata(key)):
                 what = f"a field of {fields.classes[0].cls.__name__}"
-                self.mistakes.append((inner, unknown_name(name, map(str, fields.keys), what)))
+                self.mistakes.append((inner, unknown_name(name, map(str, fields.keys), what, _FORMER_FIELD)))
             elif item == MASK and unknown and key not in old:  # the operator has renamed a masked unknown field
                 self.mistakes.append((inner, _NO_SECRET))
             else:
@@ -212,16 +256,13 @@ def _hashable(plain: Any) -> Hashable:
     return tuple(map(_hashable, plain)) if type(plain) is list else plain
 
 
-def _scalar(at: Position, given: Json, stored: Any) -> Any:
+def _scalar(at: Position, given: Json) -> Any:
     """Raises ValueError."""
     if is_tagged(given):
         ((tag, text),) = given.items()
         return _parsed(TAGS[tag], text)
     if type(given) is str and (at.string_means is bytes or at.string_means is float):
         return _parsed(at.string_means, given)
-    is_large = type(stored) is int and _EXACT_MAX < abs(stored) < 2**1000
-    if is_large and type(given) in (int, Decimal) and given == Decimal(repr(float(stored))):
-        raise ValueError("a tool seems to have rounded this number. Edit the file with one that keeps large integers")
     if type(given) is Decimal:
         if at.takes_decimal:
             return str(given)

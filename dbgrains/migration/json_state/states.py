@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import re
 import uuid
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Mapping, Sequence
@@ -14,19 +15,21 @@ import msgspec
 
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.migration.checks.value_check import reason_of
+from dbgrains.migration.checks.value_check import innermost, reason_of
 from dbgrains.migration.json_state.from_json import (
     ABSENT,
     InvalidJsonError,
     Mistakes,
-    forms_of,
+    check_not_rounded,
     from_json,
     stored_positions,
+    with_unknown_fields,
 )
 from dbgrains.migration.json_state.positions import Position, position_of
 from dbgrains.migration.json_state.to_json import Json, comparable, to_json
 from dbgrains.migration.schemas import defaults
 from dbgrains.serialization.aliases import with_aliases
+from dbgrains.serialization.nodes import MismatchError
 from dbgrains.state.declaration import Declaration, declarations_of
 from dbgrains.state.encoding.keys import KeyCodec
 from dbgrains.state.encoding.versioned import split_version
@@ -36,6 +39,11 @@ from dbgrains.state.value import State
 
 _RAW_KEY: Final = "$bytes:"
 """Precedes the base64 of a map's key that does not have the declared type."""
+
+_VERSION, _VALUE = "$version", "$value"
+
+_PYDANTIC_MISTAKE: Final = re.compile(r"(?:\n(\S.*))?\n  (.*)")
+"""A field and its message, in the format of `error_text`."""
 
 _KEY_TYPES: Final = (datetime.datetime, datetime.date, uuid.UUID, str, int, bytes)
 
@@ -48,6 +56,8 @@ class Stored(NamedTuple):
     """`ABSENT` if nothing is stored, and there is no constant default."""
     error: str = ""
     """The reason why it does not load."""
+    old_version: int = 0
+    """The version of `plain`, if its upgrade has failed. The JSON names it, because a put must run that upgrade."""
 
 
 NOTHING: Final = Stored(None, ABSENT)
@@ -90,10 +100,18 @@ class StateJson:
         try:
             loaded = codec.pack(codec.decode(payload, self._caller)) or payload
             is_upgraded = split_version(loaded)[0] != split_version(payload)[0]
-            if loaded != payload and (is_upgraded or codec.pack(codec.decode(payload, self._caller)) == loaded):
-                return Stored(payload, self._plain_of(codec.with_unknown_fields(loaded, payload) or loaded))
+            if is_upgraded:
+                return Stored(payload, self._plain_of(loaded))
+            if loaded != payload and codec.pack(codec.decode(payload, self._caller)) == loaded:
+                return Stored(payload, with_unknown_fields(self._position, *map(self._plain_of, (loaded, payload))))
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
-            return Stored(payload, self._plain_of(payload), reason_of(error, payload, self._plain_of))
+            version, reason = split_version(payload)[0], reason_of(error, payload, self._plain_of)
+            if not any(step >= version for step in self.state._history.steps):
+                return Stored(payload, self._plain_of(payload), reason)
+            reason = (
+                f"its upgrade from version {version} fails with {type(error.__cause__ or error).__name__}: {reason}"
+            )
+            return Stored(payload, self._plain_of(payload), reason, version)
         return Stored(payload, self._plain_of(payload))
 
     def _plain_of(self, payload: bytes) -> Any:
@@ -104,7 +122,8 @@ class StateJson:
             return msgspec.Raw(split_version(payload)[1])
 
     def json_of(self, stored: Stored, *, masks: bool) -> Json:
-        return to_json(self._position, stored.plain, masks=masks)
+        found = to_json(self._position, stored.plain, masks=masks)
+        return {_VERSION: stored.old_version, _VALUE: found} if stored.old_version else found
 
     def json_of_value(self, value: object) -> Json:
         """The JSON of a loaded value, with masks."""
@@ -146,6 +165,7 @@ class StateJson:
         assert isinstance(state, State)
         if given is None and self._default.plain is None:  # a missing value loads as the default
             return self._default if is_new or stored.plain is not None else None
+        check_not_rounded(given, lambda: [stored.plain], self.attribute)
         found = self._replace(given, NOTHING if is_new else stored, self.attribute)
         if found is not None and found.payload is not None and (state._index is not None or state._field_indexes):
             try:
@@ -157,6 +177,7 @@ class StateJson:
     def replace_entries(self, given: Mapping[str, Json], stored: Mapping[bytes, bytes]) -> dict[bytes, Stored]:
         """The entries of a map that `given` adds or changes."""
         assert isinstance(self.state, StateMap)
+        check_not_rounded(given, lambda: map(self._plain_of, stored.values()), self.attribute)
         changed: dict[bytes, Stored] = {}
         seen, mistakes = set[bytes](), Mistakes()
         for name, value in given.items():
@@ -175,8 +196,11 @@ class StateJson:
     def replace_items(self, given: Sequence[Json], stored: Sequence[Stored]) -> list[Stored] | None:
         """All items of a list after a put, or None if it stays."""
         assert isinstance(self.state, StateList)
+        check_not_rounded(given, lambda: (one.plain for one in stored), self.attribute)
         items, mistakes = list[Stored](), Mistakes()
-        for number, position in enumerate(stored_positions(given, [self._forms_of(one) for one in stored])):
+        for number, position in enumerate(
+            stored_positions(self._position, given, [self._forms_of(one) for one in stored])
+        ):
             with mistakes:
                 old = NOTHING if position is None else stored[position]
                 items.append(self._replace(given[number], old, self.path_of(number)) or old)
@@ -196,21 +220,27 @@ class StateJson:
             codec.check_known(split_version(stored.payload or b"")[0])
         except StorageUnavailableError as error:
             raise InvalidJsonError([(path, str(error))]) from None
-        plain, has_unknown_fields = from_json(self._position, given, stored.plain, path)
+        version = self.state._history.version
+        if type(given) is dict and given.keys() == {_VERSION, _VALUE} and given[_VERSION] in range(1, version):
+            version, given = int(given[_VERSION]), given[_VALUE]
+        plain = from_json(self._position, given, stored.plain, path)
         try:
-            unchecked = codec.pack_plain(plain)
-            payload = codec.encode(codec.decode(unchecked, caller), caller, bytes_max=len(stored.payload or b""))
+            value = codec.decode(codec.pack_plain(plain, version), caller)
+            payload = codec.encode(value, caller, bytes_max=len(stored.payload or b""))
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
-            raise InvalidJsonError([(path, reason_of(error, b"", lambda _: plain))]) from None
-        for source in filter(None, (unchecked if has_unknown_fields else None, stored.payload)):
-            payload = codec.with_unknown_fields(payload, source) or payload
+            raise InvalidJsonError(_mistakes_in(error, plain, path)) from None
+        if stored.payload is not None and version == self.state._history.version:
+            payload = codec.with_unknown_fields(payload, stored.payload) or payload  # as a save would
+            known = self._plain_of(payload)
+            if not stored.old_version and (complete := with_unknown_fields(self._position, known, plain)) != known:
+                payload = codec.pack_plain(complete, version)
         found = Stored(payload, self._plain_of(payload))
         return None if stored.plain is not ABSENT and self._exact(found) == self._exact(stored) else found
 
     def _forms_of(self, stored: Stored) -> set[Any]:
         if stored.plain is ABSENT:
             return set()
-        return forms_of(self._position, stored.plain)
+        return {comparable(self.json_of(stored, masks=masks)) for masks in (True, False)}
 
     def _exact(self, stored: Stored) -> object:
         return comparable(self.json_of(stored, masks=False))
@@ -254,6 +284,16 @@ def grain_json(
         elif (value := one.value_in(stored)).plain is not ABSENT:
             found.state[one.attribute] = shown(one, value)
     return found
+
+
+def _mistakes_in(error: BaseException, plain: object, path: str) -> list[tuple[str, str]]:
+    """Split a validation error by field. Pydantic lists all mistakes, and msgspec only the first."""
+    found = MismatchError(innermost(error))
+    pairs = [(f".{field}" if field else "", text) for field, text in _PYDANTIC_MISTAKE.findall(found.text)]
+    return [
+        (path + found.path + field, reason_of(ValueError(text), b"", lambda _: plain))
+        for field, text in pairs or [("", found.text or type(error).__name__)]
+    ]
 
 
 def _is_valid_key(codec: KeyCodec, key: bytes) -> bool:

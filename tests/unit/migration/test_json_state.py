@@ -7,15 +7,16 @@ from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from ipaddress import IPv4Address
-from typing import Annotated, Any, Literal, NamedTuple, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple
 from uuid import UUID, uuid4
 
 import msgspec
 import pytest
 from google.protobuf.descriptor_pb2 import DescriptorProto
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 from pydantic import (
+    AliasChoices,
     AwareDatetime,
     Base64Bytes,
     BaseModel,
@@ -25,8 +26,10 @@ from pydantic import (
     SecretStr,
     create_model,
     field_validator,
+    model_validator,
 )
 from pydantic.alias_generators import to_camel
+from typing_extensions import TypedDict
 
 from dbgrains import State, StateMap
 from dbgrains.migration.json_state.from_json import InvalidJsonError
@@ -111,7 +114,7 @@ def put(state, given, before=NOTHING):
 
 ZONES = st.sampled_from([UTC, timezone(timedelta(hours=9))])
 TIMES = st.datetimes(datetime(1900, 1, 1), datetime(2200, 1, 1), timezones=ZONES)
-TEXTS = st.text() | st.sampled_from([MASK, "NaN", "$bytes", "$map", "aGk=", "1", "2026-01-02T00:00:00Z"])
+TEXTS = st.text() | st.sampled_from(["NaN", "$bytes", "$map", "aGk=", "1", "2026-01-02T00:00:00Z"])
 KEYS = [
     (str, TEXTS),
     (int, st.integers(-(2**63), 2**63 - 1)),
@@ -178,7 +181,12 @@ def test_json_of_any_value_converts_back(data):
     assert state.replace_value(shown(state, one), one, is_new=False) is None
     assert state.replace_value(shown(state, one, masks=False), one, is_new=False) is None
     assert put(state, shown(state, one, masks=False)) == value
-    assert put(state, shown(state, one, masks=False), other) == value
+    try:
+        replaced = put(state, shown(state, one, masks=False), other)
+    except InvalidJsonError as error:
+        assume("rounded" not in str(error))
+        raise
+    assert replaced == value
 
 
 @given(st.data())
@@ -339,9 +347,9 @@ class Line:
             [{"sku": "a", "prize": 1}, {"sku": "b", "cout": 1}],
             r"\[0\]\.prize: .*did you mean 'price'.*\[1\]\.cout: .*did you mean 'count'",
         ),
-        ([{"sku": 7}], r"Expected `str`, got `int` - at `\$\[0\]\.sku`"),
-        ([{"sku": "a", "count": 0}], r"Expected `int` >= 1 - at `\$\[0\]\.count`"),
-        ([{"sku": "a", "id": 1234567890123456800}], r"\[0\]\.id: a tool seems to have rounded"),
+        ([{"sku": 7}], r"value\[0\]\.sku: Expected `str`, got `int`"),
+        ([{"sku": "a", "count": 0}], r"value\[0\]\.count: Expected `int` >= 1"),
+        ([{"sku": "b"}, {"sku": "a", "id": 1234567890123456800}], r"value: a tool seems to have rounded"),
     ],
 )
 def test_mistake_names_its_field(given, mistakes):
@@ -349,6 +357,92 @@ def test_mistake_names_its_field(given, mistakes):
 
     with pytest.raises(InvalidJsonError, match=mistakes):
         put(state, given, stored(state, [Line("a", id=1234567890123456789)]))
+
+
+def test_each_mistake_of_a_model_has_its_own_path():
+    with pytest.raises(InvalidJsonError) as raised:
+        put(state_of(list[Login]), [{"email": "nobody", "password": "hunter2", "hint": 7}])
+
+    assert [path for path, _ in raised.value.mistakes] == ["value[0].email", "value[0].hint"]
+
+
+def test_mask_does_not_become_text_in_another_class_of_a_union():
+    state, before, line = wallet(1)
+    line["cards"][0]["kind"] = "cash"
+
+    with pytest.raises(InvalidJsonError, match="no single stored secret"):
+        put(state, line, before)
+    assert put(state_of(list[str]), [MASK]) == [MASK]
+
+
+@dataclass
+class OldLine:
+    sku: str
+    color: str
+
+
+@pytest.mark.parametrize(
+    ("edit", "expected"),
+    [
+        (lambda lines: [line | {"sku": "x"} for line in lines], ["x0", "x1", "x2"]),
+        (lambda lines: [lines[0] | {"sku": "x"}, *lines[1:], {"sku": "new"}], ["x0", "b1", "b2", "new"]),
+        (lambda lines: lines[1:], ["b1", "b2"]),
+    ],
+    ids=["all edited", "edited and appended", "removed beside equal ones"],
+)
+def test_list_items_keep_a_removed_field(edit, expected):
+    state = state_of(list[Line])
+    old = [OldLine(sku, str(number)) for number, sku in enumerate("abb")]
+    before = state.read(stored(state_of(list[OldLine]), old).payload)
+
+    after = state.replace_value(edit(shown(state, before)), before, is_new=False)
+
+    assert [one["sku"] + one.get("color", "") for one in shown(state, after, masks=False)] == expected
+
+
+class Renamed(BaseModel):
+    price: str = Field(validation_alias=AliasChoices("price", "color"))
+    sku: str
+
+
+class Converted(BaseModel):
+    price: str
+    sku: str
+
+    @model_validator(mode="before")
+    @classmethod
+    def convert(cls, data):
+        return data | {"price": data["color"]} if "color" in data else data
+
+
+@pytest.mark.parametrize("cls", [Renamed, Converted])
+def test_former_name_of_a_field_does_not_undo_an_edit(cls):
+    state = state_of(cls)
+    before = state.read(stored(state_of(OldLine), OldLine("a", "5")).payload)
+
+    assert shown(state, before) == {"price": "5", "sku": "a"}
+    assert put(state, {"price": "7", "sku": "a"}, before).price == "7"
+
+
+@dataclass
+class Money:
+    amount: int
+    currency: str
+
+
+def to_cents(old: Money) -> Money:
+    return Money(old.amount * {"EUR": 100}[old.currency], old.currency)
+
+
+def test_value_whose_upgrade_fails_is_repaired_in_either_version():
+    state = states_of(grain_with(value=State(Money, upgrade=to_cents)), None)["value"]
+    before = state.read(stored(state_of(Money), Money(25, "eur")).payload)
+
+    assert shown(state, before) == {"$version": 1, "$value": {"amount": 25, "currency": "eur"}}
+    assert before.error.startswith("its upgrade from version 1 fails with KeyError")
+    assert state.replace_value(shown(state, before), before, is_new=False) is None
+    assert put(state, {"$version": 1, "$value": {"amount": 25, "currency": "EUR"}}, before) == Money(2500, "EUR")
+    assert put(state, {"amount": 2500, "currency": "EUR"}, before) == Money(2500, "EUR")
 
 
 def test_numbers_from_other_tools_keep_their_value():

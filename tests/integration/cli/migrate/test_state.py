@@ -10,7 +10,7 @@ import pytest
 from pydantic import BaseModel, SecretStr
 from structlog.testing import capture_logs
 
-from dbgrains import ConfigError, Grain, State, StateList, StateMap, readonly
+from dbgrains import ConfigError, Grain, State, StateIndex, StateList, StateMap, readonly
 from dbgrains.cli.backup.file_format import read_export
 from dbgrains.cli.commands.export_commands import _export
 from dbgrains.migration.json_state.to_json import MASK
@@ -109,6 +109,7 @@ async def test_grain_that_differs_from_its_version_is_skipped_unless_forced(site
         for identity in ("changed", "exists", "deleted"):
             await inside(cluster, Ticket, identity, fill(1))
         lines = [one | {"state": {"status": "closed"}} for one in await site.get(Ticket)]
+        with_mask = lines[1] | {"state": {"data": {"token": MASK}}}
         del lines[2]["version"]
         await inside(cluster, Ticket, "changed", lambda grain: grain.status.save("open"))
         await inside(cluster, Ticket, "deleted", lambda grain: grain.forget())
@@ -121,6 +122,7 @@ async def test_grain_that_differs_from_its_version_is_skipped_unless_forced(site
             "its line has a ver",
             "it already exists,",
         ]
+        assert "it was deleted" in (await site.put(Ticket, with_mask))[2]["ticket/deleted"]
         assert await site.put(Ticket, *lines, forces=True) == (3, 0, {})
         assert await inside(cluster, Ticket, "changed", seen) == (
             "Printer",
@@ -166,6 +168,38 @@ async def test_file_with_mistakes_writes_nothing_and_names_each(site):
     assert await site.get(Ticket) == []
 
 
+def indexed(**options):
+    data = State(Data, **options)
+    return grain_with(data=data, by_title=StateIndex(data, "title"))
+
+
+def upper(old: Data) -> Data:
+    return Data(title=old.title.upper())
+
+
+async def test_put_and_migrate_maintain_an_index_on_fields(site):
+    async def titles(cluster, cls):
+        found = cluster.find(cls, cls.by_title.where())
+        return (await found.page(9, values=cls.data)).values, await cluster.find(
+            cls, cls.by_title.where(title="A")
+        ).count()
+
+    old, new = indexed(), indexed(upgrade=upper)
+    async with site.running(old) as cluster:
+        await inside(cluster, old, "active", lambda grain: grain.data.save(Data(title="a")))
+        await until(lambda: cluster.find(old, old.by_title.where()).count(), 60)
+        lines = [
+            {"grain": f"account/{name}", "state": {"data": {"title": title}}}
+            for name, title in (("active", "b"), ("new", "a"))
+        ]
+        await site.put(old, *lines, forces=True)
+        assert await titles(cluster, old) == ([Data(title="a"), Data(title="b")], 0)
+
+    async with site.running(new) as cluster:
+        await site.migrate(new)
+        assert await titles(cluster, new) == ([Data(title="A"), Data(title="B")], 1)
+
+
 async def test_grain_that_cannot_activate_is_repaired(site):
     old, new = grain_with(plan=State(str)), grain_with(plan=State(Literal["free", "pro"]))
     async with site.running(old) as cluster:
@@ -197,6 +231,14 @@ async def test_new_grain_expires(site):
             return not await site.get(Session)
 
         await until(is_deleted, 60)
+
+
+async def test_rejected_identity_is_skipped(site):
+    lines = [{"grain": f"session/{name}", "state": {"user": "Ada"}} for name in ("a", "?")]
+    async with site.running(Session.kind(can_spawn=str.isalpha)):
+        changed, _, reasons = await site.put(Session, *lines)
+
+    assert (changed, list(reasons)) == (1, ["session/?"])
 
 
 class Meter(Grain):
