@@ -82,7 +82,8 @@ class FieldIndex(NamedTuple):
 
     name: str
     codec: FieldsCodec
-    default: bytes | None
+    default: bytes
+    """Identifies the state and its default, for the version of the index."""
 
 
 class ValueSpec(msgspec.Struct, frozen=True):

@@ -42,7 +42,7 @@ class FieldsCodec:
 
     def __init__(self, what: str, tree: Node, paths: Sequence[str]) -> None:
         self._what = what
-        self._codecs = {path: _codec_at(what, tree, path) for path in paths}
+        self._codecs = {path: codec_at(what, tree, path) for path in paths}
         self._fields = [(path.split("."), codec) for path, codec in self._codecs.items()]
 
     @property
@@ -51,10 +51,15 @@ class FieldsCodec:
 
     def encode(self, value: object) -> bytes | None:
         """None for None, which is not indexed. Raises as `IndexCodec.encode` does."""
-        if value is None:
-            return None
+        return None if value is None else self._encode(value, self._fields)
+
+    def encode_default(self, default: object) -> bytes:
+        """The part of a default that is the same in each process. A time or an id may date from its start."""
+        return self._encode(default, [one for one in self._fields if one[1].form not in ("datetime", "date", "UUID")])
+
+    def _encode(self, value: object, fields: Sequence[tuple[list[str], IndexCodec]]) -> bytes:
         data = b""
-        for names, codec in self._fields:
+        for names, codec in fields:
             part: Any = value
             for name in names:
                 part = part.get(name) if isinstance(part, dict) else getattr(part, name, None)
@@ -62,9 +67,8 @@ class FieldsCodec:
         return check_length(self._what, data)
 
     def typed(self, path: str, text: str) -> object:
-        """Parse a value that a user has typed. `null` is None, except in a string."""
-        codec = self._codecs[path]
-        return None if text == "null" and not codec.is_text else codec.typed(text)
+        """Parse a value that a user has typed. `null` is None, and `"null"` is that string."""
+        return None if text == "null" else self._codecs[path].typed("null" if text == '"null"' else text)
 
     def range_of(self, values: Sequence[object], bounds: Sequence[tuple[str, object]]) -> KeyRange:
         """The entries whose first fields have these `values`, and whose next field is within all `bounds`."""
@@ -90,7 +94,7 @@ class FieldsCodec:
         return KeyRange(first, until)
 
 
-def _codec_at(what: str, tree: Node, path: str) -> IndexCodec:
+def codec_at(what: str, tree: Node, path: str) -> IndexCodec:
     nodes = [tree]
     for name in path.split("."):
         nodes = [_field_of(what, owner, name, path) for node in nodes for owner in node.alternatives]

@@ -193,7 +193,7 @@ def class_in(annotation: object) -> Any:
         case typing.Annotated:
             return class_in(typing.get_args(found)[0])
         case typing.Literal:
-            return _only({type(value) for value in typing.get_args(found)})
+            return _only({type(value) for value in typing.get_args(found)} - {type(None)})
         case typing.Union | types.UnionType:
             return _only({class_in(part) for part in typing.get_args(found)} - {type(None)})
     return found
@@ -216,8 +216,8 @@ class Condition:
             return NotImplemented
         if other.state is not self.state:
             raise TypeError(
-                f"{self.state._what}, {other.state._what}: these are conditions for two states, and an index covers "
-                "one. Make both values fields of one State, and declare a StateIndex on them"
+                f"{self.state._what}, {other.state._what}: these are conditions for two states or indexes, and a "
+                "search reads one. Declare one StateIndex with all these fields of one State, and call its `where`"
             )
         ends = [end for end in (self.entries.until, other.entries.until) if end is not None]
         entries = KeyRange(max(self.entries.first, other.entries.first), min(ends, default=None))
@@ -359,7 +359,9 @@ class ClassIndexes:
                 problems.append(str(error))
         text = texts[conditions.index(unknown)]
         raise TypeError(
-            ". ".join(problems) or f"{text!r:.80} can't be searched for: {unknown.name!r:.80} has no index. {known}"
+            ". ".join(
+                [*(problems or [f"{text!r:.80} can't be searched for: {unknown.name!r:.80} has no index"]), known]
+            )
         )
 
 

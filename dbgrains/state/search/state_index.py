@@ -19,7 +19,7 @@ from dbgrains.config import described
 from dbgrains.errors import ConfigError
 from dbgrains.state.commit.value_in_memory import FieldIndex
 from dbgrains.state.declaration import Declaration, declarations_of
-from dbgrains.state.search.fields import FieldsCodec
+from dbgrains.state.search.fields import FieldsCodec, codec_at
 from dbgrains.state.search.index import Condition, TypedCondition
 
 if TYPE_CHECKING:
@@ -108,7 +108,10 @@ class StateIndex:
 
     @cached_property
     def _index(self) -> FieldIndex:
-        return FieldIndex(self._attribute, self._codec, self._codec.encode(self._state._given))
+        state, codec = self._state, self._codec
+        codec.encode(state._given)  # raises if the default cannot be indexed
+        default = state._has_factory if state._given is None else codec.encode_default(state._given)
+        return FieldIndex(self._attribute, codec, default=repr((state.name, default)).encode())
 
     def _typed_condition(self, conditions: Sequence[TypedCondition]) -> Condition:
         """The condition for fields that a user has typed, as in `tenant=acme` or `inbox.tenant=acme`."""
@@ -140,6 +143,11 @@ class StateIndex:
         last = max((position for position, path in enumerate(self._paths) if path in given), default=-1)
         needed = ", ".join(f'"{path}"' for path in (*given, *self._paths[last + 1 :]))
         unknown = [path for path in given if path not in self._paths]
+        for path in unknown:
+            try:
+                codec_at(self._what, self._state._codec.node, path)
+            except ConfigError as error:
+                return f"{error}. The suffixes of a range are {', '.join(f'__{one}' for one in _OPERATORS)}"
         skipped = next((path for path in self._paths if path not in equal), "")
         problem = f"it has no field {unknown[0]!r}" if unknown else f"this search has no value for {skipped!r}"
         return (

@@ -83,7 +83,11 @@ class PageValues:
         return rows
 
     def _matches(self, value: object, entry: bytes) -> bool:
-        if (key := self._indexes.saved[self._search.name].codec.encode(value)) is None:
+        try:
+            key = self._indexes.saved[self._search.name].codec.encode(value)
+        except ValueError as error:  # a new validator or upgrade function has changed it
+            raise StorageCorruptError(f"{self._search.kind}/{unquote(identity_in(entry))}: {error}") from error
+        if key is None:
             return False
         return self._search.first <= self._beginning + key + entry[entry.rindex(END_OF_VALUE) :] < self._search.until
 

@@ -7,6 +7,7 @@ from uuid import UUID, uuid4
 
 import pytest
 from pydantic import AwareDatetime, BaseModel, Field, SecretStr, field_validator
+from structlog.testing import capture_logs
 
 from dbgrains import (
     Cluster,
@@ -22,6 +23,7 @@ from dbgrains import (
     SyncCluster,
     readonly,
 )
+from dbgrains.state.declaration import indexes_of
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.state.search import values
 from tests.support.migration import grain_with, inside
@@ -196,7 +198,9 @@ def test_sync_cluster_has_values():
     [
         ({"status": "open"}, r'no value for \'tenant\'.*needs StateIndex\(data, "status", "due"\)'),
         ({"tenant": "a", "due__lt": day(1)}, r'no value for \'status\'.*needs StateIndex\(data, "tenant", "due"\)'),
-        ({"tenant": "a", "owner": "b"}, r'no field \'owner\'.*needs StateIndex\(data, "tenant", "owner", "status"'),
+        ({"tenant": "a", "customer__country": "b"}, r'needs StateIndex\(data, "tenant", "customer.country", "status"'),
+        ({"tennant": "a"}, "did you mean 'tenant'"),
+        ({"tenant__in": ["a"]}, "The suffixes of a range are __lt"),
         ({"tenant__gt": "a", "status__lt": "b"}, "only one field can take a range"),
         ({"tenant": 7}, "field tenant: got int; expected str"),
         ({"tenant": "a", "status": "b", "due__lt": None}, "omit that condition"),
@@ -303,6 +307,36 @@ async def test_generated_default_is_indexed_as_it_is_stored():
         generated = await inside(cluster, new, "a", lambda grain: grain.data.value.id)
 
         assert await names(cluster, new.inbox.where(id=generated), new) == ["a"]
+
+
+def test_version_covers_the_state_but_no_generated_default():
+    def version(name="data", **options):
+        data = State(Generated, name=name, **options)
+        return indexes_of(grain_with(data=data, by_id=StateIndex(data, "id"))).all_versions
+
+    assert version(default=Generated()) == version(default=Generated())
+    assert len({version(), version("draft"), version(default_factory=Generated), version(default=Generated())}) == 4
+
+
+@dataclass
+class Naive:
+    at: datetime = field(default_factory=datetime.now)
+
+
+async def test_default_that_cannot_be_indexed_is_logged():
+    cls = release(Naive, "at", default_factory=Naive)
+    async with Cluster("desk", kinds=[cls]) as cluster:
+        with capture_logs() as logs:
+            await inside(cluster, cls, "a", lambda grain: grain.views.save(1))
+
+    assert [(one["identity"], one["index"]) for one in logs if "searches omit it" in one["event"]] == [("a", "inbox")]
+
+
+@pytest.mark.parametrize(("text", "value"), [("null", None), ('"null"', "null")])
+def test_typed_null_is_none_also_in_a_string(text, value):
+    (typed,) = indexes_of(Ticket).conditions(Ticket, [f"customer.country={text}"])
+
+    assert typed.entries == Ticket.by_country.where(customer__country=value).entries
 
 
 class Strict(BaseModel):
