@@ -144,7 +144,7 @@ def check_not_rounded(given: Json, stored: Callable[[], Iterable[object]], path:
     """Raise InvalidJsonError if `given` has a number that is one of the `stored` ints after a trip through a float."""
     if not (numbers := set(_large_numbers(given))):
         return
-    exact = {one for one in _large_numbers(list(stored())) if abs(one) < _FLOAT_MAX}
+    exact = {one for one in _large_numbers(list(stored())) if -_FLOAT_MAX < one < _FLOAT_MAX}
     if (numbers - exact) & {Decimal(repr(float(one))) for one in exact}:
         reason = "a tool seems to have rounded a large integer, as jq does before 1.7. Edit the file with another one"
         raise InvalidJsonError([(path, reason)])
