@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import sys
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 import typer
 
@@ -17,6 +17,7 @@ from dbgrains.extensions.json_api.host_service import ask_host
 from dbgrains.interfaces.state_index import IndexProgress
 from dbgrains.state.declaration import DECLARED, indexes_of
 from dbgrains.state.search.find import AddToIndexes, FindTyped, find_entries, find_identities
+from dbgrains.state.value import State
 
 SHOWN: int = 100
 
@@ -123,7 +124,7 @@ async def _find_values(
         search = observer.cluster.find(cls, *conditions, descending=asked.descending)
         while not limit or len(found) < limit:
             size = min(limit - len(found), PAGE) if limit else PAGE
-            page = await search.page(size, after=after, values=getattr(cls, attribute))
+            page = await search.page(size, after=after, values=cast("State[object]", getattr(cls, attribute)))
             found += (grain.cluster_identity.identity for grain in page.items)
             shown += map(states[attribute].json_of_value, page.values)
             if not (after := page.next or ""):

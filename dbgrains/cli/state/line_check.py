@@ -161,7 +161,7 @@ class _Side(NamedTuple):
 
     exact: Json
     shown: Json
-    """The same with masks."""
+    """`exact` with masks."""
 
     @classmethod
     def of(cls, state: StateJson, stored: list[Stored] | Stored, *, masks: bool) -> _Side:

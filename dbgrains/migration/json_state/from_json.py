@@ -35,7 +35,7 @@ from dbgrains.serialization.models import NOT_SET
 from dbgrains.serialization.plain import unpacked
 
 ABSENT: Final[Any] = object()
-"""Nothing is stored in this position."""
+"""Marks a position in which nothing is stored."""
 
 _EXACT_MAX: Final = 2**53
 """Tools such as jq round larger ints."""

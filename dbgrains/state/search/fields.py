@@ -60,10 +60,10 @@ class FieldsCodec:
     def _encode(self, value: object, fields: Sequence[tuple[list[str], IndexCodec]]) -> bytes:
         data = b""
         for names, codec in fields:
-            part: Any = value
+            field: Any = value
             for name in names:
-                part = part.get(name) if isinstance(part, dict) else getattr(part, name, None)
-            data += _NONE if part is None or part != part else _VALUE + codec.encode_part(part) + _END
+                field = field.get(name) if isinstance(field, dict) else getattr(field, name, None)
+            data += _NONE if field is None or field != field else _VALUE + codec.encode_part(field) + _END
         return check_length(self._what, data)
 
     def typed(self, path: str, text: str) -> object:

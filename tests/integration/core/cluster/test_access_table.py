@@ -278,7 +278,7 @@ NOT_REQUESTS = {
     *("StoredReport", "StreamItems", "StreamOpened", "SubscriptionChanged", "Timeline", "TopicView", "UnhostedCounts"),
     *("ChunkReply", "ClaimsReply", "Found", "Identities", "PullReply", "ReleasesReply", "SupersedeReply", "ViewTag"),
     *("Block", "Blocks", "Contracts", "Digest", "Entry", "GossipReply", "Heartbeat", "Member", "News", "ProbeReply"),
-    *("Suspects", "Tokens", "Value", "SchemaReport", "StatesEdited"),
+    *("Suspects", "Tokens", "Value", "SchemaReport", "StatesEdited", "ValuesRead"),
     # system messages, which test_indirect_access.py sends
     *("Watch", "Unwatch", "Terminated"),
 }

@@ -36,7 +36,19 @@ def test_scripts_never_construct_keys(script: Script):
 def test_read_only_scripts_are_flagged():
     reading = {script.name for script in SCRIPTS if script.reads_only}
 
-    assert reading == {"entry", "expired", "find", "list", "lookup", "not_indexed", "probe", "read", "renewals", "scan"}
+    assert reading == {
+        "entry",
+        "expired",
+        "find",
+        "list",
+        "lookup",
+        "not_indexed",
+        "probe",
+        "read",
+        "renewals",
+        "scan",
+        "values",
+    }
 
 
 def test_script_is_complete_and_named_by_hash():
