@@ -31,6 +31,7 @@ from dbgrains.testing.redis_server import EmbeddedRedis
 GRAINS: Final = int(os.environ.get("DBGRAINS_BENCH_GRAINS", "200000"))
 PAGE: Final = 50
 PER_TENANT: Final = 400
+BATCH: Final = 200
 FORMER: Final = "former.01K9ZZZZZZZZZZZZZZZZZZZZZZ"
 CONFIG: Final = ClusterConfig(request_timeout_s=60.0)
 
@@ -124,9 +125,10 @@ async def _complete_index(cluster: Cluster) -> None:
     assert not progress.problem, progress.problem
 
 
-def _tickets(tenants: int, number: int) -> Iterator[tuple[str, TicketData, bytes, IndexWrite]]:
-    """The ticket with this number of each tenant, so that a tenant's rows are spread over the tables."""
-    for tenant in range(tenants):
+def _tickets(tenants: int, first: int) -> Iterator[tuple[str, TicketData, bytes, IndexWrite]]:
+    """A batch of tickets. The tenants take turns, so that the rows of each are spread over the tables."""
+    for position in range(first, first + BATCH):
+        number, tenant = divmod(position, tenants)
         data = TicketData(
             tenant=f"tenant-{tenant}",
             status="open" if number % 2 else "closed",
@@ -147,8 +149,8 @@ async def _store(connection: Any, redis_url: str, tenants: int) -> None:
     storage = RedisIdentityStorage(redis_url, shards=1)
     await storage.start("bench", LeaseTerms(3600, 3600, 0), operation_timeout_s=30)
     lease = await storage.join(0, FORMER, "n", "h:1", 0)
-    for number in range(PER_TENANT):
-        tickets = list(_tickets(tenants, number))
+    for first in range(0, tenants * PER_TENANT, BATCH):
+        tickets = list(_tickets(tenants, first))
         tables = {
             "tickets": [(key, data.model_dump_json()) for key, data, _, _ in tickets],
             "dbgrains_grains": [("bench", key, 1, 1, index.versions) for key, _, _, index in tickets],
@@ -160,7 +162,7 @@ async def _store(connection: Any, redis_url: str, tenants: int) -> None:
         }
         for table, records in tables.items():
             await connection.copy_records_to_table(table, records=records)
-        claims = [(key, number * tenants + position + 1) for position, (key, *_) in enumerate(tickets)]
+        claims = [(key, first + position + 1) for position, (key, *_) in enumerate(tickets)]
         granted = await storage.claim(0, FORMER, "n", claims, generation=lease.generation)
         tokens = {
             key: reply.token for (key, _), reply in zip(claims, granted, strict=True) if isinstance(reply, Claimed)
