@@ -57,6 +57,11 @@ class ScannedGrain:
             page = await throttled(self.reader.store.scan(self.reader, name, rest, size))
 
 
+def name_digest(name: str) -> bytes:
+    """Stands for a grain's name in a set of all grains, in less memory."""
+    return blake2b(name.encode(), digest_size=12).digest()
+
+
 async def scan_grains(
     backend: ExportBackend, kind: str, collections_of: Callable[[ClusterIdentity], Collection[str] | None]
 ) -> AsyncIterator[list[ScannedGrain]]:
@@ -68,7 +73,7 @@ async def scan_grains(
     async for names in backend.grains_with_state(kind):
         wanted: list[tuple[str, Collection[str]]] = []
         for name in names:
-            digest = blake2b(name.encode(), digest_size=12).digest()
+            digest = name_digest(name)
             if digest not in seen and (collections := collections_of(from_key_form(name))) is not None:
                 seen.add(digest)
                 wanted.append((name, collections))

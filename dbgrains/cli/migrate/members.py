@@ -31,6 +31,9 @@ if TYPE_CHECKING:
     from dbgrains.migration.checks.program_check import ProgramCheck
     from dbgrains.model.topology import Member
 
+WRITES_MAX: Final = 100
+"""Grains that are written concurrently. A call waits for at most this many."""
+
 RETRY_FOR_S: Final = 90.0
 """Longer than it takes to replace a crashed member, or to end a quarantine."""
 

@@ -8,7 +8,7 @@ from typing import Final
 from dbgrains.cli.backup.databases import ExportBackend
 from dbgrains.cli.backup.scan import ScannedGrain, read_grains, scan_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
-from dbgrains.cli.migrate.members import EditSender
+from dbgrains.cli.migrate.members import WRITES_MAX, EditSender
 from dbgrains.errors import ConfigError
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.state_check import Goals, StateCheck
@@ -19,9 +19,6 @@ from dbgrains.migration.schemas.schema import Subject
 from dbgrains.migration.schemas.type_changes import Change
 from dbgrains.model.identity import ClusterIdentity, is_system_kind, key_form
 from dbgrains.state.session import check_complete
-
-WRITES_MAX: Final = 100
-"""Grains that are rewritten concurrently. A call waits for at most this many."""
 
 KEYS_MAX: Final = 1000
 """Entries that are rewritten concurrently."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import cache, partial
-from hashlib import blake2b
 from tempfile import TemporaryFile
 from typing import IO, Final, NamedTuple
 
@@ -15,9 +14,9 @@ import msgspec
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.cli.backup.databases import ExportBackend
-from dbgrains.cli.backup.scan import BATCH_SIZE, ScannedGrain, read_grains
+from dbgrains.cli.backup.scan import BATCH_SIZE, ScannedGrain, name_digest, read_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
-from dbgrains.cli.migrate.members import EditSender, check_releases
+from dbgrains.cli.migrate.members import WRITES_MAX, EditSender, check_releases
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import who_asks
 from dbgrains.cli.state.get import class_of
@@ -38,9 +37,6 @@ MISTAKES_MAX: Final = 1000
 
 REASONS_MAX: Final = 1000
 """Skipped grains that are named."""
-
-WRITES_MAX: Final = 100
-"""Grains that are written concurrently."""
 
 BATCH_BYTES_MAX: Final = 1_000_000
 
@@ -147,7 +143,7 @@ class _FileCheck:
                 raise InvalidJsonError([("", item.mistake)])
             line = parse_line(item.value)
             self._states_of(line.grain.kind)
-            if (digest := blake2b(line.name.encode(), digest_size=12).digest()) in self._lines:
+            if (digest := name_digest(line.name)) in self._lines:
                 raise ConfigError(f"{line.name} is also in line {self._lines[digest]}")
         except InvalidJsonError as error:
             self._add_mistakes(item.line, error)

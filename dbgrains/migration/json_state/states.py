@@ -30,7 +30,7 @@ from dbgrains.migration.json_state.to_json import Json, comparable, to_json
 from dbgrains.migration.schemas import defaults
 from dbgrains.serialization.aliases import with_aliases
 from dbgrains.serialization.nodes import MismatchError
-from dbgrains.state.declaration import Declaration, declarations_of
+from dbgrains.state.declaration import Declaration, declarations_of, indexes_of
 from dbgrains.state.encoding.keys import KeyCodec
 from dbgrains.state.encoding.versioned import split_version
 from dbgrains.state.list import StateList
@@ -248,9 +248,8 @@ class StateJson:
 
 def states_of(cls: type, caller: object) -> dict[str, StateJson]:
     """The states of a class, by their names in the JSON."""
-    declared = declarations_of(cls)
-    has_single_state = sum(one._is_value for one in declared) == 1
-    return {one._attribute: StateJson(one, caller, has_single_state=has_single_state) for one in declared}
+    has_single_state = indexes_of(cls).has_single_state
+    return {one._attribute: StateJson(one, caller, has_single_state=has_single_state) for one in declarations_of(cls)}
 
 
 class GrainJson(NamedTuple):
