@@ -21,14 +21,20 @@ from __future__ import annotations
 
 import gc
 import sys
+from typing import Final
 
-from dbgrains.util import pid1
+from dbgrains.util import pid1, process_memory
+
+_IMPORTS_BYTES: Final = 45 * 2**20
+"""The least memory that the imports of a command add to this process."""
 
 
 def main() -> None:
     """Run the CLI. Without the `cli` extra, exit with the name of the missing package."""
     if sys.argv[1:2] == ["run"]:
         pid1.exit_on_sigterm()  # before the slow imports, ours and the application's
+    elif sys.argv[1:] != ["--version"]:
+        _exit_without_memory()
     gc.disable()  # imports create little garbage, but collections take a fifth of their time
     try:
         from dbgrains.cli.application import application_for
@@ -44,3 +50,13 @@ def main() -> None:
         gc.freeze()
         gc.enable()
     application(prog_name="dbgrains")
+
+
+def _exit_without_memory() -> None:
+    """In the container of a full member, the kernel would make space for a command by killing the member."""
+    available = process_memory.available_bytes()
+    if available is not None and available < _IMPORTS_BYTES and not process_memory.has_swap():
+        sys.exit(
+            f"Only {max(0, available) // 2**20} MB of memory are left here, so this command could get another process "
+            "killed. Run it in another container, or on another machine"
+        )

@@ -46,6 +46,10 @@ def available_bytes(root: Path = Path("/")) -> int | None:
     return None if limit is None else limit.available_bytes
 
 
+def has_swap(root: Path = Path("/")) -> bool:
+    return bool(_number(_text(root / "proc/meminfo"), "SwapFree:"))
+
+
 def _machine_limit(root: Path) -> Iterator[MemoryLimit]:
     info = _text(root / "proc/meminfo")
     total_kib, available_kib = _number(info, "MemTotal:"), _number(info, "MemAvailable:")

@@ -128,7 +128,10 @@ class Evictor(NodePlugin):
                 kind.unfreed.clear()  # the survivors are no garbage: the application refers to them
 
     async def _evict_all(self, due: Mapping[str, tuple[int, rules.Pressure]]) -> None:
-        evictable = {name: kind.size.evictable for name, kind in self._kinds.items()}
+        evictable = {
+            name: kind.size.evictable_while_growing(due[name][1]) if name in due else kind.size.evictable
+            for name, kind in self._kinds.items()
+        }
         try:
             for name, (count, pressure) in due.items():
                 growing = self._kinds[name]

@@ -15,7 +15,10 @@ from typing import Final
 from dbgrains.core.cluster.garbage_collection.rules import WARN_FRACTION
 
 KEPT_PER_KIND: Final = 1_000
-"""Eviction leaves a kind this many grains on each member, so it never affects singletons and small applications."""
+"""Eviction leaves a kind this many grains on each member, to spare singletons and small applications."""
+
+KEPT_AT_LAST: Final = 100
+"""The same for a growing kind that has used half of the reserve of memory. Large grains would kill the member."""
 
 NEAR_FRACTION: Final = 0.8
 """A member warns at this fraction of its memory limit or of `activations_max`."""
@@ -101,6 +104,10 @@ class KindSize:
     @property
     def evictable(self) -> int:
         return max(0, self.active - KEPT_PER_KIND)
+
+    def evictable_while_growing(self, pressure: Pressure) -> int:
+        is_last_chance = pressure.limit == "memory" and pressure.reserve_used >= OWN_KIND_FROM_RESERVE
+        return max(self.evictable, self.active - KEPT_AT_LAST) if is_last_chance else self.evictable
 
 
 class Ceiling:

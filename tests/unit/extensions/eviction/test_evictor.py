@@ -230,3 +230,22 @@ async def test_long_collection_stops_growth():
         await outgrow(fixture.members[0])
 
         assert len(active(fixture.members[0])) <= 20
+
+
+@pytest.mark.parametrize(("used_mb", "evicts"), [(490, False), (505, True)])
+async def test_few_large_grains_are_evicted_only_as_a_last_resort(monkeypatch, used_mb, evicts):
+    monkeypatch.setattr("dbgrains.extensions.eviction.rules.KEPT_PER_KIND", 1000)
+    monkeypatch.setattr("dbgrains.extensions.eviction.rules.KEPT_AT_LAST", 5)
+    limit = MemoryLimit(512 * 2**20, used_mb * 2**20)
+    monkeypatch.setattr("dbgrains.extensions.eviction.evictor.tightest_limit", lambda: limit)
+    outcomes = {"evicting idle grains", "cannot evict grains"}
+
+    async with Cluster("shop", kinds=[Order]) as cluster:
+        with capture_logs() as logs:
+            for number in range(1000):
+                await place(cluster, [number], pause_s=0.01)
+                if outcomes.intersection(warnings_in(logs)):
+                    break
+
+    assert ("evicting idle grains" in warnings_in(logs)) == evicts
+    assert outcomes.intersection(warnings_in(logs))
