@@ -6,7 +6,7 @@ Pydantic's own `by_name` does not reach into a custom `__init__`, and would let 
 
 from __future__ import annotations
 
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from dbgrains.serialization import pydantic_api as api
@@ -35,41 +35,58 @@ def fields_read_by_name(node: Node) -> dict[str, Field]:
     return {field.name: field for field in node.fields if field.name not in taken}
 
 
-def with_aliases(tree: Node, plain: Any) -> Any:
-    """Return `plain`, with each field that it has only by name moved to its alias."""
-    if type(plain) not in (dict, list) or not has_aliases(tree):
+def with_aliases(tree: Node, plain: Any, *, for_merge: bool = False) -> Any:
+    """Return `plain`, with each field that it has only by name moved to its alias.
+
+    `for_merge` leaves each field only under the key that is written. Another of its keys would otherwise be kept as an
+    unknown field, and its stale value would be read by a version of the class that prefers that key.
+    """
+    if type(plain) not in (dict, list) or not (for_merge or has_aliases(tree)):
         return plain
-    node = _reader_of(tree, plain)
+    node, moved = _reader_of(tree, plain), partial(with_aliases, for_merge=for_merge)
     if isinstance(node, Model) and node.is_root:
-        return with_aliases(node.fields[0].node, plain)
+        return moved(node.fields[0].node, plain)
     if isinstance(plain, dict):
         if isinstance(node, Entries):
-            return {key: with_aliases(node.item, item) for key, item in plain.items()}
-        return _object_with_aliases(node, plain) if isinstance(node, Model | Record) else plain
+            return {key: moved(node.item, item) for key, item in plain.items()}
+        return _object_with_aliases(node, plain, for_merge=for_merge) if isinstance(node, Model | Record) else plain
     if isinstance(node, Items) and not node.is_fixed:
-        return [with_aliases(node.items[0], item) for item in plain]
+        return [moved(node.items[0], item) for item in plain]
     if isinstance(node, Items | Record):  # a tuple, or a class that is stored as one
         start = 1 if isinstance(node, Record) and node.tag_field else 0
-        items = [*plain[:start], *map(with_aliases, node.children, plain[start:])]
+        items = [*plain[:start], *map(moved, node.children, plain[start:])]
         return items + plain[len(items) :]
     return plain
 
 
-def _object_with_aliases(node: Model | Record, plain: dict[Any, Any]) -> dict[Any, Any]:
+def _object_with_aliases(node: Model | Record, plain: dict[Any, Any], *, for_merge: bool) -> dict[Any, Any]:
+    plain = _with_one_key_per_field(node, plain) if for_merge else plain
     result, by_name = dict(plain), fields_read_by_name(node)
     for name in by_name.keys() & plain.keys():
         field = by_name[name]
         if plain.keys().isdisjoint(_input_keys(field)):
-            put(result, field.keys, with_aliases(field.node, result.pop(name)))
-    for key, inner in _nested_fields(node):
+            put(result, field.keys, with_aliases(field.node, result.pop(name), for_merge=for_merge))
+    for key, inner in _nested_fields(node, for_merge):
         if key in plain:
-            result[key] = with_aliases(inner, plain[key])
+            result[key] = with_aliases(inner, plain[key], for_merge=for_merge)
+    return result
+
+
+def _with_one_key_per_field(node: Model | Record, plain: dict[Any, Any]) -> dict[Any, Any]:
+    result, written = dict(plain), {field.keys[0] for field in node.fields}
+    for field in node.fields if node.in_model else ():
+        if field.info is not None and len(field.keys) == 1:
+            key = field.keys[0]
+            aliases = [one for one in api.plain_aliases(field.info) if one == key or one not in written]
+            if values := [result.pop(one) for one in (*aliases, key) if one in result]:
+                result[key] = values[0]  # the one that pydantic reads
     return result
 
 
 @lru_cache(maxsize=NODES_MAX)
-def _nested_fields(node: Model | Record) -> list[tuple[str | int, Node]]:
-    return [(field.keys[0], field.node) for field in node.fields if len(field.keys) == 1 and has_aliases(field.node)]
+def _nested_fields(node: Model | Record, for_merge: bool) -> list[tuple[str | int, Node]]:
+    fields = (field for field in node.fields if len(field.keys) == 1)
+    return [(field.keys[0], field.node) for field in fields if for_merge or has_aliases(field.node)]
 
 
 def _input_keys(field: Field) -> list[str | int]:

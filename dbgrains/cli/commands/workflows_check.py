@@ -120,9 +120,10 @@ async def check_all(
     checker: RunChecker, runs: AsyncIterator[RunCopy | UnreadableRun], entries: StoredEntries, workflow: str = ""
 ) -> RunReport:
     report, show_progress = RunReport(), progress_reporter("checked")
-    say("Replaying unfinished runs. The code between steps runs, but no step does.", stderr=True)
     with redirect_stdout(sys.stderr):  # a method may print
         async for run in runs:
+            if not report.checked:
+                say("Replaying unfinished runs. The code between steps runs, but no step does.", stderr=True)
             report.add(await checker.predict(run, time.time_ns() // 1000))
             show_progress(report.checked)
     problems = EntryChecker(checker.program, checker.hosts, entries).problems()

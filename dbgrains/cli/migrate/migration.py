@@ -22,6 +22,7 @@ from dbgrains.migration.checks.work_check import WorkCheck
 from dbgrains.migration.schemas.edits import edits_of, is_named
 from dbgrains.migration.schemas.record import SchemaRecord
 from dbgrains.migration.schemas.schema import ANY, Schema
+from dbgrains.migration.schemas.type_changes import moves_fields
 from dbgrains.workflows.checks.check import RunChecker
 
 
@@ -112,6 +113,8 @@ def _irreversible(check: ProgramCheck, goals: Goals) -> Iterator[str]:
     for subject, schema in check.schemas.items():
         if schema.version > min((one.oldest_version for one in check.record.of(subject)), default=1):
             yield f"Code without version {schema.version} of {subject} will not load it any more."
+        elif any(moves_fields(one.schema.type, schema.type) for one in check.record.of(subject)):
+            yield f"Code without the aliases of {subject} will not find its fields any more."
     if goals.erases:
         yield "Erased fields and states can be restored only from a backup."
 

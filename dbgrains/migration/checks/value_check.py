@@ -126,9 +126,10 @@ def reason_of(
     except (ValueError, TypeError):
         plain = stored
     fields = None if current is None else {key for _, one in current.objects() for f in one.fields for key in f.keys}
-    quoted = {one for one in _texts_in(plain, fields) if len(one) >= _QUOTED_LENGTH_MIN and one in text}
+    lowered = text.lower()  # a validator may have changed the case
+    quoted = {one for one in _texts_in(plain, fields) if len(one) >= _QUOTED_LENGTH_MIN and one.lower() in lowered}
     for one in sorted(quoted, key=len, reverse=True):
-        text = re.sub(rf"(?<![^\W_]){re.escape(one)}(?![^\W_])", "***", text)
+        text = re.sub(rf"(?<![^\W_]){re.escape(one)}(?![^\W_])", "***", text, flags=re.IGNORECASE)
     return " ".join(text.split())[:ERROR_LENGTH_MAX]
 
 

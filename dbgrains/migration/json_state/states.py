@@ -117,7 +117,7 @@ class StateJson:
     def _plain_of(self, payload: bytes) -> Any:
         codec = self.state._codec
         try:
-            return with_aliases(codec.node, codec.unpack_plain(payload))
+            return with_aliases(codec.node, codec.unpack_plain(payload), for_merge=True)
         except (ValueError, TypeError, RecursionError):  # it is damaged, or has objects as keys
             return msgspec.Raw(split_version(payload)[1])
 

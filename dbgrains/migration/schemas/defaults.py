@@ -1,4 +1,4 @@
-"""Describes defaults by digests. No factory is called, because it may have side effects, and no secret is digested."""
+"""Describes defaults by digests. It digests no secret, and calls no factory that may have side effects."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from hashlib import sha256
-from types import FunctionType
+from types import CodeType, FunctionType
 from typing import Any, Final
 
 import msgspec
@@ -61,6 +61,9 @@ def of_factory(factory: Callable[..., object]) -> Default:
     code = code_of(factory) if isinstance(factory, FunctionType) else None
     if code is None or code.co_freevars or code.co_argcount:
         return GENERATED
+    if not code.co_names and not any(isinstance(one, CodeType) for one in code.co_consts):
+        with suppress(Exception):  # the like of `lambda: ["read"]` is a literal, and cannot have a side effect
+            return of_value(factory())
     scope = getattr(factory, "__globals__", {})  # `ULID` is a class, and no constant
     is_constant = all(
         name in _CONSTANT_NAMES or (name.isupper() and not callable(scope.get(name))) for name in code.co_names

@@ -158,6 +158,9 @@ def _of_options(old: Schema, new: Schema, *, oldest_version: int) -> Iterator[Ch
         if oldest_version <= step:
             remedy = f"restore upgrade={{{step}: ...}} until `dbgrains migrate` says that it can go"
             yield Change("", "upgrade", f"values of version {step} load without their upgrade", remedy, str(step))
+    if any(step < oldest_version for step in new.upgrades.keys() - old.upgrades.keys()):
+        consequence = f"the new upgrade function never runs, because the stored values have version {old.version}"
+        yield Change("", "reinterpreted", consequence, f"write upgrade={{{old.version}: ...}}")
 
 
 def _of_default(old: Schema, new: Schema, *, was_added: bool) -> Iterator[Change]:

@@ -61,6 +61,16 @@ def may_replace(old: Type, new: Type) -> bool:
     return False
 
 
+def moves_fields(old: Type, new: Type) -> bool:
+    """True if `new` writes a field under a key from which `old` does not read it."""
+    read = {(path, field.name): field.keys for path, one in old.objects() for field in one.fields}
+    return any(
+        field.keys[0] not in read.get((path, field.name), field.keys)
+        for path, one in new.objects()
+        for field in one.fields
+    )
+
+
 def rename_remedy(old: str, new: str) -> str:
     return f'restore the name, or in a model write `validation_alias=AliasChoices("{old}", "{new}")`, or {UPGRADE}'
 

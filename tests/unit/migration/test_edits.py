@@ -189,6 +189,8 @@ def never():
         ([State(list[int], default=[]), State(list[int], default_factory=list)], []),
         ([State(list[int], default_factory=list), State(list[int], default=[1])], [""]),
         ([State(list[int], default=[]), State(list[int], default_factory=lambda: [1])], [""]),
+        ([State(list[int], default=[1]), State(list[int], default_factory=lambda: [1])], []),
+        ([State(data_with(a=0)), *(State(with_factory(one)) for one in (lambda: {1: 2}, lambda: {1: 3}))], [".b"]),
         ([State(int), State(int, default=0)], [""]),
         ([State(str), State(bytes)], [""]),
         ([State(list[int]), State(set[int])], [""]),

@@ -56,6 +56,35 @@ def test_a_save_keeps_unknown_fields_but_no_stale_name(alias):
     assert state(dict).decode(saved).keys() & {"credit", "newer"} == {"newer"}
 
 
+def with_choices(*keys):
+    return create_model("Credit", cents=(int, Field(0, validation_alias=AliasChoices(*keys))))
+
+
+def in_camel_case(**config):
+    config = ConfigDict(alias_generator=lambda name: f"in{name.title()}", **config)
+    return create_model("Credit", __config__=config, cents=(int, 0))
+
+
+@pytest.mark.parametrize(
+    "releases",
+    [
+        [with_choices("amount", "cents"), with_choices("cents", "amount")] * 2,
+        [in_camel_case(), in_camel_case(populate_by_name=True), in_camel_case(populate_by_name=True)],
+    ],
+)
+def test_releases_that_write_different_keys_see_each_others_saves(releases):
+    stored = state(dict).encode({"ada": {"newer": 1}})
+
+    for count, model in enumerate(releases):
+        codec = state(dict[str, model])
+        value = codec.decode(stored)
+        assert value["ada"].cents == count
+        value["ada"].cents += 1
+        stored = codec.with_unknown_fields(codec.encode(value), stored)
+
+    assert state(dict).decode(stored)["ada"]["newer"] == 1
+
+
 def test_a_field_does_not_take_the_alias_of_another():
     model = create_model("Pair", a=(int, Field(0, alias="b")), b=(int, Field(0, alias="c")))
 

@@ -381,3 +381,32 @@ async def test_renamed_field_of_a_step_result(site):
 
     assert found(await site.check(release(AliasedCents))) == []
     assert found(await site.check(release(Cents))) == [("account.refund", "renamed", 1)]
+
+
+async def test_upgrade_function_for_a_migrated_version_is_reported(site):
+    def release(**options):
+        return grain_with(total=State(int, default=0, **options))
+
+    await store(site, release(), lambda grain: grain.total.save(5))
+    async with site.running(release(upgrade=to_cents)):
+        await site.migrate(release(upgrade=to_cents))
+    assert await site.warnings_of(release(version=2)) == []
+
+    assert found(await site.check(release(upgrade={2: to_cents}))) == []
+    async with site.running(mistaken := release(version=3, upgrade=to_cents)):
+        result = await site.migrate(mistaken)
+    assert (found(result), result.writes) == ([("account.total", "reinterpreted", 1)], 0)
+    assert site.warnings == ["account.total"]
+
+
+@pytest.mark.parametrize(("alias", "asks"), [("Amount", True), (AliasChoices("amount", "Amount"), False)])
+async def test_migration_asks_before_it_stores_a_new_alias(site, alias, asks):
+    class Aliased(BaseModel):
+        reason: str = ""
+        amount: int = Field(0, validation_alias=alias)
+
+    await store(site, grain_with(credit=State(Dollars)), lambda grain: grain.credit.save(Dollars(amount=5)))
+    async with site.running(cls := grain_with(credit=State(Aliased))):
+        await site.migrate(cls)
+
+    assert bool(site.questions) == asks
