@@ -31,6 +31,7 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     writer_source                   generates the function that writes the fields of a record or model
     after_decode                    checks constraints outside models, and fills in dataclass defaults
     changes                         compares a value with its round trip
+    type_check                      recognizes the models that need no such comparison
     redaction                       removes input values from validation errors
     stable_digest                   recognizes equal arguments across processes and deployments
     json_trailer                    carries the web form of a message that has no keys

@@ -38,6 +38,7 @@ from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, responsible_
 from dbgrains.core.grains.context import ActivationContext
 from dbgrains.core.grains.identity import Identity
 from dbgrains.core.grains.method import CallMessage
+from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.core.grains.streams import StreamNext
 from dbgrains.errors import ActorFailedError, QueueTimeoutError, RequestError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, OWN_MESSAGE_HEADER, RESENT_HEADER
@@ -322,19 +323,26 @@ class GrainCell(ActorCell):
         if inherited is not None and inherited.cell is self and not inherited.is_over:
             return inherited
 
-        is_handling_message = self._status & RUNNING
         handler_can_suspend = self._status & MAY_WAIT
-        if not (is_handling_message and handler_can_suspend):
-            return None
-        # The handler's task is registered when it first suspends. Until then, no other task can be running.
-        handler_task = self._system.workers.task_of(self)
-        is_background_task = handler_task is not None and handler_task is not asyncio.current_task()
-        if is_background_task:
+        if not (handler_can_suspend and self._is_in_handler()):
             return None
 
         turn = self._record_mailbox_turn()
         CURRENT_TURN.set(turn)
         return turn
+
+    def _is_in_handler(self) -> bool:
+        """True if the running code handles the mailbox's current message, and is no background task."""
+        if not self._status & RUNNING:
+            return False
+        # The handler's task is registered when it first suspends. Until then, no other task can be running.
+        handler_task = self._system.workers.task_of(self)
+        return handler_task is None or handler_task is asyncio.current_task()
+
+    def _is_in_readonly_handler(self) -> bool:
+        """True in a `@readonly` method that holds the mailbox. One that cannot suspend has no `Turn` to show that."""
+        message = self._message
+        return isinstance(message, CallMessage) and message.method.mode is TurnMode.SHARED and self._is_in_handler()
 
     def _record_mailbox_turn(self) -> Turn:
         """Return the record of the turn that holds the mailbox, and create it if necessary. A turn must be running."""

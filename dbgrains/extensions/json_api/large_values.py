@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-QUICK_BYTES_MAX: Final = 4096
-"""Values up to this size take a few milliseconds at most, and are converted inline."""
+PROTOBUF_QUICK_BYTES_MAX: Final = 4096
+"""Messages up to this size take a few milliseconds at most, and are converted inline."""
 
 
 class _Thread:
@@ -46,7 +46,7 @@ async def read_call(
     method: JsonMethod, arguments: bytes, caller: GrainCalls, turn: asyncio.Lock | None = None
 ) -> CallMessage:
     """Run `method.call` without blocking the event loop for long. Large arguments first acquire the lock `turn`."""
-    if len(arguments) <= QUICK_BYTES_MAX:
+    if len(arguments) <= method.quick_bytes_max:
         return method.call(arguments, caller)
     async with turn or nullcontext():
         return await _in_thread(lambda: method.call(arguments, caller))
@@ -54,7 +54,7 @@ async def read_call(
 
 async def write_response(method: JsonMethod, value: object) -> bytes:
     """Run `method.encode_response` without blocking the event loop for long."""
-    if not isinstance(value, Message) or value.ByteSize() <= QUICK_BYTES_MAX:
+    if not isinstance(value, Message) or value.ByteSize() <= PROTOBUF_QUICK_BYTES_MAX:
         return method.encode_response(value)
     return await _in_thread(lambda: method.encode_response(value))
 

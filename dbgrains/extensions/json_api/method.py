@@ -22,6 +22,7 @@ from dbgrains.core.grains.method import CallMessage, GrainMethod
 from dbgrains.core.grains.protobuf import request_class
 from dbgrains.core.grains.reference import GrainCalls
 from dbgrains.errors import Outcome, SerializationError
+from dbgrains.extensions.json_api.large_values import PROTOBUF_QUICK_BYTES_MAX
 from dbgrains.serialization.nodes import MismatchError, Node
 from dbgrains.serialization.references import in_name_of
 from dbgrains.serialization.tree import node_of
@@ -46,6 +47,8 @@ class JsonMethod(Protocol):
     """The JSON codec of one grain method."""
 
     method: GrainMethod
+    quick_bytes_max: int
+    """Arguments up to this size take a few milliseconds, and are converted on the event loop."""
 
     def call(self, arguments: bytes, caller: GrainCalls) -> CallMessage:
         """Decode the arguments into a call. Empty input means no arguments. Grain references in the arguments make
@@ -64,6 +67,8 @@ def json_method(method: GrainMethod) -> JsonMethod:
 
 class TypedJson:
     """The codec of a method of a grain class."""
+
+    quick_bytes_max = 32 * 1024
 
     def __init__(self, method: GrainMethod) -> None:
         assert isinstance(method.arguments, TypedArguments)
@@ -129,6 +134,8 @@ def _omitted(parameter: Parameter) -> object:
 
 class ProtoJson:
     """The codec of a method of a .proto service, which uses protobuf's JSON mapping."""
+
+    quick_bytes_max = PROTOBUF_QUICK_BYTES_MAX
 
     def __init__(self, method: GrainMethod) -> None:
         self.method = method

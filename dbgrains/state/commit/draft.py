@@ -107,7 +107,7 @@ class Draft(Generic[T]):
         if not is_changed and memory.is_stored(encoded.payload):
             return None
         if is_mutable(self.value) and self._shares_objects_with_other_state():
-            self.value = encoded.copy  # so that a later mutation changes only one of the two
+            self.value = memory.copy_of(encoded)  # so that a later mutation changes only one of the two
         self._commit_save = memory.new_save(self.value)
         self._commit_save.is_conflicting = memory.history.last_requested > self._included_save_later
         changes = memory.changes(self._commit_save, encoded)
@@ -125,10 +125,11 @@ class Draft(Generic[T]):
     def _shares_objects_with_other_state(self) -> bool:
         """True if another state field that the transaction has used shares a mutable object with this one.
 
-        After `archive.value = cart.value`, mutating the cart would change the archive too, but only in memory.
+        After `archive.value = cart.value`, mutating the cart would change the archive too, but only in memory. A draft
+        that already has its save has made this comparison itself.
         """
         drafts = [other.draft for other in self._memory.session.values if other is not self._memory]
-        others = [draft.value for draft in drafts if draft is not None and is_mutable(draft.value)]
+        others = [one.value for one in drafts if one is not None and one._commit_save is None and is_mutable(one.value)]
         return shares_objects(self.value, others)
 
     def _committed(self) -> None:

@@ -83,7 +83,7 @@ def pending_changes(values: Iterable[ValueInMemory[object]], *, is_final: bool) 
             continue
         save = value.new_save(value.current, SaveKind.MUTATION)
         save.stays_pending = not is_final
-        changes = value.changes(save, Encoded(valid.payload, valid.index_keys, None))
+        changes = value.changes(save, Encoded(valid.payload, valid.index_keys))
         if merged is None:
             merged = changes
         else:
@@ -98,7 +98,7 @@ def _validate(value: ValueInMemory[object], *, is_final: bool) -> ValidForm:
     # Usually nothing has changed since `save_later`, and a snapshot costs much less than another validation.
     if value.has_unchecked_changes or valid.payload is None or value.snapshot(value.current) != valid.payload:
         try:
-            valid.payload, valid.index_keys, _ = value.encode(value.current)
+            valid.payload, valid.index_keys = value.encode(value.current)
             valid.number = value.history.last_started
         except Exception as error:  # noqa: BLE001 - the application's serializers may raise anything
             if is_final:

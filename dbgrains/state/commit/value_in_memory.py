@@ -65,8 +65,6 @@ class Encoded(NamedTuple):
     """None removes the stored value."""
     index_keys: Mapping[str, bytes | None]
     """The value's key by index name."""
-    copy: Any
-    """The value as it would be loaded."""
 
 
 class SavedIndex(NamedTuple):
@@ -281,6 +279,7 @@ class ValueInMemory(Generic[T]):
         turn = CURRENT_TURN.get()
         if self._baseline is not None and not in_transaction:
             is_readonly = turn is not None and turn.mode is TurnMode.SHARED and not turn.is_over
+            is_readonly = is_readonly or self.session.context._is_in_readonly_handler()
             self._baseline = _Baseline.UNKNOWN if is_readonly else None
         # This is `method_turn(context) is None`, inlined because every read of a value comes here.
         if turn is None or turn.mode is None or turn.is_over or turn.cell is not self.session.context:
@@ -373,7 +372,7 @@ class ValueInMemory(Generic[T]):
         for waiting in self.waiting_saves():  # they were computed from the old value, and would undo this
             waiting.is_conflicting = True
         save = self.new_save(self.current, SaveKind.MUTATION)
-        encoded = Encoded(payload, self._spec.keys_of(self.current), self.current)
+        encoded = Encoded(payload, self._spec.keys_of(self.current))
         if self.has_pending_save:
             self.record_valid(save, encoded)
         return self.changes(save, encoded)
@@ -457,9 +456,9 @@ class ValueInMemory(Generic[T]):
         if self.last_valid is not None and save.is_in_place:
             self.record_valid(save, encoded)
         if self.is_held_by_other_state(save.value):
-            save.value = encoded.copy
+            save.value = self.copy_of(encoded)
             if save.is_in_place:  # the shared object is already `current`, as after `archive.value = cart.value`
-                self.current = encoded.copy
+                self.current = save.value
         # After `await items.save(new)`, the caller may open a transaction and mutate `new` without reading `.value`.
         # The transaction detects that only for recorded objects, so record the saved one as if it had been read.
         if save.kind is SaveKind.REPLACEMENT:
@@ -501,15 +500,19 @@ class ValueInMemory(Generic[T]):
     def encode(self, value: T, *, keeps_unknown_fields: bool = True, packed: bytes | None = None) -> Encoded:
         """Check and encode `value`. Raises as `save` does. `packed` is `pack(value)`, if the caller has it."""
         if value is None and self.make_default() is None:
-            return Encoded(None, self._spec.keys_of(None), None)  # a missing value loads as the default
+            return Encoded(None, self._spec.keys_of(None))  # a missing value loads as the default
         spec = self._spec
         keys = _NO_KEYS if spec.index is None else {spec.index.name: spec.index.codec.encode(value)}
         # A stored value that already exceeds the size limit can still be saved, as long as it does not grow.
         bytes_max = max(spec.bytes_max, len(self._stored or b""))
-        payload, loaded = spec.codec.encode_and_copy(value, self.session.context, bytes_max=bytes_max, packed=packed)
-        for one in spec.field_indexes:  # from the copy, because a model's validators may convert a field
+        payload, loaded = spec.codec.encode_and_load(value, self.session.context, bytes_max=bytes_max, packed=packed)
+        for one in spec.field_indexes:  # from the loaded value, because a model's validators may convert a field
             keys = {**keys, one.name: one.codec.encode(loaded)}
-        return Encoded(self._with_unknown_fields(payload) if keeps_unknown_fields else payload, keys, loaded)
+        return Encoded(self._with_unknown_fields(payload) if keeps_unknown_fields else payload, keys)
+
+    def copy_of(self, encoded: Encoded) -> T:
+        """The value as it would be loaded. It shares no object with the one that was encoded."""
+        return self._decoded(encoded.payload)
 
     def _with_unknown_fields(self, payload: bytes) -> bytes:
         """Add the stored fields that this version of the class lacks to `payload`."""
@@ -520,7 +523,7 @@ class ValueInMemory(Generic[T]):
         return payload if complete is None else complete
 
     def encode_default(self, default: T) -> Encoded:
-        return Encoded(self._payload_of_default(default), self._spec.keys_of(default), default)
+        return Encoded(self._payload_of_default(default), self._spec.keys_of(default))
 
     def _payload_of_default(self, default: T) -> bytes | None:
         """A default is stored only if a factory made it, which may return something else next time."""

@@ -542,7 +542,7 @@ async def test_large_arguments_queue_per_caller():
     async with served(caller=lambda request: request.headers["x-user"]) as client:
         calls = [
             asyncio.create_task(
-                client.post("/shop/x/file", json={"slip": {"text": text.ljust(5_000)}}, headers={"x-user": text[:3]})
+                client.post("/shop/x/file", json={"slip": {"text": text.ljust(40_000)}}, headers={"x-user": text[:3]})
             )
             for text in ("ada1", "ada2", "ada3", "bob")
         ]

@@ -8,13 +8,16 @@ from typing import Any
 
 from google.protobuf.struct_pb2 import ListValue
 
-from dbgrains.extensions.json_api.large_values import QUICK_BYTES_MAX, read_call, write_response
+from dbgrains.extensions.json_api.large_values import read_call, write_response
 
+QUICK_BYTES_MAX = 100
 LARGE = b"x" * (QUICK_BYTES_MAX + 1)
 
 
 class Method:
     """Notes the threads that read and write, and how many do so at a time."""
+
+    quick_bytes_max = QUICK_BYTES_MAX
 
     def __init__(self) -> None:
         self.threads: list[str] = []

@@ -1,0 +1,235 @@
+"""Recognizes the pydantic values that certainly round-trip, so that a write needs no trial decode.
+
+A value passes if each part has exactly its declared class, and its field's rules leave it unchanged. The check is
+generated from pydantic's schema, which shows everything that validation would do. A false pass would store a value that
+does not load, so any part of a schema that is not listed here fails the check. That rejects nothing: the caller then
+makes the trial, which alone produces errors and warnings.
+"""
+
+from __future__ import annotations
+
+import datetime
+import decimal
+import types
+import uuid
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, Final, TypeAlias
+
+from dbgrains.serialization import pydantic_api as api
+from dbgrains.serialization.message_copy import is_row
+from dbgrains.serialization.model_reader import PydanticRoot
+from dbgrains.serialization.models import METADATA, Model
+from dbgrains.serialization.nodes import Leaf, Node, Union
+from dbgrains.serialization.plain import with_offset
+
+TypeCheck: TypeAlias = Callable[[object], bool]
+
+_Schema: TypeAlias = Mapping[str, Any]
+
+_FAIL: Final = ["return False"]
+
+_SCALARS: Final = {
+    "none": "{0} is None",
+    "bool": "type({0}) is bool",
+    "int": "type({0}) is int",
+    "float": "type({0}) is float",
+    "str": "type({0}) is str",
+    "bytes": "type({0}) is bytes",
+    "uuid": "type({0}) is UUID",
+    "date": "type({0}) is date",
+    "decimal": "type({0}) is Decimal and {0}.is_finite()",
+    "datetime": "type({0}) is datetime and ({0}.tzinfo is UTC or has_simple_zone({0}))",
+}
+"""The condition for each type of schema."""
+
+_WITH_RULES: Final = ("int", "float", "str", "decimal")
+"""The scalars whose constraints and `after` validators the check runs."""
+
+_INERT: Final = frozenset({"type", "ref", "metadata", "microseconds_precision"})
+"""The keys of any schema that do not affect a value of the exact class."""
+
+_FLAGS: Final = frozenset({"custom_init", "root_model", "strict", "validate_default"})
+"""The keys that have no effect if they are False."""
+
+_OPTIONS: Final = {
+    "definitions": {"schema", "definitions"},
+    "definition-ref": {"schema_ref"},
+    "default": {"schema", "default", "default_factory", "default_factory_takes_data", "copy_default"},
+    "nullable": {"schema"},
+    "list": {"items_schema", "min_length", "max_length"},
+    "dict": {"keys_schema", "values_schema", "min_length", "max_length"},
+    "literal": {"expected"},
+    "enum": {"cls", "members", "sub_type"},
+    "model": {"cls", "schema", "config", "generic_origin", "frozen"},
+    "model-fields": {"fields", "model_name", "computed_fields"},
+    "model-field": {"schema", "validation_alias", "serialization_alias", "serialization_exclude", "frozen"},
+}
+"""The further keys that the check understands, by the type of a schema."""
+
+_SETTINGS: Final = frozenset({
+    "title", "from_attributes", "populate_by_name", "validate_by_name", "validate_by_alias", "serialize_by_alias",
+    "extra_fields_behavior", "hide_input_in_errors",
+})  # fmt: skip
+
+_OUTSIDE_MODELS: Final = (list, dict, str, int, bool, types.NoneType)
+
+
+def type_check(node: Node) -> TypeCheck | None:
+    """The check for the values of `node`. None if it has no model, or if no value can pass."""
+    with suppress(Exception):  # an unresolved name, or a schema of an unknown form
+        nodes = list(node.walk())
+        if any(isinstance(one, Model) for one in nodes) and all(map(_is_written_as_it_is, nodes)):
+            source = _Source()
+            lines = source.lines(api.adapter(node.annotation).core_schema, "value")
+            return None if lines == _FAIL else _without_errors(source.function(lines))
+    return None
+
+
+def _is_written_as_it_is(node: Node) -> bool:
+    """False where the type tree converts a value, which pydantic's schema does not show."""
+    if isinstance(node, PydanticRoot):
+        return api.is_model(node.cls)
+    if not node.in_model:
+        return isinstance(node, Union) or node.cls in _OUTSIDE_MODELS
+    is_time = isinstance(node, Leaf) and node.write is with_offset
+    return not node.needs_read and (isinstance(node, Model) or is_time or not node.needs_write)
+
+
+def _without_errors(check: TypeCheck) -> TypeCheck:
+    def passes(value: object) -> bool:
+        try:
+            return check(value)
+        except Exception:  # noqa: BLE001 - a missing field or a broken rule, which the trial reports
+            return False
+
+    return passes
+
+
+class _Source:
+    """Generates statements that return False unless a variable passes. Each model gets its own function."""
+
+    def __init__(self) -> None:
+        self._scope: dict[str, Any] = {
+            "UUID": uuid.UUID, "date": datetime.date, "Decimal": decimal.Decimal, "datetime": datetime.datetime,
+            "UTC": datetime.UTC, "has_simple_zone": _has_simple_zone, "METADATA": METADATA,
+        }  # fmt: skip
+        self._definitions: dict[str, _Schema] = {}
+        self._checks: dict[int, str | None] = {}
+        """The function of each model, by the id of its schema. None if no instance can pass."""
+
+    def function(self, lines: list[str]) -> TypeCheck:
+        source = "\n".join(["def check(value):", *_indented([*lines, "return True"])])
+        exec(compile(source, "<dbgrains type check>", "exec"), self._scope)
+        check: TypeCheck = self._scope.pop("check")
+        return check
+
+    def _constant(self, value: object) -> str:
+        self._scope[name := f"constant_{len(self._scope)}"] = value
+        return name
+
+    def lines(self, schema: _Schema, name: str) -> list[str]:
+        if not _is_understood(schema):
+            return self._scalar_with_rules(schema, name)
+        match schema["type"]:
+            case "definitions":
+                self._definitions |= {one["ref"]: one for one in schema["definitions"]}
+                return self.lines(schema["schema"], name)
+            case "definition-ref":
+                return self.lines(self._definitions[schema["schema_ref"]], name)
+            case "default":  # a state writes its defaults, so they are validated like other values
+                return self.lines(schema["schema"], name)
+            case "nullable":
+                return [f"if {name} is not None:", *_indented(self.lines(schema["schema"], name))]
+            case "list" | "dict":
+                return self._collection(schema, name)
+            case "literal" | "enum":
+                return self._choice(schema, name)
+            case "model":
+                return self._model(schema, name)
+            case scalar:
+                return _require(_SCALARS[scalar].format(name)) if scalar in _SCALARS else _FAIL
+
+    def _scalar_with_rules(self, schema: _Schema, name: str) -> list[str]:
+        steps = [schema]
+        while steps[-1]["type"] == "function-after" and steps[-1]["function"]["type"] == "no-info":
+            steps.append(steps[-1]["schema"])
+        if steps[-1]["type"] not in _WITH_RULES or any("serialization" in step for step in steps):
+            return _FAIL
+        validate = self._constant(api.validator_of(schema))
+        is_same = f"(valid := {validate}({name})) is {name} or repr(valid) == repr({name})"
+        return _require(_SCALARS[steps[-1]["type"]].format(name)) + _require(is_same)
+
+    def _collection(self, schema: _Schema, name: str) -> list[str]:
+        lines, item = _require(f"type({name}) is {schema['type']}"), f"{name}_item"
+        for limit, sign in (("min_length", ">="), ("max_length", "<=")):
+            if schema.get(limit) is not None:
+                lines += _require(f"len({name}) {sign} {self._constant(schema[limit])}")
+        if schema["type"] == "list":
+            return [*lines, f"for {item} in {name}:", *_indented(self.lines(schema["items_schema"], item))]
+        keys, body = schema["keys_schema"], _FAIL
+        if keys["type"] in ("str", "int") and _is_understood(keys):
+            body = _require(f"type(key) is {keys['type']} and key not in METADATA")
+            body += self.lines(schema["values_schema"], item)
+        return [*lines, f"for key, {item} in {name}.items():", *_indented(body)]
+
+    def _choice(self, schema: _Schema, name: str) -> list[str]:
+        is_enum = schema["type"] == "enum"
+        choices = schema["members" if is_enum else "expected"]
+        if {type(one.value if is_enum else one) for one in choices} not in ({str}, {int}):
+            return _FAIL
+        cls, allowed = self._constant(type(choices[0])), self._constant(set(choices))
+        return _require(f"type({name}) is {cls} and {name} in {allowed}")
+
+    def _model(self, schema: _Schema, name: str) -> list[str]:
+        if id(schema) not in self._checks:
+            self._checks[id(schema)] = None  # so a recursion fails, because pydantic limits its depth
+            if _is_plain_model(schema) and (lines := self._fields(schema["cls"], schema["schema"]["fields"])):
+                self._checks[id(schema)] = self._constant(self.function(lines))
+        check = self._checks[id(schema)]
+        return _FAIL if check is None else _require(f"{check}({name})")
+
+    def _fields(self, cls: type, fields: Mapping[str, _Schema]) -> list[str] | None:
+        lines = _require(f"type(value) is {self._constant(cls)} and not value.{api.EXTRA}")
+        lines.append("values = value.__dict__")
+        for name, field in fields.items():
+            if not _is_understood(field) or (check := self.lines(field["schema"], "part")) == _FAIL:
+                return None
+            lines += [f"part = values[{self._constant(name)}]", *check]
+        return lines
+
+
+def _is_understood(schema: _Schema) -> bool:
+    options = {key for key, value in schema.items() if value is not None and not (value is False and key in _FLAGS)}
+    is_known = schema["type"] in _OPTIONS or schema["type"] in _SCALARS
+    return is_known and options - _INERT <= _OPTIONS.get(schema["type"], set())
+
+
+def _is_plain_model(schema: _Schema) -> bool:
+    """True if only the schemas of its fields decide how the model loads, and each field has a key of its own."""
+    cls, inner = schema["cls"], schema["schema"]
+    if inner["type"] != "model-fields" or not _is_understood(inner) or not schema.get("config", {}).keys() <= _SETTINGS:
+        return False
+    if api.has_own_validate(cls) or is_row(cls) or api.config_of(cls).get("extra") == "allow":
+        return False
+    aliases = {name: field.get("validation_alias") or name for name, field in inner["fields"].items()}
+    are_separate = all(type(key) is str and (key == name or key not in aliases) for name, key in aliases.items())
+    return are_separate and len(set(aliases.values()) - METADATA) == len(aliases)
+
+
+def _has_simple_zone(value: datetime.datetime) -> bool:
+    """True for a naive time, and for a fixed offset of whole minutes."""
+    zone = value.tzinfo
+    if zone is None:
+        return True
+    is_fixed = type(zone) is datetime.timezone or api.is_parsed_zone(zone)
+    offset = zone.utcoffset(value) if is_fixed else None
+    return offset is not None and not (offset.seconds % 60 or offset.microseconds)
+
+
+def _require(condition: str) -> list[str]:
+    return [f"if not ({condition}): return False"]
+
+
+def _indented(lines: list[str]) -> list[str]:
+    return [f"    {line}" for line in lines]

@@ -1,0 +1,169 @@
+"""The type check passes only values for which the trial decode would store the same bytes, without a change."""
+
+import datetime as dt
+import enum
+import random
+from contextlib import suppress
+from decimal import Decimal
+from typing import Annotated, Any, Literal
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pydantic
+import pytest
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, PlainSerializer, create_model
+
+from dbgrains import Cluster, Grain, State
+from dbgrains.serialization import type_check as module
+from dbgrains.serialization.changes import changes
+from dbgrains.state.encoding import codec as codec_module
+from dbgrains.state.encoding.codec import StateCodec
+from dbgrains.state.encoding.type_check_probe import is_type_check_sound
+
+Size = enum.Enum("Size", {"SMALL": "s", "LARGE": "l"})
+Rank = enum.IntEnum("Rank", "LOW HIGH")
+Rights = enum.IntFlag("Rights", "READ WRITE")
+
+
+class Text(str):
+    pass
+
+
+NOON = dt.datetime(2026, 1, 2, 12, 0, 0, 7)
+ZONES = [None, dt.UTC, *(dt.timezone(dt.timedelta(seconds=n)) for n in (0, -3600, 19800, 30)), ZoneInfo("Europe/Rome")]
+TIMES = [time.replace(tzinfo=zone) for time in (NOON, dt.datetime.min, dt.datetime.max) for zone in ZONES]
+TIMES += [pydantic.TypeAdapter(dt.datetime).validate_python(f"2026-01-02T03:04:05{zone}") for zone in ("Z", "+09:00")]
+INTS = [1, 5, 0, -1, 2**63, 2**70]
+FLOATS = [1.5, 0.0, -0.0, 1e300, float("nan"), float("inf")]
+STRINGS = ["A", "", "a", " A ", "too long", "\u00e9", "\ud800", "__pydantic_defaults__"]
+DECIMALS = [Decimal(text) for text in ("1.50", "-0", "1E+3", "0.001", "NaN", "Infinity")]
+
+SCALARS = [
+    (int, INTS), (float, FLOATS), (str, STRINGS), (bool, [True, False]), (bytes, [b"a", b"\xff"]), (Decimal, DECIMALS),
+    (dt.datetime, TIMES), (dt.date, [NOON.date(), dt.date.min]), (UUID, [UUID(int=7)]), (Size, list(Size)),
+    (Rank, list(Rank)), (Rights, [Rights.READ, Rights(3)]), (Literal["A", "a"], STRINGS), (Literal[1, 5], INTS),
+    (Literal[True, 0], [True, 0]), (Any, [1, NOON]), (int | str, [1, "1"]), (pydantic.AwareDatetime, TIMES),
+    (pydantic.UUID4, [UUID(int=7)]), (pydantic.FiniteFloat, FLOATS), (pydantic.StrictInt, INTS),
+    (Annotated[int, Field(gt=0, multiple_of=5)], INTS), (Annotated[Decimal, Field(decimal_places=2)], DECIMALS),
+    (Annotated[str, pydantic.StringConstraints(strip_whitespace=True, max_length=3)], STRINGS),
+    (Annotated[str, Field(pattern="^A")], STRINGS), (Annotated[bytes, Field(max_length=0)], [b"", b"a"]),
+    (Annotated[str, AfterValidator(str.upper)], STRINGS), (Annotated[int, AfterValidator(abs)], INTS),
+    (Annotated[int, BeforeValidator(lambda n: n + 1)], INTS), (Annotated[int, PlainSerializer(lambda n: -n)], INTS),
+    (pydantic.Json[int], INTS), (pydantic.Base64Str, STRINGS),
+]  # fmt: skip
+STRAYS = [*(values[0] for _, values in SCALARS), None, Text("A"), (1,), {1}, [None], {"a": 1}, object()]
+
+CONFIGS = [
+    {"extra": "forbid"}, {"extra": "allow"}, {"frozen": True}, {"strict": True}, {"use_enum_values": True},
+    {"str_to_upper": True}, {"str_max_length": 2}, {"allow_inf_nan": False}, {"populate_by_name": True},
+    {"alias_generator": str.upper}, {"validate_default": True},
+]  # fmt: skip
+
+
+def random_type(rng, depth):
+    """An annotation, and a function that makes values for it. These are not validated, and many are invalid."""
+    shape = rng.choice(["scalar"] * 4 + ["list", "dict", "optional", "model"] * (depth > 0))
+    if shape == "model":
+        return random_model(rng, depth - 1)
+    if shape == "scalar":
+        annotation, values = rng.choice(SCALARS[:10] if rng.random() < 0.5 else SCALARS)
+        return annotation, lambda: rng.choice(STRAYS if rng.random() < 0.05 else values)
+    inner, make = random_type(rng, depth - 1)
+    if shape == "optional":
+        return inner | None, lambda: rng.choice([None, make()])
+    limit = Field(**rng.choice([{}, {}, {"min_length": 1}, {"max_length": 1}]))
+    if shape == "list":
+        return Annotated[list[inner], limit], lambda: [make() for _ in range(rng.randrange(3))]
+    key, keys = rng.choice([(str, STRINGS), (int, INTS), (pydantic.PositiveInt, INTS)])
+    return Annotated[dict[key, inner], limit], lambda: {rng.choice([*keys, True]): make()}
+
+
+def random_model(rng, depth):
+    fields, makers, validators = {}, {}, {}
+    for name in ("a", "b", "c")[: rng.randint(1, 3)]:
+        annotation, makers[name] = random_type(rng, depth)
+        options = rng.choice([{}] * 9 + [{"default": None}, {"alias": "b"}, {"alias": "x"}, {"exclude": True}])
+        fields[name] = annotation, Field(**options)
+    if rng.random() < 0.1:
+        validators["rule"] = pydantic.model_validator(mode="after")(lambda model: model.model_copy(update={"a": 1}))
+    config = rng.choice([{}] * len(CONFIGS) + CONFIGS)
+    cls = create_model("Model", __config__=config, __validators__=validators, **fields)
+    subclass = create_model("Sub", __base__=cls, more=(int, 1))
+
+    def make():
+        value = (subclass if rng.random() < 0.05 else cls).model_construct()
+        vars(value).update({name: make() for name, make in makers.items() if rng.random() < 0.97})
+        value.model_fields_set.update(name for name in makers if rng.random() < 0.8)
+        return value
+
+    return cls, make
+
+
+@pytest.mark.filterwarnings("ignore::UserWarning")
+@pytest.mark.parametrize("first_seed", range(0, 240, 60))
+def test_check_agrees_with_the_trial(first_seed):
+    passed = 0
+    for seed in range(first_seed, first_seed + 60):
+        cls, make = random_model(rng := random.Random(seed), depth=2)
+        annotation, wrap = rng.choice([(cls, lambda one: one), (dict[str, list[cls | None]], lambda one: {"k": [one]})])
+        codec = StateCodec("state", annotation)
+        for value in (wrap(make()) for _ in range(40)):
+            payload = loaded = None
+            with suppress(Exception):
+                payload, loaded = codec.encode_and_load(value)
+            if loaded is value:
+                passed += 1
+                expected, copy = codec.encode_and_copy(value)
+                assert (payload, list(changes(codec.node, value, copy))) == (expected, []), f"seed {seed}"
+
+    assert 200 < passed < 1500
+
+
+class Line(BaseModel):
+    quantity: int = Field(1, gt=0)
+    added: dt.datetime = NOON
+    tags: list[str] = []
+
+
+class Order(BaseModel):
+    lines: list[Line] = []
+
+
+class Cart(Grain, transactional=True):
+    order = State(Order, default_factory=Order)
+    archive = State(Order, default_factory=Order)
+
+    async def add(self, quantity: int) -> list[int]:
+        self.order.value.lines.append(Line())
+        self.order.value.lines[-1].quantity = quantity
+        return [len(self.order.value.lines), len(self.archive.value.lines)]
+
+    async def keep(self) -> None:
+        self.order.value.lines.append(Line())
+        self.archive.value = Order.model_construct(lines=self.order.value.lines)
+
+
+async def test_invalid_value_is_rolled_back_and_shared_one_is_copied():
+    async with Cluster("carts", kinds=[Cart]) as cluster:
+        cart = cluster.grain(Cart, "ada")
+        await cart.keep()
+
+        with pytest.raises(Exception, match="greater than 0"):
+            await cart.add(0)
+
+        assert await cart.add(2) == [2, 1]
+
+
+def test_ordinary_model_needs_no_trial():
+    order = Order(lines=[Line(tags=["a"])])
+
+    assert StateCodec("state", Order).encode_and_load(order)[1] is order
+
+
+def test_pydantic_that_hides_a_rule_fails_the_probe(monkeypatch):
+    monkeypatch.setattr(module, "_INERT", module._INERT | {"gt"})
+    monkeypatch.setattr(codec_module, "is_type_check_sound", is_type_check_sound.__wrapped__)
+    line = create_model("Line", quantity=(pydantic.PositiveInt, 0))
+
+    with pytest.raises(TypeError, match="greater than 0"):
+        StateCodec("state", line).encode(line.model_construct(quantity=0))
