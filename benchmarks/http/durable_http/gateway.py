@@ -15,6 +15,7 @@ from fastapi import FastAPI
 
 from benchmarks.fixtures.counter import Chain, SavingCounter, add_one
 from benchmarks.fixtures.order import Cart
+from benchmarks.fixtures.sale import Sale
 from benchmarks.http.durable_http.service import (
     COUNTERS,
     EXPIRING,
@@ -65,7 +66,7 @@ class Approval(Grain):
 def new_cluster(url: str, *, expiring: bool = False) -> Cluster:
     counters = SavingCounter.kind(keep_keys=None if expiring else timedelta(days=1))
     config = ClusterConfig(idempotency_ttl_s=RETENTION_S) if expiring else ClusterConfig()
-    kinds = (counters, Cart, Chain, ExpiringChain, Approval)
+    kinds = (counters, Cart, Sale, Chain, ExpiringChain, Approval)
     if url.startswith("redis"):
         return Cluster("on-redis", kinds=kinds, redis=url, config=config)
     return Cluster("on-postgres", kinds=kinds, postgres=url, config=config)
@@ -89,6 +90,7 @@ async def _start(url: str, flags: list[str]) -> AsyncIterator[Service]:
                 counters = [cluster.grain(SavingCounter, str(number), timeout=READY_S) for number in range(COUNTERS)]
                 carts = [cluster.grain(Cart, str(number), timeout=READY_S) for number in range(COUNTERS)]
                 total = sum(await asyncio.gather(*(counter.get() for counter in counters)))
+                total += await cluster.grain(Sale, "one", timeout=READY_S).get()
                 return total + sum(await asyncio.gather(*(cart.get() for cart in carts)))
 
         port = process.announcement["port"]
@@ -99,7 +101,12 @@ async def _start(url: str, flags: list[str]) -> AsyncIterator[Service]:
             stored_total,
             has_retained,
             KEY_LIFETIME_S,
-            order_path="/grains/cart/%d/place",
+            paths={
+                "place": "/grains/cart/%d/place",
+                "change": "/grains/cart/%d/change",
+                "read": "/grains/cart/%d/customer",
+                "batch": "/sales/%%d",
+            },
         )
 
 
@@ -127,6 +134,10 @@ def main() -> None:
     async def run() -> int:
         chain = cluster.grain(ExpiringChain, "one") if expiring else cluster.grain(Chain, "one")
         return await chain.count_to(STEPS)
+
+    @app.post("/sales/{order}")
+    async def buy(order: str) -> int:
+        return await cluster.grain(Sale, "one").buy(order)
 
     _add_approvals(app, cluster)
 

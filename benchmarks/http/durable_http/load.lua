@@ -14,7 +14,9 @@ local function now()
   return tonumber(instant.s) + tonumber(instant.ns) / 1e9
 end
 
-local requests = {}
+local READ_CYCLE = 10 -- with a path for reads, one request in this many is a write
+
+local requests, is_read, reads = {}, {}, 0
 local first, seconds, requests_max, expected_body, started
 local sent, acknowledged = -1, 0 -- wrk calls request() once to validate it, and does not send the result
 
@@ -22,8 +24,13 @@ function init(args)
   local headers = { ['Content-Length'] = '0', ['Idempotency-Key'] = args[6] == 'True' and 'key-%d' or nil }
   local body = args[9] ~= '' and args[9] or nil
   headers['Content-Type'] = body and 'application/json'
-  for number = 0, tonumber(args[2]) - 1 do
-    requests[number + 1] = wrk.format(args[8], args[1]:format(number), headers, body)
+  local counters, read_path = tonumber(args[2]), args[10]
+  local cycle = read_path == '' and 1 or READ_CYCLE
+  for position = 0, counters * cycle - 1 do
+    -- Each pass over the counters shifts the writes, so that every counter gets both kinds of request.
+    is_read[position + 1] = (position + math.floor(position / counters)) % cycle > 0
+    local path = is_read[position + 1] and read_path or args[1]
+    requests[position + 1] = wrk.format(args[8], path:format(position % counters), headers, body)
   end
   first, seconds, requests_max = tonumber(args[3]), tonumber(args[4]), tonumber(args[5])
   expected_body = args[7]
@@ -35,7 +42,7 @@ end
 
 local function exit_if_drained()
   if acknowledged == sent then
-    print(string.format('{"acknowledged": %d, "seconds": %f}', acknowledged, now() - started))
+    print(string.format('{"acknowledged": %d, "reads": %d, "seconds": %f}', acknowledged, reads, now() - started))
     os.exit(0)
   end
 end
@@ -49,7 +56,11 @@ function request()
     started = now()
   end
   sent = sent + 1
-  return requests[(first + sent) % #requests + 1]:format(first + sent) -- numbers the key or the run
+  local position = (first + sent) % #requests + 1
+  if sent > 0 and is_read[position] then
+    reads = reads + 1
+  end
+  return requests[position]:format(first + sent) -- numbers the key or the run
 end
 
 function response(status, _, body)

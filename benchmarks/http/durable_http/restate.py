@@ -122,7 +122,7 @@ async def start(databases: Databases) -> AsyncIterator[Service]:
                 stored_total,
                 has_retained,
                 approval=APPROVAL,
-                order_path="/Counter/%d/place",
+                paths={"place": "/Counter/%d/place"},
             )
 
 

@@ -8,10 +8,10 @@ import json
 import logging
 import socket
 import urllib.request
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import structlog
 import uvicorn
@@ -33,6 +33,12 @@ LIFETIME_S: Final = 2 * RETENTION_S
 EXPIRING: Final = "--expiring"
 
 _NO_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+RequestName: TypeAlias = Literal["increment", "place", "change", "read", "batch"]
+"""`place` stores the `PlaceOrder` in its body, and `change` one line of it. `batch` increments one counter through the
+recipe for a hot grain. All but `read` add one to `stored_total`.
+"""
 
 
 class ApprovalPaths(NamedTuple):
@@ -77,8 +83,8 @@ class Service:
 
     approval: ApprovalPaths = field(default_factory=ApprovalPaths)
 
-    order_path: str | None = None
-    """A POST of a `PlaceOrder` to this path stores the order, and increments a counter of `stored_total`."""
+    paths: Mapping[RequestName, str] = field(default_factory=dict)
+    """The paths of the further requests that the system serves."""
 
 
 Start: TypeAlias = Callable[[Databases], AbstractAsyncContextManager[Service]]

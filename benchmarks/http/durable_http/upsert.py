@@ -12,12 +12,13 @@ import asyncpg
 import uvloop
 from fastapi import FastAPI, Request
 
-from benchmarks.fixtures.order import PlaceOrder
+from benchmarks.fixtures.order import Order, PlaceOrder
 from benchmarks.http.durable_http.service import (
     EXPIRING,
     READY_S,
     RETENTION_S,
     Databases,
+    RequestName,
     Service,
     serve,
     serve_and_sweep,
@@ -32,6 +33,15 @@ KEYED_UPSERT: Final = f"WITH counter AS ({UPSERT}) INSERT INTO keys SELECT $2, n
 ORDER_UPSERT: Final = (
     "INSERT INTO counters VALUES ($1, 1, $2) ON CONFLICT (id) DO UPDATE SET n = counters.n + 1, body = $2 RETURNING n"
 )
+
+ORDER_UPDATE: Final = "UPDATE counters SET n = n + 1, body = $3 WHERE id = $1 AND n = $2 RETURNING n"
+"""An optimistic update needs two round trips, where `SELECT FOR UPDATE` in a transaction needs four."""
+
+PATHS: Final[dict[RequestName, str]] = {
+    "place": "/carts/%d/place",
+    "change": "/carts/%d/change",
+    "read": "/carts/%d/revision",
+}
 
 SWEEP: Final = f"DELETE FROM keys WHERE created < now() - interval '{RETENTION_S} s'"
 
@@ -49,7 +59,7 @@ async def start(pool: Literal["default", "tuned", "large"], databases: Databases
         stored_total = partial(query, url, "SELECT sum(n) FROM counters")
         has_retained = partial(query, url, "SELECT 1 FROM keys LIMIT 1")
         port = process.announcement["port"]
-        yield Service(port, "/counters/%d/increment", stored_total, has_retained, order_path="/carts/%d/place")
+        yield Service(port, "/counters/%d/increment", stored_total, has_retained, paths=PATHS)
 
 
 async def query(url: str, statement: str) -> int:
@@ -83,6 +93,19 @@ async def main() -> None:
         async def place(number: int, request: Request) -> int:
             order = PlaceOrder.model_validate_json(await request.body()).order
             return int(await pool.fetchval(ORDER_UPSERT, number, order.model_dump_json()))
+
+        @app.post("/carts/{number}/change")
+        async def change(number: int) -> int:
+            while True:
+                revision, body = await pool.fetchrow("SELECT n, body FROM counters WHERE id = $1", number)
+                order = Order.model_validate_json(body)
+                order.lines[0].quantity += 1
+                if changed := await pool.fetchval(ORDER_UPDATE, number, revision, order.model_dump_json()):
+                    return int(changed)
+
+        @app.post("/carts/{number}/revision")
+        async def read(number: int) -> int:
+            return int(await pool.fetchval("SELECT n FROM counters WHERE id = $1", number))
 
         await (serve_and_sweep(app, partial(pool.execute, SWEEP)) if EXPIRING in sys.argv else serve(app))
 

@@ -26,6 +26,7 @@ class Load:
     """Sends requests to one path on loopback.
 
     A `%d` in the path cycles through the numbers of the counters. A `%%d` is the number of a request without a key.
+    With `read_path`, nine requests in ten go there instead.
     """
 
     def __init__(
@@ -37,6 +38,7 @@ class Load:
         method: str = "POST",
         counters: int = COUNTERS,
         body: str = "",
+        read_path: str = "",
     ) -> None:
         self._port = port
         self._path = path
@@ -44,6 +46,8 @@ class Load:
         self._body = body
         self._counters = counters
         self._expected_body = expected_body
+        self._read_path = read_path
+        self.reads = 0
         self.acknowledged = 0
         """Successful responses in all rounds so far, without retries. It also numbers the idempotency keys."""
 
@@ -52,7 +56,7 @@ class Load:
         url, timeout_s = f"http://127.0.0.1:{self._port}", int(seconds) + DRAIN_S
         options = ["-t1", f"-c{connections}", f"-d{timeout_s}s", f"-s{SCRIPT}"]
         arguments = [self._path, self._counters, self.acknowledged, seconds, requests_max, keyed, self._expected_body]
-        command = ["wrk", *options, url, "--", *map(str, arguments), self._method, self._body]
+        command = ["wrk", *options, url, "--", *map(str, arguments), self._method, self._body, self._read_path]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
         report = next((json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")), None)
         if report is None:
@@ -60,6 +64,7 @@ class Load:
                 f"{self._method} {self._path}: a request failed or timed out\n{done.stdout}{done.stderr}"
             )
         self.acknowledged += report["acknowledged"]
+        self.reads += report["reads"]
         return Sample(report["acknowledged"], report["seconds"])
 
     async def send_one_key_twice(self) -> None:

@@ -46,6 +46,7 @@ DEPENDENCY_SENSITIVE = [
     "tests/unit/codegen",
     "tests/unit/reminders/test_schedule.py",
     "tests/unit/serialization/test_codec.py",
+    "tests/unit/serialization/test_type_check.py",
     "tests/unit/telemetry/test_metrics.py",
     "tests/unit/telemetry/test_tracing.py",
     "tests/unit/test_logger.py",

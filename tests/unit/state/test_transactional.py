@@ -33,6 +33,7 @@ from dbgrains import (
 )
 from dbgrains.state.commit.sharing import is_referenced_elsewhere
 from dbgrains.state.commit.tracked_objects import Tracked
+from dbgrains.state.encoding.versioned import VersionedCodec
 from dbgrains.testing import cluster_of, virtual_clock
 from tests.support.waiting import until
 
@@ -165,6 +166,33 @@ async def test_wrapping_keeps_the_method_resolution_order():
 
     async with open_shop(Both) as (_, shop):
         assert await shop.name() == "both right base"
+
+
+async def test_a_readonly_call_adds_no_encode_to_later_reads(monkeypatch):
+    class Tagged(Shop):
+        @readonly
+        async def count(self) -> int:
+            return len(self.tags.value)
+
+    async def read(self):
+        return len(self.tags.value)
+
+    async with open_shop(Tagged) as (_, shop):
+
+        async def encodes_per_read():
+            for _ in range(30):  # past the checks of the first calls
+                await shop.run(body(read))
+            encodes.clear()
+            await shop.run(body(read))
+            return len(encodes)
+
+        encodes, snapshot = [], VersionedCodec.snapshot
+        monkeypatch.setattr(VersionedCodec, "snapshot", lambda *args: (encodes.append(1), snapshot(*args))[1])
+        await shop.run(body(lambda self: self.tags.save(["new"])))
+        before = await encodes_per_read()
+        await shop.count()
+
+        assert await encodes_per_read() == before
 
 
 def test_a_subclass_cannot_opt_out():
