@@ -16,6 +16,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
+import msgspec
+
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.message_copy import is_row
 from dbgrains.serialization.model_reader import PydanticRoot
@@ -176,7 +178,11 @@ class _Source:
     def _choice(self, schema: _Schema, name: str) -> list[str]:
         is_enum = schema["type"] == "enum"
         choices = schema["members" if is_enum else "expected"]
-        if {type(one.value if is_enum else one) for one in choices} not in ({str}, {int}):
+        values = [one.value for one in choices] if is_enum else choices
+        has_large_int = any(type(one) is int and one.bit_length() > 63 for one in values)
+        if set(map(type, values)) not in ({str}, {int}) or has_large_int:
+            return _FAIL
+        if msgspec.msgpack.encode(choices) != msgspec.msgpack.encode(values):  # a mixin's content is not the value
             return _FAIL
         cls, allowed = self._constant(type(choices[0])), self._constant(set(choices))
         return _require(f"type({name}) is {cls} and {name} in {allowed}")
@@ -214,7 +220,12 @@ def _is_plain_model(schema: _Schema) -> bool:
         return False
     aliases = {name: field.get("validation_alias") or name for name, field in inner["fields"].items()}
     are_separate = all(type(key) is str and (key == name or key not in aliases) for name, key in aliases.items())
-    return are_separate and len(set(aliases.values()) - METADATA) == len(aliases)
+    config = schema.get("config", {})  # an older pydantic ignores the newer settings, which the writer follows
+    reads_names = config.get("populate_by_name") or config.get("validate_by_name")
+    are_read = reads_names or all(
+        api.keys_of(name, cls.model_fields[name], cls) == (aliases[name],) for name in aliases
+    )
+    return are_separate and bool(are_read) and len(set(aliases.values()) - METADATA) == len(aliases)
 
 
 def _has_simple_zone(value: datetime.datetime) -> bool:

@@ -25,6 +25,15 @@ Rank = enum.IntEnum("Rank", "LOW HIGH")
 Rights = enum.IntFlag("Rights", "READ WRITE")
 
 
+class Labelled(str, enum.Enum):  # noqa: UP042
+    RED = "r", "Red"
+
+    def __new__(cls, value, label):
+        member = str.__new__(cls, label)
+        member._value_ = value
+        return member
+
+
 class Text(str):
     pass
 
@@ -49,7 +58,7 @@ SCALARS = [
     (Annotated[str, Field(pattern="^A")], STRINGS), (Annotated[bytes, Field(max_length=0)], [b"", b"a"]),
     (Annotated[str, AfterValidator(str.upper)], STRINGS), (Annotated[int, AfterValidator(abs)], INTS),
     (Annotated[int, BeforeValidator(lambda n: n + 1)], INTS), (Annotated[int, PlainSerializer(lambda n: -n)], INTS),
-    (pydantic.Json[int], INTS), (pydantic.Base64Str, STRINGS),
+    (Labelled, list(Labelled)), (Literal[2**70], [2**70]), (pydantic.Json[int], INTS), (pydantic.Base64Str, STRINGS),
 ]  # fmt: skip
 STRAYS = [*(values[0] for _, values in SCALARS), None, Text("A"), (1,), {1}, [None], {"a": 1}, object()]
 
@@ -57,6 +66,7 @@ CONFIGS = [
     {"extra": "forbid"}, {"extra": "allow"}, {"frozen": True}, {"strict": True}, {"use_enum_values": True},
     {"str_to_upper": True}, {"str_max_length": 2}, {"allow_inf_nan": False}, {"populate_by_name": True},
     {"alias_generator": str.upper}, {"validate_default": True},
+    {"alias_generator": str.upper, "validate_by_alias": False, "validate_by_name": True},
 ]  # fmt: skip
 
 
