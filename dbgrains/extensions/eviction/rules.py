@@ -18,7 +18,7 @@ KEPT_PER_KIND: Final = 1_000
 """Eviction leaves a kind this many grains on each member, to spare singletons and small applications."""
 
 KEPT_AT_LAST: Final = 100
-"""The same for a growing kind that has used half of the reserve of memory. Large grains would kill the member."""
+"""A growing kind keeps only this many once half of the memory reserve is used. Large grains would kill the member."""
 
 NEAR_FRACTION: Final = 0.8
 """A member warns at this fraction of its memory limit or of `activations_max`."""

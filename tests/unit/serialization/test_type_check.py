@@ -21,6 +21,7 @@ from dbgrains.state.encoding.codec import StateCodec
 from dbgrains.state.encoding.type_check_probe import is_type_check_sound
 
 Size = enum.Enum("Size", {"SMALL": "s", "LARGE": "l"})
+Huge = enum.Enum("Huge", {"ONE": 2**70})
 Rank = enum.IntEnum("Rank", "LOW HIGH")
 Rights = enum.IntFlag("Rights", "READ WRITE")
 
@@ -58,7 +59,7 @@ SCALARS = [
     (Annotated[str, Field(pattern="^A")], STRINGS), (Annotated[bytes, Field(max_length=0)], [b"", b"a"]),
     (Annotated[str, AfterValidator(str.upper)], STRINGS), (Annotated[int, AfterValidator(abs)], INTS),
     (Annotated[int, BeforeValidator(lambda n: n + 1)], INTS), (Annotated[int, PlainSerializer(lambda n: -n)], INTS),
-    (Labelled, list(Labelled)), (Literal[2**70], [2**70]), (pydantic.Json[int], INTS), (pydantic.Base64Str, STRINGS),
+    (Labelled, list(Labelled)), (Huge, list(Huge)), (pydantic.Json[int], INTS), (pydantic.Base64Str, STRINGS),
 ]  # fmt: skip
 STRAYS = [*(values[0] for _, values in SCALARS), None, Text("A"), (1,), {1}, [None], {"a": 1}, object()]
 
