@@ -1,4 +1,7 @@
-"""The old path of `dbgrains.core.cluster`. `renamed` forwards the modules that have no file here."""
+"""Keeps old imports working. `Cluster` is in `api/cluster.py`, and its implementation in `core/cluster`.
+
+`renamed` forwards the modules that have no file here.
+"""
 
 from __future__ import annotations
 
