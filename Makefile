@@ -30,6 +30,9 @@ help:
 demo: $(VENV)/.runtime  ## start a cluster of three processes, and kill one; ARGS="--members 5"
 	$(BIN)/python -m dbgrains demo $(ARGS)
 
+quick: $(VENV)/.dev  ## run the quick tests of one path, in one process; ARGS=tests/unit/state
+	$(BIN)/python -m pytest -q -m "not thorough" --hypothesis-profile quick $(or $(ARGS),tests/unit)
+
 test: $(VENV)/.dev  ## test every part, in about four minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) $(ARGS)
 
@@ -43,12 +46,13 @@ test-mailbox: $(VENV)/.dev  ## test the actors and the core without inline turns
 coverage: $(VENV)/.dev  ## measure the branch coverage of `make test`; ARGS="--thorough --cov-append" then adds the other tests
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --cov=$(COVER) --cov-report=term --cov-report=html $(ARGS)
 
-lint: $(VENV)/.dev $(VENV)/.node-tools  ## check style, format, types and import contracts
+lint: $(VENV)/.dev $(VENV)/.node-tools  ## check style, prose, format, types and import contracts
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIOME) check --error-on-warnings
 	$(STYLUA) --check dbgrains benchmarks
 	$(BIN)/python -m tests.architecture.luacheck
+	$(BIN)/python -m pytest -q tests/architecture/prose_rules.py
 	$(BIN)/mypy
 	$(BIN)/pyright --pythonpath $(BIN)/python
 	$(BIN)/lint-imports
@@ -94,27 +98,22 @@ release: $(VENV)/.dev  ## build and check the packages of a new version in dist/
 clean:  ## remove the virtualenvs and caches
 	rm -rf $(VENV) .matrix .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-# --- Shortcuts that `make help` doesn't list --------------------------------------------------------------
-
-quick: $(VENV)/.dev
-	$(BIN)/python -m pytest -q -n logical -m "not thorough" --hypothesis-profile quick tests/unit $(ARGS)
-
-check: lint
+check: lint  ## also run the architecture tests
 	$(BIN)/python -m pytest -q tests/architecture --ignore-glob '*_documentation.py'
 
 # The test files that use an old release, and those that private-apis.md names as guards.
 COMPAT_TESTS = $(sort $(shell grep -rl --include='test_*.py' '^from tests.released' tests; \
     grep -oE 'tests/[a-z0-9_/]*test_[a-z0-9_]+\.py' docs/design/private-apis.md))
 
-compat: $(VENV)/.dev
+compat: $(VENV)/.dev  ## test with old releases, and guard the private APIs of other projects; needs the git history
 	@$(BIN)/python -m tests.released.packages
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --rerun $(COMPAT_TESTS) $(ARGS)
 
-site: $(VENV)/.dev
+site: $(VENV)/.dev  ## build the website in build/site; its diagrams need npm
 	$(BIN)/python docs/hooks/diagrams.py
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
-ci:
+ci:  ## run lint, test-all, test-mailbox and the short rows of the version matrix
 	bash .ci/run --matrix
 
 # --- Installation -----------------------------------------------------------------------------------------
