@@ -20,7 +20,10 @@ from benchmarks.harness.catalog import NAMES, Effort, describe
 from benchmarks.harness.isolated import run_isolated
 from benchmarks.harness.report import LEGEND, Row, print_table, read_baseline, write_json
 
-OVERVIEW: Final = ("local_request", "remote_request", "outbox", "durable_http", "workflows")
+OVERVIEW: Final = (
+    "local_request", "remote_request", "activation", "lookups", "pubsub", "outbox", "failover", "workflows",
+    "durable_http",
+)  # fmt: skip
 """The benchmarks that run if none is named."""
 
 OVERVIEW_EFFORT: Final = Effort(rounds=3, scale=0.2)

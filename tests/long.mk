@@ -10,9 +10,9 @@ BENCH_WITH_PEERS = PATH="$(abspath $(PEERS_ENV))/bin:$$PATH" $(PEERS_ENV)/bin/py
 
 .PHONY: $(LONG_RUNS) peers-env
 
-bench-page: peers-env  ## write the benchmark pages and the README's figures on an idle machine, in at most 30 minutes; ARGS=workflows
+bench-page: peers-env  ## write the benchmark pages and the README's chart on an idle machine, in at most 30 minutes; ARGS=workflows
 	$(BENCH_WITH_PEERS) --page --peers $(ARGS)
-	$(PEERS_ENV)/bin/python -m benchmarks.harness.readme
+	$(PEERS_ENV)/bin/python -m benchmarks.harness.chart
 
 chaos: $(VENV)/.dev  ## inject faults into real processes and servers, and print a table; ARGS="--rows 1,11 --lease default"
 	$(BIN)/python -m tests.long.chaos $(ARGS)

@@ -1,6 +1,7 @@
 """Identity lookups: call throughput, activation and load distribution for each lookup.
 
-Each lookup has three members and a client. The baseline is the database lookup.
+Each lookup has three members, and a client with 256 callers. A first call activates its grain. The baseline is the
+database lookup, `db`.
 """
 
 from __future__ import annotations
@@ -46,9 +47,8 @@ async def rows(effort: Effort) -> list[Row]:
                 f"calls to active grains, {lookup}",
                 warm.rate,
                 "/s",
-                Target(ratio_at_least=0.9),
-                floor=floor.rate,
-                ratio=warm.ratio_to(floor),
+                Target(ratio_at_least=None if warm is floor else 0.9),
+                floor=None if warm is floor else floor.rate,
             )
         )
     for lookup in LOOKUPS:
@@ -59,8 +59,7 @@ async def rows(effort: Effort) -> list[Row]:
                 cold.rate,
                 "/s",
                 Target(),
-                floor=floor.rate,
-                ratio=cold.ratio_to(floor),
+                floor=None if cold is floor else floor.rate,
                 note=f"p50 {1e3 * cold.latency_s(0.5):.1f} ms, p99 {1e3 * cold.latency_s(0.99):.1f} ms",
             )
         )

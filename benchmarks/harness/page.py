@@ -11,6 +11,7 @@ import re
 import subprocess
 import sysconfig
 import textwrap
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -21,7 +22,7 @@ from typing import Final
 import psutil
 
 from benchmarks.harness.catalog import NAMES, Effort, describe
-from benchmarks.harness.report import LEGEND, Row, figure_columns
+from benchmarks.harness.report import LEGEND, Row, figure_columns, quantity, ratio_text
 from dbgrains.testing import postgres_server
 from dbgrains.testing.redis_server import embedded_binary
 
@@ -29,7 +30,10 @@ ROOT: Final = Path(__file__).parents[2]
 PAGE: Final = ROOT / "docs" / "reference" / "benchmarks.md"
 DETAILS_PAGE: Final = ROOT / "benchmarks" / "README.md"
 
-IN_MANUAL: Final = ("memory", "scaling", "failover", "remote_peers", "durable_http", "workflows", "outbox")
+IN_MANUAL: Final = (
+    "durable_http", "workflows", "outbox", "remote_peers", "lookups", "pubsub", "gossip", "failover",
+    "memory", "scaling",
+)  # fmt: skip
 """The benchmarks on `PAGE`. The results of any other go to `DETAILS_PAGE`."""
 
 SELECTION: Final = (
@@ -41,7 +45,6 @@ SELECTION: Final = (
     "gateway",
     "activation",
     "states",
-    "pubsub",
     "transports",
     "overload",
 )
@@ -73,10 +76,10 @@ _DETAILS_INTRODUCTION: Final = """\
 
 `make bench` gives an overview of your machine in a few minutes. `make bench-page` installs the other systems and
 repeats this page and the manual's [benchmarks](../docs/reference/benchmarks.md), or with `ARGS=workflows` one section.
+`make bench ARGS=--help` lists all benchmarks, including those without published results.
 The manual's page explains the notation, and lists the [environment](../docs/reference/benchmarks.md#environment)."""
 
 _ENVIRONMENT: Final = "Environment"
-_OTHERS: Final = "Other benchmarks"
 
 _QUICK: Final = """\
 !!! warning
@@ -132,22 +135,19 @@ def update(
 
 
 def read() -> dict[str, str]:
-    """The sections of both pages by title, without the list of other benchmarks."""
+    """The sections of both pages by title."""
     texts = (path.read_text(encoding="utf-8") for path in (PAGE, DETAILS_PAGE))
     parts = (part.partition("\n") for text in texts for part in text.split("\n## ")[1:])
-    return {title: body.strip() for title, _, body in parts if title != _OTHERS}
+    return {title: body.strip() for title, _, body in parts}
 
 
 def write(sections: Mapping[str, str]) -> None:
-    """Write each section to its page, and list the benchmarks that have none."""
+    """Write each section to its page."""
     in_manual = [*(describe(name).title for name in IN_MANUAL), _ENVIRONMENT]
     PAGE.write_text(_joined(_INTRODUCTION, in_manual, sections), encoding="utf-8")
 
     details = [describe(name).title for name in dict.fromkeys([*SELECTION, *NAMES]) if name not in IN_MANUAL]
-    if others := [(f"`{name}`", describe(name).summary) for name in NAMES if describe(name).title not in sections]:
-        usage = "Run any benchmark by name, as in `make bench ARGS=reminders`."
-        sections = {**sections, _OTHERS: f"{usage}\n\n{_table(['Name', 'Measures'], others)}"}
-    DETAILS_PAGE.write_text(_joined(_DETAILS_INTRODUCTION, [*details, _OTHERS], sections), encoding="utf-8")
+    DETAILS_PAGE.write_text(_joined(_DETAILS_INTRODUCTION, details, sections), encoding="utf-8")
 
 
 def _section(name: str, rows: Sequence[Row] | None, *, quick: bool) -> str:
@@ -171,13 +171,34 @@ def _wrapped(text: str) -> str:
 
 def _results(rows: Sequence[Row]) -> str:
     """A table of the rows, without the columns that are empty."""
+    if all(": " in row.name for row in rows) and any(": dbgrains" in row.name for row in rows):
+        return _comparison(rows)
     columns = {"Scenario": [row.name for row in rows], **figure_columns(rows), "Notes": [row.note for row in rows]}
     used = {heading: cells for heading, cells in columns.items() if any(cells)}
     return _table(list(used), zip(*used.values(), strict=True))
 
 
+def _comparison(rows: Sequence[Row]) -> str:
+    """A table with a column for each system, from rows that are named `scenario: system`."""
+    by_scenario = defaultdict[str, dict[str, Row]](dict)
+    for row in rows:
+        scenario, _, system = row.name.rpartition(": ")
+        by_scenario[scenario][system] = row
+    systems = list(dict.fromkeys(system for found in by_scenario.values() for system in found))
+    lines = []
+    for scenario, found in by_scenario.items():
+        cells = [_cell(found[system]) if system in found else "" for system in systems]
+        ratios = [row.ratio for system, row in found.items() if system.startswith("dbgrains")]
+        lines.append([scenario, *cells, "<br>".join(ratio_text(ratio) for ratio in ratios if ratio is not None)])
+    return _table(["Scenario", *systems, "dbgrains ÷ baseline"], lines)
+
+
+def _cell(row: Row) -> str:
+    return "<br>".join(filter(None, (quantity(row.value, row.unit), row.detail)))
+
+
 def _table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    rule = "|".join("--:" if heading in ("Result", "Baseline", "Ratio") else "---" for heading in headings)
+    rule = "|".join("---" if heading in ("Scenario", "Notes", "Item", "Value") else "--:" for heading in headings)
     head, *body = (f"| {' | '.join(cells)} |" for cells in (headings, *rows))
     return "\n".join([head, f"|{rule}|", *body])
 

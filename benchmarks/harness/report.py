@@ -82,6 +82,8 @@ class Row:
     target: str
     met: bool
     note: str = ""
+    detail: str = ""
+    """A short note for the page's table of several systems, which has no space for `note`."""
 
     @classmethod
     def of(
@@ -94,11 +96,12 @@ class Row:
         floor: float | None = None,
         ratio: float | None = None,
         note: str = "",
+        detail: str = "",
     ) -> Row:
         """A row with its verdict. `ratio` defaults to value ÷ baseline."""
         if ratio is None and floor:
             ratio = _ratio(value, floor)
-        return cls(name, value, unit, floor, ratio, target.text(unit), target.met(value, ratio), note)
+        return cls(name, value, unit, floor, ratio, target.text(unit), target.met(value, ratio), note, detail)
 
 
 def _ratio(value: float, floor: float) -> float:
@@ -116,10 +119,15 @@ def quantity(value: float, unit: str) -> str:
 def ratio_text(ratio: float) -> str:
     """A ratio with the range of its rounds. A difference within the spread is marked, as `LEGEND` describes."""
     if not (rounds := rounds_of(ratio)):
-        return f"{ratio:.2f}"
+        return _two_digits(ratio)
     doubt = "?" if isinstance(ratio, Ratio) and ratio.overlaps else ""
-    verdict = "tie" if min(rounds) <= 1 <= max(rounds) else f"{ratio:.2f}{doubt}"
-    return f"{verdict} ({min(rounds):.2f} to {max(rounds):.2f})"
+    verdict = "tie" if min(rounds) <= 1 <= max(rounds) else _two_digits(ratio) + doubt
+    return f"{verdict} ({_two_digits(min(rounds))} to {_two_digits(max(rounds))})"
+
+
+def _two_digits(ratio: float) -> str:
+    """Two decimals, or as many as two significant digits need."""
+    return f"{ratio:#.2g}" if 0 < ratio < 0.1 else f"{ratio:.2f}"
 
 
 def figure_columns(rows: Sequence[Row]) -> dict[str, list[str]]:

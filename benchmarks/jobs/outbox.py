@@ -91,7 +91,7 @@ async def rows(effort: Effort) -> list[Row]:
     return [
         *_compare("jobs enqueued", {name: Figure(queue.enqueue_rates[1:]) for name, queue in queues.items()}),
         *_compare("jobs completed", {name: result.rate for name, result in results.items()}),
-        Row.of("transfers completed", results["transfers"].rate, "/s", Target()),
+        Row.of("transfers completed: dbgrains on Redis", results["transfers"].rate, "/s", Target()),
     ]
 
 

@@ -1,7 +1,7 @@
 """Pub/sub: topic throughput and latency.
 
 A batching producer publishes 16-byte messages to one topic. Rates count deliveries: messages times subscribers. Latency
-is from publish to handler, one message at a time. The baseline awaits the same handlers in a plain loop.
+is from publish to handler, one message at a time.
 """
 
 from __future__ import annotations
@@ -49,87 +49,37 @@ READY_TIMEOUT_S: Final = 120.0
 async def rows(effort: Effort) -> list[Row]:
     """Deliveries per second on one and three members, and latencies."""
     results = await measure(effort)
-    one, bare_one = results["local 1"], results["floor 1"]
-    found = [
-        Row.of(
-            "1 subscriber",
-            one.rate,
-            "/s",
-            Target(at_least=100_000),
-            floor=bare_one.rate,
-            ratio=one.ratio_to(bare_one),
-        )
+
+    def row(title: str, case: str, at_least: float | None = None) -> Row:
+        return Row.of(title, results[case].rate, "/s", Target(at_least=at_least))
+
+    return [
+        row("1 subscriber", "local 1", 100_000),
+        *(row(f"{size:,} subscribers", f"local {size}", 300_000 if size >= 100 else None) for size in SIZES[1:]),
+        Row.of("time per additional delivery", _per_extra_us(results), "µs", Target(at_most=2.0)),
+        *(row(title, case) for case, title in VARIANTS.items()),
+        *(row(f"{3 * each:,} subscribers on 3 members", f"three members {each}") for each in EACH),
+        row("persistent topic, 1 subscriber", "kept", 50_000),
+        row("persistent topic, replay", "kept, replay", 1_000_000 / 60),
+        *latency_rows(results),
     ]
-    for size in SIZES[1:]:
-        result, bare = results[f"local {size}"], results[f"floor {size}"]
-        found.append(
-            Row.of(
-                f"{size:,} subscribers",
-                result.rate,
-                "/s",
-                Target(at_least=300_000) if size >= 100 else Target(),
-                floor=bare.rate,
-                ratio=result.ratio_to(bare),
-            )
-        )
-    extra, bare_extra = _per_extra_us(results, "local"), _per_extra_us(results, "floor")
-    found.append(Row.of("time per additional delivery", extra, "µs", Target(at_most=2.0), floor=bare_extra))
-    for name, what in VARIANTS.items():
-        result, bare = results[name], results["floor 100"]
-        found.append(
-            Row.of(
-                what,
-                result.rate,
-                "/s",
-                Target(),
-                floor=bare.rate,
-                ratio=result.ratio_to(bare),
-            )
-        )
-    for each in EACH:
-        result, bare = results[f"three members {each}"], results["floor 1000"]
-        found.append(
-            Row.of(
-                f"{3 * each:,} subscribers on 3 members",
-                result.rate,
-                "/s",
-                Target(),
-                floor=bare.rate,
-            )
-        )
-    for name, what, at_least in (
-        ("kept", "persistent topic, 1 subscriber", 50_000),
-        ("kept, replay", "persistent topic, replay", 1_000_000 / 60),
-    ):
-        result, bare = results[name], results["floor 1"]
-        found.append(
-            Row.of(
-                what,
-                result.rate,
-                "/s",
-                Target(at_least=at_least),
-                floor=bare.rate,
-            )
-        )
-    return found + latency_rows(results)
 
 
-def _per_extra_us(results: dict[str, Result], name: str) -> float:
+def _per_extra_us(results: dict[str, Result]) -> float:
     """The cost per message of an additional subscriber, from the two largest sizes."""
     few, many = SIZES[-2], SIZES[-1]
-    rates = zip(results[f"{name} {few}"].rate.rounds, results[f"{name} {many}"].rate.rounds, strict=True)
+    rates = zip(results[f"local {few}"].rate.rounds, results[f"local {many}"].rate.rounds, strict=True)
     return Figure(1e6 * (many / many_rate - few / few_rate) / (many - few) for few_rate, many_rate in rates)
 
 
 async def measure(effort: Effort) -> dict[str, Result]:
-    """One process and three, and the baselines, in alternating rounds."""
+    """One process and three, in alternating rounds."""
     deliveries = effort.operations(DELIVERIES)
     async with AsyncExitStack() as stack:
         local = await stack.enter_async_context(_local())
         client = await stack.enter_async_context(_three_members())
         keeping = await stack.enter_async_context(_keeping())
         counts = {size: [0] for size in SIZES}
-        handlers = {size: [_counting([0]) for _ in range(size)] for size in SIZES}
         sure, patient = [0], [0]
         for size in SIZES:
             for _ in range(size):
@@ -150,16 +100,11 @@ async def measure(effort: Effort) -> dict[str, Result]:
             messages = max(10, deliveries // 1000)
             return await measured(_published(local, "to-1000", messages, 1000, counts[1000]), messages * 1000)
 
-        async def bare(size: int) -> Sample:
-            messages = max(10, deliveries // size)
-            return await measured(_called(handlers[size], messages), messages * size)
-
         async def remotely(each: int) -> Sample:
             messages = max(10, deliveries // (3 * each))
             return await measured(_delivered(client, f"each-{each}", messages), messages * 3 * each)
 
         cases = [
-            *(Case(f"floor {size}", partial(bare, size)) for size in SIZES),
             *(Case(f"local {size}", partial(fan_out, f"to-{size}", size, counts[size])) for size in SIZES),
             Case("at least once", lambda: fan_out("at-least-once", 100, sure)),
             Case("may wait", lambda: fan_out("may-wait", 100, patient)),
@@ -282,10 +227,3 @@ async def _published(cluster: Cluster, topic: str, messages: int, size: int, cou
         await publisher.publish(topic, MESSAGE, timeout=60.0)
     while count[0] < goal:
         await asyncio.sleep(0)
-
-
-async def _called(handlers: list[Callable[[Any], Awaitable[None]]], messages: int) -> None:
-    """The handlers and nothing else."""
-    for _ in range(messages):
-        for handler in handlers:
-            await handler(MESSAGE)

@@ -2,7 +2,7 @@
 
 The next message is published when every subscriber has the previous one. All deliveries are pooled, so with 1,000
 subscribers p99 is close to the wait of the last one. The topic is in the publisher's process (local) or in another one
-(remote). The baseline is one event-loop iteration, followed by the same handlers in a plain loop.
+(remote).
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from array import array
 from collections.abc import Awaitable, Callable
 from functools import partial
 from time import perf_counter
-from types import SimpleNamespace
 from typing import Any, Final
 
 from benchmarks.harness.catalog import Effort
@@ -31,7 +30,6 @@ async def latency_cases(clusters: dict[str, Cluster], effort: Effort, timeout_s:
     cases = []
     for size in SIZES:
         messages = max(10, int(MESSAGES[size] * effort.scale))
-        cases.append(Case(f"latency floor {size}", partial(Listeners(size).called, messages)))
         for place, cluster in clusters.items():
             listeners = Listeners(size)
             for handler in listeners.handlers:
@@ -45,18 +43,11 @@ def latency_rows(results: dict[str, Result]) -> list[Row]:
     found = []
     for place in PLACES:
         for size in SIZES:
-            result, bare = results[f"latency {place} {size}"], results[f"latency floor {size}"]
+            result = results[f"latency {place} {size}"]
             subscribers = f"{size:,} subscriber{'s' if size > 1 else ''}"
             for name, fraction in (("p50", 0.5), ("p99", 0.99)):
-                found.append(
-                    Row.of(
-                        f"{name}, {place} topic, {subscribers}",
-                        result.latency_us(fraction),
-                        "µs",
-                        Target(),
-                        floor=bare.latency_us(fraction),
-                    )
-                )
+                title = f"{name}, {place} topic, {subscribers}"
+                found.append(Row.of(title, result.latency_us(fraction), "µs", Target()))
     return found
 
 
@@ -86,17 +77,6 @@ class Listeners:
             await publisher.publish(topic, perf_counter(), timeout=60.0)
 
         return await self._clocked(publish, messages)
-
-    async def called(self, messages: int) -> Sample:
-        """By a loop that knows them all."""
-
-        async def call() -> None:
-            context = SimpleNamespace(message=perf_counter())
-            await asyncio.sleep(0)
-            for handler in self.handlers:
-                await handler(context)
-
-        return await self._clocked(call, messages)
 
     async def _clocked(self, send: Callable[[], Awaitable[None]], messages: int) -> Sample:
         self._latencies = array("d")

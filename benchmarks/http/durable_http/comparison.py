@@ -18,10 +18,12 @@ def compare(
     for name, result in results.items():
         is_ours = name in (ON_REDIS, ON_POSTGRES)
         notes = [f"mean latency {quantity(result.rate.map(lambda rate: 1e3 / rate), 'ms')}"] if connections == 1 else []
-        notes.append(f"CPU per request {quantity(result.machine_cpu_us.map(lambda us: us / 1e3), 'ms')}")
+        cpu_ms = result.machine_cpu_us.map(lambda us: us / 1e3)
+        notes.append(f"CPU per request {quantity(cpu_ms, 'ms')}")
         if is_ours:
             notes += [f"÷ {rival.name}: {ratio_text(result.ratio_to(rival))}" for rival in rivals]
         floor = results[baseline].rate if baseline in results and name != baseline else None
         target = Target(ratio_at_least=ratio_target if is_ours and floor else None)
-        rows.append(Row.of(f"{title}: {name}", result.rate, "/s", target, floor=floor, note="; ".join(notes)))
+        note, detail = "; ".join(notes), f"{quantity(float(cpu_ms), 'ms')} CPU"
+        rows.append(Row.of(f"{title}: {name}", result.rate, "/s", target, floor=floor, note=note, detail=detail))
     return rows

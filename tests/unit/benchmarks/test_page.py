@@ -32,7 +32,7 @@ def test_each_section_is_on_one_page():
     page.write(sections)
 
     assert re.findall("## (.*)", page.PAGE.read_text("utf-8")) == ["Memory", "Environment"]
-    assert re.findall("## (.*)", page.DETAILS_PAGE.read_text("utf-8")) == ["HTTP gateway", "Other benchmarks"]
+    assert re.findall("## (.*)", page.DETAILS_PAGE.read_text("utf-8")) == ["HTTP gateway"]
     assert page.read() == sections
 
 
@@ -45,7 +45,7 @@ def test_benchmarks_have_title_summary_and_method(name):
     assert about.method
 
 
-def test_page_shows_results_and_lists_the_rest():
+def test_page_shows_results_and_skipped_benchmarks():
     page.write(page.render({"memory": [Row.of("a grain", 5, "B", Target())], "durable_http": []}, {"CPU": "Z80"}))
 
     text = published()
@@ -53,8 +53,21 @@ def test_page_shows_results_and_lists_the_rest():
     assert "| Scenario | Result |\n|---|--:|\n| a grain | 5 B |\n" in text
     assert "This benchmark was skipped" in text
     assert "\n- **Restate:** " in text
-    assert "| `gossip` |" in text
-    assert "| `memory` |" not in text
+
+
+def test_comparison_has_a_column_for_each_system():
+    rows = [
+        Row.of("reads: dbgrains", 6, "/s", Target(), floor=3, detail="1 ms CPU"),
+        Row.of("reads: SQL", 3, "/s", Target()),
+        Row.of("writes: dbgrains", 1, "/s", Target(), floor=300),
+    ]
+
+    assert page.render({"workflows": rows}, {})["Workflows"].splitlines()[-4:] == [
+        "| Scenario | dbgrains | SQL | dbgrains ÷ baseline |",
+        "|---|--:|--:|--:|",
+        "| reads | 6 /s<br>1 ms CPU | 3 /s | 2.00 |",
+        "| writes | 1 /s |  | 0.0033 |",
+    ]
 
 
 def test_failure_keeps_other_results(tmp_path, monkeypatch):
@@ -70,7 +83,7 @@ def test_failure_keeps_other_results(tmp_path, monkeypatch):
     ]
     text = published()
     assert text.count("| calls | 5 /s |") == 2
-    assert "| `gateway` |" in text
+    assert "## HTTP gateway" not in text
 
 
 def test_update_replaces_only_sections_with_new_rows():
@@ -83,7 +96,6 @@ def test_update_replaces_only_sections_with_new_rows():
     assert set(changed) == {"Memory", describe("gossip").title}
     assert changed["Memory"].endswith("| new | 2 B |\n\nMeasured separately. Commit: b.")
     assert (after.count("| old |"), after.count("This benchmark failed")) == (1, 1)
-    assert "| `gossip` |" not in after
 
 
 def test_default_is_time_limited_overview(monkeypatch):
@@ -112,4 +124,4 @@ def test_page_stops_at_time_limit(monkeypatch):
 
     text = published()
     assert "| calls | 5 /s |" in text
-    assert f"| `{page.SELECTION[1]}` |" in text
+    assert f"`{page.SELECTION[1]}`." not in text
