@@ -1,0 +1,258 @@
+"""Grain state in Redis: values, maps and lists.
+
+State is stored in the shard of its grain's activation record, so that one script checks the fencing token and writes.
+Start with `_write`, then `lua/identity/_writer.lua`, which has that check.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from dbgrains.backends.group_commit import Batch, GroupCommit, can_batch, count_changes
+from dbgrains.backends.redis.client.client import as_text
+from dbgrains.backends.redis.client.errors import slot_moves
+from dbgrains.backends.redis.client.packing import as_bytes
+from dbgrains.backends.redis.identity_base import RedisStorageBase, encode_changes
+from dbgrains.backends.redis.identity_replies import (
+    number,
+    save_reply,
+)
+from dbgrains.backends.redis.reminders import RedisReminderStore, ReminderKeys, write_arguments
+from dbgrains.config.durability import Durability
+from dbgrains.errors import StorageCorruptError, StorageUnavailableError
+from dbgrains.interfaces.state_index import split_write_id
+from dbgrains.interfaces.state_store import SCAN_MAX, UNNAMED, KeyRange, StoredValues, Write
+from dbgrains.lookups.db.storage import (
+    SaveReply,
+)
+from dbgrains.util.full_database import FREES_MEMORY, is_database_full
+
+_ONE_VALUE: Final = 9
+"""Argument count of the `write` script for a single value, the common case."""
+
+_ARGUMENTS_PER_WEIGHT: Final = 4
+"""Further arguments of a write that count as one more record against the limit of a pipeline."""
+
+_SAVE_RETRY_S: Final = 0.02
+_SAVE_DEADLINE_S: Final = 1.0
+"""Time after which a write stops retrying while its slot is migrating."""
+
+_Call: TypeAlias = tuple[Sequence[str | bytes], Sequence[str | bytes | int]]
+"""The keys and the arguments of a script."""
+
+
+class RedisStateRecords(RedisStorageBase):
+    """The part of `RedisIdentityStorage` that reads and writes the state of grains."""
+
+    forgets_grains = True
+    drops_ranges = True
+    _forgets_inactive_grains = True
+
+    _reminder_keys: ReminderKeys
+    _groups: dict[tuple[int, bool], GroupCommit[_Call, Any]]
+    """By shard, and by whether a replica must confirm the writes."""
+
+    async def open(self, shard: int, key: str) -> StoredValues:
+        """Read a grain's state hash.
+
+        Its fields are `=NAME` for each named value, `d` for the unnamed value, `m` for the names of its maps, `w` for
+        the last write's ID and index versions, and `V` for the version.
+        """
+        state_key = self._keys[shard].state(key)
+        reply = await self._command("HGETALL", state_key)
+        fields = reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
+        values = {as_text(name)[1:]: value for name, value in fields.items() if name.startswith(b"=")}
+        if (unnamed := fields.get(b"d")) is not None:
+            values[UNNAMED] = unnamed
+        write_id, index_versions = split_write_id(as_text(fields.get(b"w", b"")))
+        # Release 0.1.0 has only the unnamed value, counts its writes in `v`, and maintains no indexes. Later releases
+        # copy `v` to `x` when they index that value. So if the two differ, the grain's index entries may be stale.
+        unnamed_version, indexed_version = fields.get(b"v"), fields.get(b"x")
+        if unnamed_version != indexed_version:
+            index_versions = ""
+        version = fields.get(b"V", unnamed_version)  # `V` is absent if only 0.1.0 has written the grain
+        return StoredValues(
+            number(state_key, version), values, write_id, index_versions, as_text(fields.get(b"m", b"")).split()
+        )
+
+    async def _look_many(
+        self, shard: int, keys: Sequence[str], names: Sequence[str]
+    ) -> list[Mapping[str, bytes] | None]:
+        """Read some values of several grains. `open` explains the fields."""
+        fields = ["V", "v", *("d" if name == UNNAMED else f"={name}" for name in names)]
+        reply = await self._run("values", [self._keys[shard].state(key) for key in keys], fields, weight=len(keys))
+        records = (reply[first : first + len(fields)] for first in range(0, len(reply), len(fields)))
+        return [
+            {name: value for name, value in zip(names, values, strict=True) if value is not None}
+            if version or unnamed_version
+            else None
+            for version, unnamed_version, *values in records
+        ]
+
+    async def write(self, shard: int, key: str, member: str, token: int, version: int, write: Write) -> SaveReply:
+        return await self._write(shard, key, member, token, version, write, self.durability)
+
+    async def write_replicated(
+        self, shard: int, key: str, member: str, token: int, version: int, write: Write
+    ) -> SaveReply:
+        """Write and wait for a replica. Raises StorageUnavailableError if none confirms in time."""
+        return await self._write(shard, key, member, token, version, write, "replicated")
+
+    async def wait_for_replica(self, shard: int) -> None:
+        """Wait until a replica has everything that was written to a shard so far."""
+        await self._run("probe", [self._keys[shard].history], confirmed=True)  # any script would do
+
+    async def _write(
+        self, shard: int, key: str, member: str, token: int, version: int, write: Write, durability: Durability
+    ) -> SaveReply:
+        """Send a write, in a batch if possible. If Redis is out of memory, still apply a write that frees some."""
+        confirmed = durability == "replicated"
+        maps = await self.maps_of(shard, key) if write.forgets else ()
+        script, keys, arguments = self._encode_write(shard, key, member, token, version, write, maps)
+        if can_batch(write) and not _may_outdate_itself(write):
+            sending = self._write_in_batch(shard, (keys, arguments), values=count_changes(write), confirmed=confirmed)
+        else:
+            sending = self._write_alone(script, keys, arguments, confirmed=confirmed)
+        try:
+            return save_reply(await self.operations.counted(script, sending))
+        except StorageUnavailableError as error:
+            # `forget.lua` needs no such retry: a full Redis accepts a script whose first change is a deletion.
+            may_retry = is_database_full(error) and not write.forgets
+            frees_memory = not _stores_data(write) or FREES_MEMORY.get()  # see `freeing_memory`
+            if not (may_retry and frees_memory):
+                raise
+        # This variant of the script bypasses the memory limit. Otherwise a full database could never be cleaned up.
+        sending = self._write_alone("write_when_full", keys, arguments, confirmed=confirmed)
+        return save_reply(await self.operations.counted(script, sending))
+
+    async def _write_in_batch(self, shard: int, call: _Call, *, values: int, confirmed: bool) -> Any:
+        keys, arguments = call
+        if (shard, confirmed) not in self._groups:
+            self._groups[shard, confirmed] = GroupCommit("redis", partial(self._send_batch, confirmed=confirmed))
+        words = as_bytes(arguments)  # here, so that an invalid argument fails only this write
+        reply = await self._groups[shard, confirmed].write((keys, words), values=values, size=sum(map(len, words)))
+        return await self._write_alone("write", keys, words, confirmed=confirmed) if reply is None else reply
+
+    async def _send_batch(self, batch: Batch[_Call], *, confirmed: bool) -> Sequence[Any]:
+        """Run the writes in one script call. A reply of None tells the caller to resend its write alone."""
+        calls = batch.seal()
+        if len(calls) <= 1:
+            return [await self._write_alone("write", *call, confirmed=confirmed) for call in calls]
+        all_keys: list[str | bytes] = []
+        all_arguments: list[str | bytes | int] = []
+        for keys, arguments in calls:
+            all_keys += keys
+            all_arguments += (len(keys), len(arguments), *arguments)
+        try:
+            replies: Sequence[Any] = await self._call(
+                "write_batch", all_keys, all_arguments, weight=batch.values, confirmed=confirmed
+            )
+        except StorageUnavailableError as error:
+            if not slot_moves(error):
+                raise
+            replies = ()
+        return replies or [None] * len(calls)
+
+    async def _write_alone(
+        self, script: str, keys: Sequence[str | bytes], arguments: Sequence[str | bytes | int], *, confirmed: bool
+    ) -> Any:
+        """Run the script. A script that is rejected because its slot is migrating has not run, and is retried."""
+        extra_arguments = max(0, len(arguments) - _ONE_VALUE)
+        weight = 1 + extra_arguments // _ARGUMENTS_PER_WEIGHT
+        loop = asyncio.get_running_loop()
+        until = loop.time() + _SAVE_DEADLINE_S
+        while True:
+            try:
+                return await self._call(script, keys, arguments, weight=weight, confirmed=confirmed)
+            except StorageCorruptError as error:
+                raise await self._with_offending_key(error, keys) from error
+            except StorageUnavailableError as error:
+                if not slot_moves(error) or loop.time() > until:
+                    raise
+            await asyncio.sleep(_SAVE_RETRY_S)
+
+    def _encode_write(
+        self, shard: int, key: str, member: str, token: int, version: int, write: Write, stored_maps: Sequence[str]
+    ) -> tuple[str, list[str | bytes], list[str | bytes | int]]:
+        """Return the script name, keys and arguments for a write.
+
+        The script reads both lists front to back, so the sections must stay in this order: the fence, reminders,
+        values, maps, index entries. The headers of `write.lua` and `forget.lua` specify each section.
+        """
+        names = self._keys[shard]
+        keys: list[str | bytes] = [names.record(key), names.state(key)]
+        # The ID lets the script recognize a retry. Its suffix records which index definitions this writer has applied,
+        # so that grains which still need indexing can be found.
+        stored_id = write.id if write.index is None or write.forgets else write.id + write.index.versions
+        arguments: list[str | bytes | int] = [member, token, version, stored_id]
+        if write.reminders or write.forgets:
+            keys += self._reminder_keys.of(key)
+        arguments += write_arguments(key, write.reminders) if write.reminders else (0,)  # starts with their count
+        if write.forgets:
+            keys.append(names.entries)
+            for name in dict.fromkeys([*write.maps, *stored_maps]):
+                keys += names.map(name, key)
+            return "forget", keys, arguments
+        arguments += encode_changes(write.values)
+        for name, change in write.maps.items():
+            keys += names.map(name, key)
+            arguments += (int(change.clears), change.drops_before or b"", *encode_changes(change.entries))
+        if write.index is not None and write.index.values:
+            keys.append(names.entries)
+            arguments += encode_changes(write.index.values)
+        return "write", keys, arguments
+
+    def keeps(self, reminders: object) -> bool:
+        """True if these reminders are on the same server, so that `write` can change them."""
+        return isinstance(reminders, RedisReminderStore) and reminders.location == str(self._deployment)
+
+    async def read(self, shard: int, key: str, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
+        entries, _ = self._keys[shard].map(name, key)
+        if not keys:
+            return ()
+        found: Sequence[bytes | None] = (
+            await self._command("HMGET", entries, *keys) if len(keys) == 1 else await self._run("read", [entries], keys)
+        )
+        return found
+
+    async def scan(
+        self, shard: int, key: str, name: str, key_range: KeyRange, count: int, *, backwards: bool = False
+    ) -> Sequence[tuple[bytes, bytes]]:
+        if key_range.until == b"":
+            return []  # empty range, but the script would read b"" as unbounded
+        arguments = (key_range.first, key_range.until or b"", min(count, SCAN_MAX), int(backwards))
+        found = await self._run("scan", self._keys[shard].map(name, key), arguments)
+        return list(zip(found[::2], found[1::2], strict=True))
+
+    async def count(self, shard: int, key: str, name: str, key_range: KeyRange) -> int:
+        _, order = self._keys[shard].map(name, key)
+        first = b"[" + key_range.first if key_range.first else b"-"
+        until = b"+" if key_range.until is None else b"(" + key_range.until
+        return int(await self._command("ZLEXCOUNT", order, first, until))
+
+    async def sample_grains(self) -> Sequence[str]:
+        """Return the grains with stored state that one SCAN command finds."""
+        pattern = f"{{dg:{self._cluster}:*}}:S:*"
+        _, keys = await self._running().primaries()[0].command("SCAN", 0, "MATCH", pattern, "COUNT", SCAN_MAX)
+        return [as_text(key).partition("}:S:")[2] for key in keys]
+
+    async def maps_of(self, shard: int, key: str) -> Sequence[str]:
+        """Return the recorded names of the maps and lists in which a grain has had entries."""
+        return as_text(await self._command("HGET", self._keys[shard].state(key), "m") or b"").split()
+
+
+def _stores_data(write: Write) -> bool:
+    """False if the write only removes."""
+    payloads = [*write.values.values(), *(value for one in write.maps.values() for value in one.entries.values())]
+    return any(one is not None for one in payloads) or any(one.at_us is not None for one in write.reminders.values())
+
+
+def _may_outdate_itself(write: Write) -> bool:
+    """True if a corrupt map or index would stop the script after it has changed a reminder whose version it checks.
+
+    A write that fails in a batch is resent alone to get its error. This one would then look like a harmless duplicate.
+    """
+    return bool(write.maps or write.index) and any(one.before is not None for one in write.reminders.values())
