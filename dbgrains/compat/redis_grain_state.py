@@ -45,7 +45,8 @@ class RedisGrainState(SavedValue[T]):
     with.
 
     StateConflictError means that the stored version differs from the loaded one: `load`, then save again.
-    StateLostError means that it is older, because the database lost an acknowledged write.
+    StateLostError means that it is older, because the database lost an acknowledged write: `load`, and decide whether
+    to save again. Only a save detects such a loss. The value is stored in Redis, so the cluster needs `redis=`.
     """
 
     @overload
