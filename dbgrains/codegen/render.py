@@ -2,6 +2,9 @@
 
 For each service, `render` emits a constant per method, the base class that users implement, the actor that hosts it,
 the client and a client factory. `tests/typing` has examples of the output.
+
+`<method>_reenter(request, respond, on_error)` is a separate method, because Python has no overloading and type checkers
+should see both forms.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from decimal import Decimal
 import pytest
 from fastapi.testclient import TestClient
 
-from dbgrains import ActorSystem, Cluster, GrainError, Outcome, Props
+from dbgrains import ActorSystem, Cluster, Grain, GrainError, Outcome, Props, State, StorageUnavailableError
 from dbgrains.testing import Simulation, Stage, cluster_of
 from tests.architecture.pages import definitions, empty_module, examples
 from tests.architecture.source import ROOT
@@ -55,10 +55,17 @@ def test_protected_gateway_admits_only_staff(names, user, status):
         assert client.get("/protected/openapi.json").status_code == status
 
 
-def test_retried_save_is_applied_once(names):
-    exec(source_of("../design/transactions.md", "class Meter"), names)
+def test_retried_save_is_applied_once():
+    class Meter(Grain):
+        total = State(int, default=0)
 
-    class Meter(names["Meter"]):
+        async def add(self, amount: int) -> None:
+            total = self.total.value + amount
+            try:
+                await self.total.save(total)
+            except StorageUnavailableError:
+                await self.total.save(total)
+
         async def read(self) -> int:
             return self.total.value
 

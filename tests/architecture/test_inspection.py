@@ -1,10 +1,41 @@
-"""Only the modules that docs/design/private-apis.md lists may read frames, bytecode, closures or the heap."""
+"""Only the modules listed here may read frames, bytecode, closures or the heap."""
 
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "dbgrains"
+
+READS = {
+    "util/stacks": (
+        "The scope of a `class` statement, a framework's handlers, and the stacks of stalled threads and turns"
+    ),
+    "util/tracebacks": "Where and how an exception was raised",
+    "util/introspection": (
+        "The annotations, source, code and closures of the application's functions, and "
+        "the references from cursors to their connection"
+    ),
+    "util/can_wait": "Whether a handler can suspend, cached by its code",
+    "actor/props": "Whether a handler can suspend, cached by its code",
+    "util/search_restart": "Which `async for` statement reads a search",
+    "logger": "The code of its logging function, to make a copy that structlog skips",
+    "actor/scheduler/inline": "Whether a turn has suspended",
+    "actor/scheduler/turn_context": "Whether a turn has suspended",
+    "actor/scheduler/workers": "Whether a turn has suspended",
+    "actor/scheduler/series": "Whether a turn has suspended",
+    "core/cluster/debuggers": "Whether a debugger has stopped a thread",
+    "core/cluster/lifecycle": "Whether a failed start has passed through the application's code",
+    "core/cluster/garbage_collection/freezer": "Whether the application has called `gc.freeze`",
+    "state/commit/sharing": "The objects that two state values share",
+    "workflows/replay/cpython": (
+        "The frames of asyncio, the application's function that sets a timer, and loops over sets"
+    ),
+    "workflows/replay/cleanup": "The cleanup blocks around a step",
+    "workflows/replay/legacy_cleanup": "The cleanup blocks around a step",
+    "workflows/replay/unwinding": "The suspended coroutines of a run that leaves memory",
+    "workflows/replay/write_watch": "The line of a synchronous write",
+}
+"""What each module inspects."""
 
 MODULES_MAX = 20
 
@@ -20,15 +51,11 @@ INSPECTION = re.compile(
 
 
 def test_inspecting_modules_are_listed():
-    page = (ROOT / "docs/design/private-apis.md").read_text(encoding="utf-8")
-    section = page.partition("\n## Inspection\n")[2].partition("\n## ")[0]
-    first_cells = re.findall(r"^\|(.*?)\|", section, re.MULTILINE)
-
     inspecting = {
         path.relative_to(PACKAGE).with_suffix("").as_posix()
         for path in PACKAGE.rglob("*.py")
         if INSPECTION.search(path.read_text(encoding="utf-8"))
     }
 
-    assert inspecting == set(re.findall(r"`(.+?)`", "".join(first_cells)))
+    assert inspecting == set(READS)
     assert len(inspecting) <= MODULES_MAX

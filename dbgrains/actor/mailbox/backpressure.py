@@ -11,6 +11,9 @@ disabled, calls are rejected immediately.
     line.add(item, until=deadline, size=len(payload))      # if the queue is full, or others are already waiting
     while has_capacity() and (item := line.next()) is not None:
         queue.append(item)
+
+A rejection any later would reach a caller that has timed out, and must assume that the call may have run. Large
+immutable arguments are encoded only when a call leaves the wait queue, so that calls can share one copy.
 """
 
 from __future__ import annotations

@@ -21,6 +21,10 @@ registration is one TTL old, others delete the registration only after that or w
 and the list changes only after the deletion. A delayed write cannot resurrect a deleted registration, because it names
 the version that it replaces.
 
+Votes against an unreachable member are stored in the voters' registrations. That member counts them after each renewal,
+and stops; its registration then expires normally. An unacknowledged write may still be applied, so registrations have a
+write counter, by which a member recognizes its own write.
+
 Start with `decode` and `next_list`.
 """
 

@@ -3,6 +3,9 @@
 A reference has the methods of the grain class and `cluster_identity`; type checkers see it as the class itself. Its
 class is generated on first use: each method packs its arguments into a call message and sends it. Start with
 `GrainCalls.grain`, then `_CALL`.
+
+Each method is compiled from source, as in `dataclasses`, so that Python binds the arguments and the type checks are
+inlined.
 """
 
 from __future__ import annotations

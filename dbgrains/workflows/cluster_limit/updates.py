@@ -2,6 +2,9 @@
 
 Each call returns only after its update has committed, and a grant is a job of that same commit. So nothing outside the
 limit depends on uncommitted state.
+
+Releases are chosen first. The limit recognizes a duplicate by its ticket. If a request is repeated after its release,
+the run returns the second grant.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """How 0.4.0 detects a `finally` block. Its results must never change, because recorded decisions depend on them.
 
 It applies to decisions without `is_scoped`. It sees only lines that await, so it misses the tasks of a `TaskGroup`.
+
+Each entry replays under the rules that wrote it, so a journal may alternate between releases. 0.5.0 wrote decisions
+without `is_scoped` too, while a member of 0.4.0 hosted the workflow.
 """
 
 from __future__ import annotations

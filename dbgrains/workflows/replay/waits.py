@@ -1,4 +1,9 @@
-"""Compares the waits for signals in a replay with those in the journal."""
+"""Compares the waits for signals in a replay with those in the journal.
+
+An entry of 0.4.0 (without `is_exact`) does not say whether a timeout beat a signal, so its timers fire by the clock. If
+its waits seem to end differently, the member warns but does not block. The difference may be harmless, or the run may
+have continued after an earlier edit, in which case no version of the code matches all its entries.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,20 @@ Each attempt of a function or grain call needs a `StepSlot`, however its run wok
 it waits for one, and the queues limit those jobs (`reminders/intake`). So the rest of a backlog stays in the database.
 
 A step that waits for another run *lends* its slot, and its run releases the job. The other run may need both.
+
+A grain method can await a run too, and any slow grain call of a workflow may be waiting for that method. So slow grain
+calls do not count during such a wait.
+
+Indirect waits cannot be seen, such as for a lock that another run holds, or by polling `status()`. `steps_max` is
+strict even then, but the limit on running runs yields: if no queued run has started for `STALL_S`, the steps in flight
+stop counting. So if all steps take over a minute, 1,000 more runs start each minute.
+
+If runs lose their member repeatedly, as when it runs out of memory, the next member lowers that limit to a quarter for
+each crash after the first, and logs `resuming fewer runs at a time after repeated crashes`. The limit recovers slowly
+during the backlog, and within three minutes after it.
+
+A cancellation or a shutdown removes a queued step without using an attempt. A cancellation still waits for a cleanup
+step, and for a step that may have run before a crash.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ A parent may call `result()` long after its child has expired. So the child's gr
 seed, and the key is free for another run. The grain asks the parents for their status until they have ended.
 
 Sending each result to its parent instead would fill the journals of parents that never read their children.
+
+An unreachable parent counts as running. If the same parent starts another child under the freed key, both handles refer
+to the new one.
 """
 
 from __future__ import annotations

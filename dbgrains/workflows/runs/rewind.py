@@ -3,6 +3,9 @@
 The result must be a history that could have happened. So a failure can be taken back only if nothing has acted on it:
 a run that has refunded an order must not ship it. Two trial replays, which run no step, establish that. The first finds
 the step whose error ended the run. The second makes new decisions from that step's outcome on.
+
+Further attempts of concurrent steps do not prevent a retry, if the new decisions start them too. Otherwise two refunds
+that fail in the same outage could not both be retried.
 """
 
 from __future__ import annotations

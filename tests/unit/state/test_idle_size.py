@@ -1,4 +1,17 @@
-"""An idle grain holds no object that only its past calls needed."""
+"""An idle grain holds no object that only its past calls needed.
+
+A grain with one `State` is seven objects: its cell, actor, grain object and session, the session's tuple of values, and
+two for the value. Codecs and defaults belong to the declaration. Everything else exists only while it has content, and
+has one owner that drops it:
+
+    write lock                           by its last holder
+    interleaved turns (`RunningTurns`)   when the last one ends
+    idempotency cache                    by a timer, once it is empty
+    records of jobs                      when the last one is pruned
+    filter of stored keys                by the sweep that deletes the last key
+
+The guard against lost replies, and the records of topic messages, stay until deactivation.
+"""
 
 import asyncio
 import gc

@@ -2,6 +2,19 @@
 
 The grain postpones its stop for one tick at a time. Each tick is an ordinary turn, which requests the stop again. All
 other messages go to the next activation, so their callers wait for the ticks, but only while they have time.
+
+A grain's recurring timer to itself has at most one tick in the mailbox, so a slow handler does not starve callers. The
+*late* ticks follow one at a time, so a grain can count ticks. The timer skips ticks while the lease is in doubt, or
+while messages and late ticks fill the mailbox's capacity.
+
+`forget()` drops the late ticks. In these cases they are dropped with the warning `late ticks dropped`:
+
+- A call waits for the next activation, and another tick would leave it less than a quarter of its timeout. If that
+  call is about to time out, the running tick is cancelled too.
+- A shutdown has used almost half of `shutdown_timeout_s`, or a migration its time for accepted work.
+- A tick of the same timer calls `deactivate()`, as at the end of a countdown. A tick that is already in the mailbox
+  goes to the next activation.
+- The grain restarts after a failure, or stops without a valid lease.
 """
 
 from __future__ import annotations

@@ -11,6 +11,17 @@ reference counting frees them. But the application's own reference cycles may ho
     manager     drives them for one member, and warns if a pause comes near its lease
 
 Start with `manager`. Clients and members in virtual time have none, and `ClusterConfig.manage_gc` turns it off.
+
+After a collection that finds little, a member postpones the next by 0.1 s, or by about 0.5 s under heavy load.
+
+A *thaw* renews the lease, collects everything, and logs `frozen objects collected`. Its pause is as long as without
+freezing, so the member first looks for evidence of garbage. The longer the pause, the more the memory must have grown
+(`rules.should_thaw`). Cycles that include no grain look like growing state, so on a large member they stay until memory
+is low. Outside Linux, memory always counts as low. Nothing is frozen on free-threaded Python, where it would not help.
+
+The application's own `gc` settings take precedence, before or after the start. With its own thresholds or
+`gc.disable()`, nothing is postponed or frozen. `manage_gc=False` also turns off the warning about long collections, and
+the evictions that they cause.
 """
 
 from __future__ import annotations
