@@ -177,7 +177,8 @@ def atomic(what: F) -> F: ...
 def atomic(what: Any) -> Any:
     """Batch the saves of an `@atomic` method or an `async with atomic(self):` block into one write.
 
-    Prefer `transaction`. Inside `atomic`, reads do not see earlier saves, and a failure does not undo mutations.
+    New code should use a `transactional=True` class, or a `transaction` block. Inside `atomic`, reads do not see
+    earlier saves, and a failure does not undo mutations.
 
     The decorator deduplicates reminders, outbox calls and topic messages, as `@transaction` does.
     """

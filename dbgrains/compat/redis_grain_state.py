@@ -39,6 +39,8 @@ _BYTES_MAX: Final = 512 * 1024 * 1024
 class RedisGrainState(SavedValue[T]):
     """A persistent value for the grain of `context`. `type` can be any type that a grain method can take.
 
+    New code should declare a `State` in a `transactional=True` class.
+
     A copy of `default` is used if nothing was saved or the value was cleared. With `durability="replicated"`, `save`
     waits for a replica. `storage` defaults to that of the cluster's lookup. Concurrent calls are applied one at a time.
     Raises ConfigError if `type` cannot be stored, or if a multi-process cluster has no activation records to fence
