@@ -141,7 +141,10 @@ class Props:
         return replace(self, guardian=strategy)
 
     def with_receive_middleware(self, *middleware: ReceiveMiddleware) -> Props:
-        """Add middleware around `receive`. The first one is outermost."""
+        """Add middleware around `receive`. The first one is outermost.
+
+        Each is a function `(context, next)`, which must return or await `next(context)`.
+        """
         for one in middleware:
             check_function("Props.with_receive_middleware", one, "(context, next)")
         return replace(self, receive_middleware=self.receive_middleware + middleware)

@@ -97,7 +97,9 @@ class _HttpServer(ThreadingMixIn, WSGIServer):
 class MetricsServer:
     """An extension that serves `/metrics` on a port, for members without a web server.
 
-        Cluster("shop", kinds=[Cart], extensions=[MetricsServer(host="0.0.0.0")])
+    ```python
+    Cluster("shop", kinds=[Cart], extensions=[MetricsServer(host="0.0.0.0")])
+    ```
 
     It listens on loopback by default. Each process on a machine needs its own port.
     """

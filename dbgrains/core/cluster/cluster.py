@@ -173,7 +173,11 @@ class CoreCluster(MessagingClient, GrainCalls):
     # --- joining and leaving ------------------------------------------------------------------------------
 
     async def start_member(self) -> None:
-        """Join and host the kinds. If a step fails, the earlier steps are undone and its error is raised."""
+        """Join and host the kinds. If a step fails, the earlier steps are undone and its error is raised.
+
+        Prefer `async with`. Otherwise await `shutdown()` before `main()` returns, or `asyncio.run` cancels the running
+        calls.
+        """
         await self._start(is_client=False)
 
     async def start_client(self) -> None:

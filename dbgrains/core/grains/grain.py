@@ -50,7 +50,8 @@ def reentrant(method: F) -> F:
 
     In a `@reentrant` or `@readonly` method, `context.headers`, `sender` and `respond` belong to the method's own call,
     but `context.message` and `capture` do not. When the grain is deactivated, such a method has
-    `ClusterConfig.activation_timeout_s` to finish before it is cancelled.
+    `ClusterConfig.activation_timeout_s` to finish before it is cancelled. After `deactivate()` or `forget()`, it is
+    cancelled earlier if a waiting call is about to time out.
     """
     return _marked(method, "reentrant")
 

@@ -321,7 +321,10 @@ def _unhosted() -> NoReturn:
 
 @runtime_checkable
 class HasClusterKind(Protocol):
-    """An item of `Cluster(kinds=[...])`: a grain class, a `ClusterKind`, or an object that returns one."""
+    """An item of `Cluster(kinds=[...])`: a grain class, a `ClusterKind`, or an object that returns one.
+
+    Annotate a list that mixes grain classes and results of `kind()` as `list[HasClusterKind]`.
+    """
 
     def cluster_kind(self) -> ClusterKind:
         """Return the kind to register."""

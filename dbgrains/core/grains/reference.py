@@ -124,9 +124,11 @@ class GrainCalls:
     def find(self, cls: type[G], *conditions: Any, limit: int | None = None, descending: bool = False) -> Search[G]:
         """Find the grains of a class whose saved state matches the conditions, ordered by the indexed value.
 
-            async for order in cluster.find(Order, Order.status == "open", limit=100): ...
-            page = await cluster.find(Order, Order.due < today).page(20, after=cursor)
-            total = await cluster.find(Order, Order.status == "open").count()
+        ```python
+        async for order in cluster.find(Order, Order.status == "open", limit=100): ...
+        page = await cluster.find(Order, Order.due < today).page(20, after=cursor)
+        total = await cluster.find(Order, Order.status == "open").count()
+        ```
 
         No grain is activated. A condition needs `index=True` on its state, or comes from `StateIndex.where`. A search
         without conditions needs `listed=True` on the class. Two conditions are two bounds for the same state. Raises

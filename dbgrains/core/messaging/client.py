@@ -76,7 +76,8 @@ class Requests:
         On failure, raises a RequestError whose `outcome` reports whether the call may have run. `timeout`, in seconds
         or as a timedelta, defaults to `request_timeout_s`. With an `idempotency_key`, the call is retried even if it
         may have run: the activation runs each key once, and returns the stored response to duplicates. Duplicates are
-        recognized by their public attributes, so an object in a keyed message should define `__eq__`.
+        recognized by their public attributes, so an object in a keyed message should define `__eq__`. The message
+        is applied exactly once if the grain's `on_receive` is transactional, and replies during its turn.
 
         Cancelling the caller cancels a running turn only if its method is `@cancellable`.
         """

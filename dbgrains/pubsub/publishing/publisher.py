@@ -152,10 +152,13 @@ class Publisher:
         `PublishResult.accepted`. A grain cannot wait for delivery to itself: `failures` lists it with `CallCycleError`.
 
         With an `idempotency_key`, the publish is retried even if it may have been accepted, and the topic deduplicates
-        it until the key expires. The error code is `idempotency_key_reused` if the key was used for another message, or
-        if a `"delivered"` publish reuses the key of an `"accepted"` one. All publishers of a topic share its keys. A
-        non-persistent topic remembers them only within one activation. A persistent topic stores them with the
-        messages, so its retention must exceed `timeout`, and the members' clocks must agree.
+        it until the key expires. The error code is `idempotency_key_reused` if the key was used for another message.
+        All publishers of a topic share its keys. A non-persistent topic remembers them only within one activation. A
+        persistent topic stores them with the messages, so its retention must exceed `timeout`, and the members' clocks
+        must agree.
+
+        If a `"delivered"` publish reuses the key of an `"accepted"` one, it waits for the delivery on a persistent
+        topic, and fails with `idempotency_key_reused` on any other.
         """
         taken = self._as_decoded(message) if idempotency_key is None else self.taken(message)
         digest = None if idempotency_key is None else self._early_digest([taken])

@@ -256,6 +256,10 @@ class Block:
 
         It is an `asyncpg.Connection` with PostgresStateStore; other stores raise ConfigError. The database transaction
         starts here, and only if this activation may write. Other writes of this grain wait until the block exits.
+
+        The default statement timeout, a lost connection, a deadlock and a serialization failure count as outages. Your
+        code gets asyncpg's exception. If that escapes, the caller's `GrainError` is `retryable`, unless the method had
+        other side effects. Constraint violations and timeouts that you set are ordinary errors.
         """
         return (await self._sql_transaction()).database.connection
 

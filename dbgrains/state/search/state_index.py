@@ -37,9 +37,11 @@ class _Test(NamedTuple):
 class StateIndex:
     """Declares an index on fields of a `State` that holds a dataclass or a pydantic model.
 
-        data = State(TicketData)
-        inbox = StateIndex(data, "tenant", "status", "due")
-        by_country = StateIndex(data, "customer.country", "created")
+    ```python
+    data = State(TicketData)
+    inbox = StateIndex(data, "tenant", "status", "due")
+    by_country = StateIndex(data, "customer.country", "created")
+    ```
 
     Search it with `cluster.find(Ticket, Ticket.inbox.where(tenant="acme"))`. The fields that a search does not fix sort
     its results. A field that is None sorts last, and a grain whose whole value is None has no entry.
@@ -71,9 +73,11 @@ class StateIndex:
     def where(self, /, **conditions: object) -> Condition:
         """The condition for `cluster.find` that the first fields have these values.
 
-            Ticket.inbox.where(tenant="acme", status="open")
-            Ticket.inbox.where(tenant="acme", status="open", due__gte=monday, due__lt=sunday)
-            Ticket.by_country.where(customer__country="NZ")
+        ```python
+        Ticket.inbox.where(tenant="acme", status="open")
+        Ticket.inbox.where(tenant="acme", status="open", due__gte=monday, due__lt=sunday)
+        Ticket.by_country.where(customer__country="NZ")
+        ```
 
         The next field can take a range, with the suffixes `__lt`, `__lte`, `__gt`, `__gte` and `__startswith`. A range
         never includes None. Raises TypeError if the conditions skip a field.

@@ -40,7 +40,10 @@ WINDOW_S: Final = 2.0
 @holds_seconds
 @dataclass(frozen=True, kw_only=True)
 class Storm:
-    """The definition of a randomized fault test: the workload, the faults and the checks."""
+    """The definition of a randomized fault test: the workload, the faults and the checks.
+
+    `faults` restricts the injected faults, as in `faults=("crash", "pause")`.
+    """
 
     stage: Stage
     load: Load
@@ -50,7 +53,10 @@ class Storm:
     """Returns the calls that must succeed after healing. Each is retried for up to `answers_within_s`."""
 
     checks: Callable[[Simulation], Iterable[Checker]] = lambda sim: ()
-    """Returns custom checkers, which run in addition to the standard ones."""
+    """Returns custom checkers, which run in addition to the standard ones.
+
+    `Totals` and `Linearizable` inspect the requests that the load has sent with `client.call`.
+    """
 
     faults: Sequence[str] = ALL_FAULTS
     every_s: SecondsRange = seconds((0.1, 1.6))
