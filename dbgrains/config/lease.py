@@ -25,6 +25,12 @@ RATE_ERROR: Final = 0.1
 class LeaseConfig:
     """The timing of leases, and of registrations in the member list. All members of a cluster must use the same
     values, except for `storage_timeout_s`, `sweep_grace_s` and `available_s`.
+
+    With Consul and Kubernetes, every member reads all registrations at each renewal, so traffic grows quadratically. A
+    request to them times out after a third of `ttl_s - margin_s` (1.25 s by default, at most 2 s), or after
+    `storage_timeout_s` if that is longer. From 50 members on, or if replies regularly take over 0.9 s, use a longer
+    lease. Recovery from a crash then takes longer too:
+    `LeaseConfig(ttl_s=15, renew_interval_s=2.5, margin_s=3.5, gap_s=3, quarantine_s=20, storage_timeout_s=2)`.
     """
 
     ttl_s: Seconds = seconds(5.0)

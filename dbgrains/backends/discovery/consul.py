@@ -60,6 +60,7 @@ class ConsulProvider(RegistryProvider):
     """A cluster provider that stores the member list in Consul.
 
     `url` points to the local agent or a server. It defaults to CONSUL_HTTP_ADDR, then to http://127.0.0.1:8500.
+    Unix sockets and CONSUL_NAMESPACE are not supported.
 
     `token` needs write permission on `dbgrains/<cluster>/members/`; a client needs only read permission. It defaults to
     the contents of CONSUL_HTTP_TOKEN_FILE, then to CONSUL_HTTP_TOKEN.

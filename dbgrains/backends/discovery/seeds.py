@@ -69,10 +69,15 @@ class SeedProvider:
 
     `addresses` are the `host:port` of some members. All members can use the same list, even if it includes their own
     address. If a name resolves to several addresses, each is polled. Members are polled every `poll_interval_s`.
+    With TLS, the certificates of the seeds behind such a name must contain their IP addresses.
 
-    Name at least two seeds, and use this provider together with Redis. With a lookup that has no database, a grain can
-    be activated twice during a partition, and a process that finds no member delays its start by up to `ttl_s` plus
-    three times `poll_interval_s`.
+    One seed's response is enough to find the whole cluster. Name at least two, because a process that starts while no
+    seed is running forms its own cluster until one returns. If its settings differ from the others', it never merges,
+    and you must stop it.
+
+    Use this provider together with Redis. With the partition or consistent-hash lookup, a grain can be activated twice
+    during a partition, and a process that finds no member delays its start by up to `ttl_s` plus three times
+    `poll_interval_s`.
     """
 
     def __init__(self, *addresses: str, poll_interval_s: float | timedelta = 1.0) -> None:
