@@ -54,7 +54,10 @@ def bench(
     postgres: Annotated[str | None, typer.Option(help="Use this PostgreSQL URL, alone or with --redis.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Measure the throughput and latency of calls from a client to a member process on this machine."""
+    """Measure the throughput and latency of calls from a client to a member process on this machine.
+
+    With --redis or --postgres, it deletes its keys and rows afterwards, but not the tables that it created.
+    """
     rows = carry_out(lambda: _measured(seconds, Databases(redis, postgres), quiet=as_json), as_json=as_json)
     if as_json:
         show_json(rows)

@@ -29,7 +29,8 @@ def demo(
 ) -> None:
     """Start a local cluster, kill one member, and check that no acknowledged write is lost.
 
-    Exits with 0 only if every acknowledged increment is accounted for.
+    Exits with 0 only if every acknowledged increment is accounted for. With --redis or --postgres, it deletes its keys
+    and rows afterwards, but not the tables that it created.
     """
     terminal = console()
     screen: Screen

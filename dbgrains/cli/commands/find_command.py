@@ -48,7 +48,8 @@ def find(
     """Find grains by their indexed state, as in `find order status=open`. Does not activate them.
 
     All conditions must refer to the same state, or to the first fields of a StateIndex: `tenant=acme status=open`.
-    Write a datetime as 2026-12-24T18:00:00Z. Without conditions, lists all grains of a kind that has `listed=True`.
+    `inbox.tenant=acme` chooses the index `inbox`. Write None as null, and a datetime as 2026-12-24T18:00:00Z.
+    Without conditions, lists all grains of a kind that has `listed=True`.
     """
     try:
         last = base64.urlsafe_b64decode(after + "==")  # `page` omits the padding

@@ -33,6 +33,12 @@ and its deadline as the due time.
 
 An ENTRY is a job's id, or a listed grain and name in quotes: 'KIND/ID NAME'.
 
+--retry-failed skips jobs with an on_failure handler, which may have undone their work. Check each such job, and then
+name it in --retry.
+
+The list omits internal entries that have no error. --kind adds that kind's forget_after deadlines, or a workflow's
+timers and expiries.
+
 Exits with 1 if the list has failed entries, or if --retry or --give-up finds no such entry.
 """
 

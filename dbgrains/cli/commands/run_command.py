@@ -77,6 +77,11 @@ def run(
     Ctrl-C or SIGTERM starts a graceful shutdown. A second Ctrl-C, or a SIGTERM after two seconds, exits immediately.
     Exits with 0 after a graceful shutdown, 74 if that lost pending saves or on_stopping hooks, 69 if Redis or another
     server is unavailable at startup, and 78 for a configuration error.
+
+    Workers are restarted unless they were drained. If the application fails to load at startup, the command exits.
+
+    --dev uses the server on port 6379 if there is one, and sets DBGRAINS_REDIS for the members if that is unset.
+    --dev-port always sets it. Once all members have joined, --dev prints the variables that a second terminal needs.
     """
     level = logging.getLevelNamesMapping().get("INFO" if log_level is None else log_level.upper())
     if level is None:

@@ -113,10 +113,14 @@ def workflows(
 
     Without an argument, counts the runs of each workflow. With a workflow, --state or --since, lists runs, latest
     first: by their end, or by their start if they have not ended. With the id of a run, shows its history or changes
-    it. Times are in UTC.
+    it. A history has the latest 500 steps, waits, children and events.
+
+    --since and --older-than take an age such as 90s, 1h30m or "2 days", or a time such as 14:30, yesterday or
+    2026-12-24T18:00+01:00. Times without an offset are in UTC.
 
     With a workflow, --retry, --cancel and --delete change all selected runs, once you have confirmed their number.
-    --retry resumes failed runs only with --state failed, and declined ones with --state declined.
+    --retry resumes failed runs only with --state failed, and declined ones with --state declined. A run that refuses
+    the change is reported and skipped. An outage stops the command early.
 
     Exits with 1 if the output has a run that needs repair, or if a change does not apply to the run.
 

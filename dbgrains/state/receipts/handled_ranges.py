@@ -32,7 +32,9 @@ RANGES_MAX: Final = 16
 """Ranges that are retained per topic. The whole record is written with every message, so it must stay small."""
 
 UNFINISHED_MAX: Final = 64
-"""Earlier messages per topic whose single calls are retained."""
+"""Earlier messages per topic whose single calls are retained. Such a message may have failed between two transactions
+of its handler. The redelivery of an older one fails.
+"""
 
 BEFORE_ALL_MESSAGES: Final = Position(0, 0)
 

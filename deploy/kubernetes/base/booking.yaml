@@ -8,6 +8,7 @@ spec:
   template:
     metadata:
       labels: {app: booking}
+      # The Prometheus Operator ignores these annotations. It needs a PodMonitor for /health/metrics on the port `http`.
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "8000", prometheus.io/path: /health/metrics}
     spec:
       serviceAccountName: dbgrains

@@ -32,6 +32,7 @@ async def test_documented_commands_inspect_and_drain():
     keep no reminders and no typed grains to `call` or `find`, and some commands go on until Ctrl-C."""
     lines = re.findall(r"^\$ dbgrains (.+)$", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)
     others = ("run", "demo", "bench", "jobs", "reminders", "workflows", "topics", "dashboard", "call", "find", "index")
+    others += ("state", "migrate", "export", "import", "forget", "schema")  # they need a program, a file or no cluster
     commands = [line for line in lines if shlex.split(line)[0] not in others and "--follow" not in line]
     outputs: dict[str, str] = {}
     async with AsyncExitStack() as stack:
