@@ -1,10 +1,10 @@
-# Redis, three members and a load driver.
+# Redis, three members and a load driver. docs/guides/compose-demo.md walks through them.
 #
-#   docker compose up --build                          watch the rates that `load` prints
-#   docker compose up -d --scale member=5              five members, from the existing image
-#   docker compose up -d --build                       rebuild the image after a code change
-#   docker compose kill -s KILL member                 kill all members; `docker kill` kills one
-#   docker compose stop load                           read every counter and report lost writes
+#   docker compose up --build                                     watch the rates that `load` prints
+#   docker compose up -d --no-recreate --scale member=5 member    five members, without restarting the others
+#   docker compose up -d --build                                  rebuild the image after a code change
+#   docker compose kill -s KILL member                            kill all members; `docker kill` kills one
+#   docker compose stop load                                      read every counter and report lost writes
 #
 # REDIS_PASSWORD, in the environment or in .env, gives Redis a password. It must be safe in a URL.
 
