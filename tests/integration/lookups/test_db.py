@@ -11,8 +11,8 @@ import pytest_asyncio
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.config import LeaseConfig
 from dbgrains.testing.redis_server import EmbeddedRedis
+from tests.simulation.support.lookup_database import DbLookupCluster, DbMember
 from tests.support.waiting import until
-from tests.unit.lookups.db.members import DbLookupCluster, TestMember
 
 pytestmark = pytest.mark.thorough
 
@@ -35,8 +35,8 @@ class Redises(DbLookupCluster):
         super().__init__(lease=LEASE)
         self.server = server
 
-    async def member(self, name: str, *, rate: float = 1.0, shards: int | None = 2) -> TestMember:
-        member = TestMember(self, name, rate=rate)
+    async def member(self, name: str, *, rate: float = 1.0, shards: int | None = 2) -> DbMember:
+        member = DbMember(self, name, rate=rate)
         member.wire.inner = RedisIdentityStorage(self.server.url, shards=shards)
         self.members.append(member)
         return await member.start()
@@ -60,7 +60,7 @@ async def servers() -> AsyncIterator[Redises]:
         assert servers.violations == []
 
 
-async def answers(member: TestMember, name: str, timeout_s: float) -> None:
+async def answers(member: DbMember, name: str, timeout_s: float) -> None:
     async def answered() -> bool:
         return await member.call(name) == "ok"
 

@@ -14,7 +14,7 @@ from dbgrains.testing.simulation.storm import explain, run_storm
 from tests.simulation.lookups.clusters import storm_of
 from tests.simulation.lookups.random_faults import storm
 from tests.simulation.support.campaign import Block, campaign, measured
-from tests.simulation.support.lookup_members import LOOKUPS
+from tests.simulation.support.lookup_registry import LOOKUPS
 
 CLUSTERS_EVERY = 20
 

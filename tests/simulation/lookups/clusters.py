@@ -17,7 +17,7 @@ from dbgrains.testing.simulation.history import COUNTER
 from dbgrains.testing.simulation.ordered_membership import OrderedRegistry
 from dbgrains.testing.simulation.simulation import SimulatedClient, Simulation, Stage
 from dbgrains.testing.simulation.storm import Storm
-from tests.simulation.support.lookup_members import LOOKUPS
+from tests.simulation.support.lookup_registry import LOOKUPS
 from tests.simulation.support.workload import MESSAGES, STAGE, Add, Read, Stored
 
 COUNTERS: Final = tuple(f"c{number}" for number in range(6))

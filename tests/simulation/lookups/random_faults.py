@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.testing import virtual_clock
-from tests.simulation.support.lookup_members import LEASE, LOOKUPS, LookupCluster, SimulatedMember
+from tests.simulation.support.lookup_registry import LEASE, LOOKUPS, RegistryCluster, RegistryMember
 
 NAMES: Final = [f"g{number}" for number in range(8)]
 MEMBERS_AT_FIRST: Final = 3
@@ -29,7 +29,7 @@ class Storm:
     """One run."""
 
     def __init__(self, seed: int, make_lookup: Callable[[], IdentityLookup], *, ordered: bool = True) -> None:
-        self.cluster = LookupCluster(seed, make_lookup, ordered=ordered)
+        self.cluster = RegistryCluster(seed, make_lookup, ordered=ordered)
         self.schedule: list[str] = []
         self.answers: dict[str, int] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
@@ -38,7 +38,7 @@ class Storm:
         cluster = self.cluster
         for _ in range(MEMBERS_AT_FIRST):
             await cluster.join()
-        watch = self._spawn(self._watch())
+        watch = self._spawn(cluster.watch(0.1))
         load = [self._spawn(self._load()) for _ in range(CALLERS)]
         while cluster.now < STORM_S:
             await asyncio.sleep(cluster.random.expovariate(1 / 0.6))
@@ -69,11 +69,6 @@ class Storm:
             answer = await self.cluster.request(draw.choice(NAMES), within_s=draw.choice((0.3, 1.0, 3.0)))
             kind = answer.partition(":")[0]
             self.answers[kind] = self.answers.get(kind, 0) + 1
-
-    async def _watch(self) -> None:
-        while True:
-            self.cluster.judge()
-            await asyncio.sleep(0.1)
 
     async def _strike(self, fault: str) -> None:
         cluster, draw = self.cluster, self.cluster.random
@@ -112,7 +107,7 @@ class Storm:
                 for grain in victim.activations():
                     victim.passivate(grain)
 
-    def _cut(self, victim: SimulatedMember, others: list[SimulatedMember]) -> None:
+    def _cut(self, victim: RegistryMember, others: list[RegistryMember]) -> None:
         cuts = {frozenset((victim.name, other.name)) for other in others if other is not victim}
         self.cluster.cuts |= cuts
         self._after(self.cluster.random.uniform(0.2, 4), lambda: self.cluster.cuts.difference_update(cuts))

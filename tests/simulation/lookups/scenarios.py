@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from dbgrains.interfaces.plugins import IdentityLookup
-from tests.simulation.support.lookup_members import LEASE, LookupCluster, SimulatedMember
+from tests.simulation.support.lookup_registry import LEASE, RegistryCluster, RegistryMember
 
 MANY: Final = [f"r{number}" for number in range(150)]
 NEWS_S: Final = 2 * LEASE.renew_interval_s
@@ -17,7 +17,7 @@ HANDED_OVER_S: Final = 2.5
 """Within this time all have told the new owners, where messages that go astray are repeated after a second."""
 
 
-async def changes_while_many_start(seed: int, make_lookup: Callable[[], IdentityLookup]) -> LookupCluster:
+async def changes_while_many_start(seed: int, make_lookup: Callable[[], IdentityLookup]) -> RegistryCluster:
     """Members join and leave while one member activates many grains. Then another gets requests for the same grains."""
     cluster = await _start_cluster(seed, make_lookup)
     cluster.latency_s = 0.02  # so that many replies are in flight when the update arrives
@@ -46,7 +46,7 @@ async def changes_while_many_start(seed: int, make_lookup: Callable[[], Identity
     return await _ended(cluster)
 
 
-async def guest_whom_one_member_never_saw(seed: int, make_lookup: Callable[[], IdentityLookup]) -> LookupCluster:
+async def guest_whom_one_member_never_saw(seed: int, make_lookup: Callable[[], IdentityLookup]) -> RegistryCluster:
     """A member joins and leaves while another gets no updates, so the latter's grains change directory owner twice."""
     cluster = await _start_cluster(seed, make_lookup)
     holder, *others = cluster.alive()
@@ -65,13 +65,15 @@ async def guest_whom_one_member_never_saw(seed: int, make_lookup: Callable[[], I
     return await _ended(cluster)
 
 
-async def newcomer_whom_one_member_never_reaches(seed: int, make_lookup: Callable[[], IdentityLookup]) -> LookupCluster:
+async def newcomer_whom_one_member_never_reaches(
+    seed: int, make_lookup: Callable[[], IdentityLookup]
+) -> RegistryCluster:
     """A member joins that one of the others can never reach. Every grain must still respond."""
     cluster = await _start_cluster(seed, make_lookup)
     one = cluster.random.choice(cluster.alive())
     for name in MANY:
         await one.call(name)
-    newcomer = SimulatedMember(cluster, "newcomer")
+    newcomer = RegistryMember(cluster, "newcomer")
     cluster.cuts.add(frozenset((one.name, newcomer.name)))
     cluster.members.append(newcomer)
     await newcomer.start()
@@ -90,16 +92,16 @@ async def newcomer_whom_one_member_never_reaches(seed: int, make_lookup: Callabl
     return await _ended(cluster)
 
 
-async def _start_cluster(seed: int, make_lookup: Callable[[], IdentityLookup]) -> LookupCluster:
+async def _start_cluster(seed: int, make_lookup: Callable[[], IdentityLookup]) -> RegistryCluster:
     """Three members that agree."""
-    cluster = LookupCluster(seed, make_lookup)
+    cluster = RegistryCluster(seed, make_lookup)
     for _ in range(3):
         await cluster.join()
     await asyncio.sleep(NEWS_S)
     return cluster
 
 
-async def _ended(cluster: LookupCluster) -> LookupCluster:
+async def _ended(cluster: RegistryCluster) -> RegistryCluster:
     for member in cluster.members:
         if not member.crashed:
             member.crash()

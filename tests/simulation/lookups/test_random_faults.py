@@ -29,7 +29,7 @@ from tests.simulation.lookups.scenarios import (
     guest_whom_one_member_never_saw,
     newcomer_whom_one_member_never_reaches,
 )
-from tests.simulation.support.lookup_members import LEASE, LOOKUPS, LookupCluster
+from tests.simulation.support.lookup_registry import LEASE, LOOKUPS, RegistryCluster
 from tests.support.parameters import thorough_after_first
 
 SEEDS = range(int(os.environ.get("DBGRAINS_STORM_SEEDS", "200")))
@@ -51,7 +51,7 @@ def _quiet() -> Iterator[None]:
     "first", thorough_after_first(SEEDS[::BLOCK]), ids=lambda first: f"seeds {first} to {first + BLOCK - 1}"
 )
 def test_storm_duplicates_no_activation(first: int):
-    """Goal: I1 to I3 of `lookup_members` hold under random faults, and the steady-state invariants hold afterwards.
+    """Goal: the invariants of `lookup_members` and `lookup_registry` hold under random faults, and afterwards.
 
     Method: three to six members, eight identities, three callers. Four virtual seconds of joins, leaves, crashes,
     partitions between members and from the registry, and lost, delayed and duplicated messages; then healing, then the
@@ -81,7 +81,7 @@ def test_checker_detects_impatient_owner(law: str, instead: object, monkeypatch)
     assert any(storm(seed).cluster.violations for seed in range(1, 41, 3))
 
 
-Scenario = Callable[[int, Callable[[], IdentityLookup]], Coroutine[Any, Any, LookupCluster]]
+Scenario = Callable[[int, Callable[[], IdentityLookup]], Coroutine[Any, Any, RegistryCluster]]
 
 
 @pytest.mark.slow
@@ -140,8 +140,8 @@ def test_overlap_window_during_partition(lookup: str, ordered: bool):
     long wait: 4 s, of which the lease is 2 s.
     """
 
-    async def scenario() -> LookupCluster:
-        cluster = LookupCluster(3, LOOKUPS[lookup], ordered=ordered)
+    async def scenario() -> RegistryCluster:
+        cluster = RegistryCluster(3, LOOKUPS[lookup], ordered=ordered)
         members = [await cluster.join() for _ in range(3)]
         await asyncio.sleep(2.0)
         for name in NAMES:

@@ -10,7 +10,8 @@ from dbgrains.lookups import consistent_hash
 from dbgrains.lookups.consistent_hash import DRAIN_TIMEOUT_S, ConsistentHashIdentityLookup
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.waiting import until
-from tests.simulation.support.lookup_members import KIND, SLOTS, Grain, LookupCluster, SimulatedMember
+from tests.simulation.support.lookup_members import KIND, Grain
+from tests.simulation.support.lookup_registry import SLOTS, RegistryCluster, RegistryMember
 
 NAMES = [f"n{number}" for number in range(40)]
 
@@ -22,18 +23,18 @@ def test_each_move_has_own_timeout(goodbye_s: float, cut_off: bool, monkeypatch:
     Method: two grains stop at a time, and each takes a second. Together they exceed the timeout for one grain.
     """
     dropped: list[Grain] = []
-    end, drop = SimulatedMember._end, SimulatedMember.drop
+    end, drop = RegistryMember._end, RegistryMember.drop
 
-    async def end_slowly(member: SimulatedMember, grain: Grain) -> None:
+    async def end_slowly(member: RegistryMember, grain: Grain) -> None:
         await asyncio.sleep(goodbye_s)
         await end(member, grain)
 
-    def drop_and_tell(member: SimulatedMember, grain: Grain, reason: str) -> None:
+    def drop_and_tell(member: RegistryMember, grain: Grain, reason: str) -> None:
         dropped.append(grain)
         drop(member, grain, reason)
 
     async def scenario() -> None:
-        cluster = LookupCluster(7, lambda: ConsistentHashIdentityLookup(slots=SLOTS))
+        cluster = RegistryCluster(7, lambda: ConsistentHashIdentityLookup(slots=SLOTS))
         cluster.wandering = 0.0
         member = await cluster.join()
         for name in NAMES:
@@ -52,6 +53,6 @@ def test_each_move_has_own_timeout(goodbye_s: float, cut_off: bool, monkeypatch:
             await one.lookup.stop()
 
     monkeypatch.setattr(consistent_hash, "DEACTIVATING_MAX", 2)
-    monkeypatch.setattr(SimulatedMember, "_end", end_slowly)
-    monkeypatch.setattr(SimulatedMember, "drop", drop_and_tell)
+    monkeypatch.setattr(RegistryMember, "_end", end_slowly)
+    monkeypatch.setattr(RegistryMember, "drop", drop_and_tell)
     virtual_clock.run(scenario())

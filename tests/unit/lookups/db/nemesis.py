@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 
 from dbgrains.backends.memory.database import MemorySnapshot
 from dbgrains.errors import DbgrainsError
-from tests.unit.lookups.db.members import CLUSTER, DbLookupCluster, TestMember
+from tests.simulation.support.lookup_database import DbLookupCluster, DbMember
+from tests.simulation.support.lookup_members import CLUSTER
 
 NAMES = ("g0", "g1", "g2", "g3", "g4")
 MEMBERS = 4
@@ -32,8 +33,8 @@ class Storm:
         self._snapshots: list[MemorySnapshot] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._names = 0
-        self._leaving: set[TestMember] = set()
-        self._joining: set[TestMember] = set()
+        self._leaving: set[DbMember] = set()
+        self._joining: set[DbMember] = set()
 
     async def run(self) -> None:
         cluster = self.cluster
@@ -56,7 +57,7 @@ class Storm:
 
     async def _client(self) -> None:
         draw = self.cluster.random
-        known: dict[str, TestMember] = {}
+        known: dict[str, DbMember] = {}
         while True:
             await asyncio.sleep(draw.expovariate(8))
             name = draw.choice(NAMES)
@@ -74,7 +75,7 @@ class Storm:
                 if owner is not None:
                     known[name] = owner
 
-    async def _ask(self, member: TestMember, name: str) -> str:
+    async def _ask(self, member: DbMember, name: str) -> str:
         draw = self.cluster.random
         try:
             async with asyncio.timeout(draw.choice((0.3, 2.0, 5.0))):
@@ -134,13 +135,13 @@ class Storm:
                 victim.wire.losing.add("reassert")
                 self._after(draw.choice((3, 12)), lambda: victim.wire.losing.discard("reassert"))
 
-    async def _leave(self, member: TestMember) -> None:
+    async def _leave(self, member: DbMember) -> None:
         await member.stop()
         self.cluster.members.remove(member)
         self._leaving.discard(member)
         await self._new_member()
 
-    def _promote(self, behind: list[TestMember]) -> None:
+    def _promote(self, behind: list[DbMember]) -> None:
         """A replica without the newest data takes over; `behind` stay with the old primary for a while."""
         cluster, draw = self.cluster, self.cluster.random
         old = cluster.database
@@ -194,7 +195,7 @@ class Storm:
 
     # --- helpers
 
-    def _alive(self) -> list[TestMember]:
+    def _alive(self) -> list[DbMember]:
         """Whom a client may ask."""
         return [one for one in self.cluster.members if one not in self._leaving and not one.wire.crashed]
 
@@ -205,7 +206,7 @@ class Storm:
     async def _new_member(self) -> None:
         self._names += 1
         rate = 1 + self.cluster.random.uniform(-2e-3, 2e-3)
-        member = TestMember(self.cluster, f"m{self._names}", rate=rate)
+        member = DbMember(self.cluster, f"m{self._names}", rate=rate)
         member.wire.inner.database = self.cluster.database
         self._joining.add(member)
         while True:

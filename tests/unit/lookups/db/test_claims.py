@@ -16,11 +16,12 @@ from dbgrains.lookups.db import claims as claims_module
 from dbgrains.lookups.db.storage import Corrupt, NoLease, StaleRequest
 from dbgrains.model.identity import shard_of
 from dbgrains.testing import virtual_clock
-from tests.unit.lookups.db.members import LEASE, DbLookupCluster, TestMember, identity
+from tests.simulation.support.lookup_database import LEASE, DbLookupCluster, DbMember
+from tests.simulation.support.lookup_members import identity
 
 
 def run_with_member(
-    scenario: Callable[[DbLookupCluster, TestMember], Awaitable[None]], *, shards: int = 1, calls_wait: bool = True
+    scenario: Callable[[DbLookupCluster, DbMember], Awaitable[None]], *, shards: int = 1, calls_wait: bool = True
 ) -> None:
     async def stage() -> None:
         cluster = DbLookupCluster()
@@ -34,12 +35,12 @@ def run_with_member(
     virtual_clock.run(stage())
 
 
-def calls(member: TestMember, verb: str) -> list[tuple[Any, ...]]:
+def calls(member: DbMember, verb: str) -> list[tuple[Any, ...]]:
     return [args for called, args in member.wire.calls if called == verb]
 
 
 def test_claims_are_batched_per_iteration():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         admissions = await asyncio.gather(*(member.lookup.admit(identity(f"x{n}")) for n in range(8)))
 
         assert all(isinstance(admission, Granted) for admission in admissions)
@@ -50,7 +51,7 @@ def test_claims_are_batched_per_iteration():
 
 
 def test_batch_size_and_concurrency_are_limited():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         running, most = 0, 0
         inner = member.wire.inner.claim
 
@@ -74,7 +75,7 @@ def test_batch_size_and_concurrency_are_limited():
 
 
 def test_shards_are_claimed_concurrently():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         names = [f"x{n}" for n in range(8)]
         admissions = await asyncio.gather(*(member.lookup.admit(identity(name)) for name in names))
 
@@ -90,7 +91,7 @@ def test_shards_are_claimed_concurrently():
 
 
 def test_callers_of_one_identity_share_claim():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         first, second = await asyncio.gather(member.lookup.admit(identity("x")), member.lookup.admit(identity("x")))
 
         assert first == second
@@ -102,7 +103,7 @@ def test_callers_of_one_identity_share_claim():
 def test_excess_claims_fail_fast_without_wait_queue(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(claims_module, "QUEUED_REQUESTS_MAX", 20)
 
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         results = await asyncio.gather(
             *(member.lookup.admit(identity(f"x{n}")) for n in range(25)), return_exceptions=True
         )
@@ -114,7 +115,7 @@ def test_excess_claims_fail_fast_without_wait_queue(monkeypatch: pytest.MonkeyPa
 
 
 def test_abandoned_claim_is_not_sent():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         under_way = []
         for number in range(CALLS_MAX):
             under_way.append(asyncio.create_task(member.lookup.admit(identity(f"x{number}"))))
@@ -134,7 +135,7 @@ def test_abandoned_claim_is_not_sent():
 
 @pytest.mark.parametrize("after_s", [0.0, 0.001, 0.004, 0.02])
 def test_abandoned_grant_is_released(after_s: float):
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         asking = asyncio.create_task(member.lookup.admit(identity("x")))
         await asyncio.sleep(after_s)
         asking.cancel()
@@ -148,7 +149,7 @@ def test_abandoned_grant_is_released(after_s: float):
 
 
 def test_cancellation_racing_reply_leaks_nothing(monkeypatch: pytest.MonkeyPatch):
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         asking = asyncio.create_task(member.lookup.admit(identity("x")))
         claims = member.lookup._incarnation._sessions[0].claims
         settle = claims._deliver
@@ -167,7 +168,7 @@ def test_cancellation_racing_reply_leaks_nothing(monkeypatch: pytest.MonkeyPatch
 
 
 def test_shared_claim_outlives_first_caller():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         first = asyncio.create_task(member.lookup.admit(identity("x")))
         await asyncio.sleep(0.001)
         first.cancel()
@@ -182,7 +183,7 @@ def test_shared_claim_outlives_first_caller():
 
 
 def test_owned_identity_returns_owner():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         other = await cluster.member("two")
         assert await other.call("x") == "ok"
 
@@ -192,7 +193,7 @@ def test_owned_identity_returns_owner():
 
 
 def test_closed_shard_returns_delay():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         cluster.database.flush()
         await asyncio.sleep(1)
 
@@ -206,7 +207,7 @@ def test_closed_shard_returns_delay():
 
 
 def test_unknown_member_renews_before_claiming():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         answers: list[Any] = [[NoLease()]]
         inner = member.wire.inner.claim
 
@@ -224,7 +225,7 @@ def test_unknown_member_renews_before_claiming():
 
 
 def test_superseded_claim_retries_with_higher_number():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         answers: list[Any] = [[StaleRequest(5)]]
         inner = member.wire.inner.claim
 
@@ -243,7 +244,7 @@ def test_superseded_claim_retries_with_higher_number():
 def test_claim_after_data_loss_is_not_duplicate():
     """A record with the old claim number may survive in a snapshot from before another member owned the identity."""
 
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         member.wire.deaf_to.add("claim")
         asking = asyncio.create_task(member.lookup.admit(identity("x")))
         await cluster.until(lambda: cluster.record("x") is not None)
@@ -258,7 +259,7 @@ def test_claim_after_data_loss_is_not_duplicate():
 
 
 def test_corrupt_record_fails_only_its_claim():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         inner = member.wire.inner.claim
 
         async def claim(*args: Any, **named: Any) -> Any:
@@ -278,7 +279,7 @@ def test_corrupt_record_fails_only_its_claim():
 
 
 def test_invalid_reply_fails_all_callers():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         async def claim(*args: Any, **named: Any) -> Any:
             return []
 
@@ -291,7 +292,7 @@ def test_invalid_reply_fails_all_callers():
 
 
 def test_claims_time_out_within_deadline():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         member.wire.losing.add("claim")
         began = cluster.now
 
@@ -305,7 +306,7 @@ def test_claims_time_out_within_deadline():
 
 
 def test_releases_are_batched():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         names = [f"x{n}" for n in range(8)]
         granted = await asyncio.gather(*(member.lookup.admit(identity(name)) for name in names))
 
@@ -320,7 +321,7 @@ def test_releases_are_batched():
 
 
 def test_release_waits_one_attempt_and_never_raises():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         granted = await member.lookup.admit(identity("x"))
         member.wire.losing.add("release")
         began = cluster.now
@@ -333,7 +334,7 @@ def test_release_waits_one_attempt_and_never_raises():
 
 
 def test_stale_release_keeps_newer_record():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         old = await member.lookup.admit(identity("x"))
         new = await member.lookup.admit(identity("x"))
 
@@ -349,7 +350,7 @@ def test_stale_release_keeps_newer_record():
 
 
 def test_finds_are_batched():
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         assert await member.call("x") == "ok"
         found, again, nothing = await asyncio.gather(
             member.lookup.find(identity("x")), member.lookup.find(identity("x")), member.lookup.find(identity("y"))
@@ -376,7 +377,7 @@ class FaultyAsker:
 def test_faulty_result_handler_keeps_record(caplog):
     """The handler may have activated the grain before it raised."""
 
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         member.lookup.ask(identity("x"), FaultyAsker())
 
         assert isinstance(await member.lookup.admit(identity("y")), Granted)
@@ -388,7 +389,7 @@ def test_faulty_result_handler_keeps_record(caplog):
 
 
 def test_faulty_error_handler_spares_other_callers(caplog):
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         member.wire.losing.add("claim")
         member.lookup.ask(identity("x"), FaultyAsker())
 
@@ -400,7 +401,7 @@ def test_faulty_error_handler_spares_other_callers(caplog):
 
 
 def test_faulty_release_callback_spares_batch(caplog):
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         first, second = [await member.lookup.admit(identity(name)) for name in "xy"]
 
         member.lookup.give_back(identity("x"), first.token, lambda: 1 / 0)
@@ -415,7 +416,7 @@ def test_faulty_release_callback_spares_batch(caplog):
 def test_skipped_release_allows_new_claim(monkeypatch):
     monkeypatch.setattr(claims_module, "RELEASES_WAITING_MAX", 1)
 
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         tokens = {name: (await member.lookup.admit(identity(name))).token for name in "xy"}
 
         await asyncio.gather(*(member.lookup.release(identity(name), token) for name, token in tokens.items()))
@@ -429,7 +430,7 @@ def test_skipped_release_allows_new_claim(monkeypatch):
 def test_retry_fails_on_full_queue(monkeypatch):
     monkeypatch.setattr(claims_module, "QUEUED_REQUESTS_MAX", 1)
 
-    async def scenario(cluster: DbLookupCluster, member: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, member: DbMember) -> None:
         member.wire.losing.add("claim")
         first = asyncio.create_task(member.lookup.admit(identity("x")))
         await cluster.until(lambda: calls(member, "claim"))

@@ -5,7 +5,8 @@ from dataclasses import replace
 
 from dbgrains.lookups.process_lock import LockOwner, ProcessLock
 from dbgrains.testing import virtual_clock
-from tests.unit.lookups.db.members import CLUSTER, DbLookupCluster
+from tests.simulation.support.lookup_database import DbLookupCluster
+from tests.simulation.support.lookup_members import CLUSTER
 
 
 async def lose_next(member, verb):

@@ -19,7 +19,8 @@ from dbgrains.interfaces.plugins import Granted, Later
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.model.topology import Member
 from dbgrains.testing import virtual_clock
-from tests.unit.lookups.db.members import CLUSTER, LEASE, DbLookupCluster, TestMember, identity
+from tests.simulation.support.lookup_database import LEASE, DbLookupCluster, DbMember
+from tests.simulation.support.lookup_members import CLUSTER, identity
 
 
 def test_start_joins_every_shard():
@@ -51,7 +52,7 @@ def test_quarantine_delays_admit_but_not_start():
 def test_join_retries_for_one_ttl():
     async def scenario() -> None:
         cluster = DbLookupCluster()
-        member = TestMember(cluster, "one")
+        member = DbMember(cluster, "one")
         member.wire.losing.add("join")
         asyncio.get_running_loop().call_later(2, member.wire.losing.clear)
 
@@ -65,7 +66,7 @@ def test_join_retries_for_one_ttl():
 def test_unresponsive_storage_fails_start_cleanly():
     async def scenario() -> None:
         cluster = DbLookupCluster()
-        member = TestMember(cluster, "one", shards=3)
+        member = DbMember(cluster, "one", shards=3)
         member.wire.losing.add("join")
 
         with pytest.raises(StorageUnavailableError):
@@ -84,7 +85,7 @@ def test_duplicate_member_id_is_rejected():
     async def scenario() -> None:
         cluster = DbLookupCluster()
         await cluster.member("one")
-        twin = TestMember(cluster, "one")
+        twin = DbMember(cluster, "one")
 
         with pytest.raises(HandshakeError, match="DUP"):
             await twin.start()
@@ -101,7 +102,7 @@ def test_duplicate_member_leaves_records_intact():
         recorded = cluster.record("x")
 
         with pytest.raises(HandshakeError, match="DUP"):
-            await TestMember(cluster, "one").start()
+            await DbMember(cluster, "one").start()
 
         assert cluster.record("x") == recorded is not None
 
@@ -122,7 +123,7 @@ def test_shard_count_mismatch_is_rejected():
 def test_cancelled_start_releases_leases():
     async def scenario() -> None:
         cluster = DbLookupCluster()
-        member = TestMember(cluster, "one")
+        member = DbMember(cluster, "one")
         member.wire.deaf_to.add("join")
         starting = asyncio.create_task(member.start())
         await cluster.until(lambda: cluster.database.shard(CLUSTER, 0).leases, 1)
@@ -220,7 +221,7 @@ def test_client_needs_no_database():
         cluster = DbLookupCluster()
         database = cluster.database
         database.failure = RuntimeError("nobody may ask")
-        client = TestMember(cluster, "client")
+        client = DbMember(cluster, "client")
         client.is_client = True
         client.member = Member("client.1", "client:client.1")
         lookup = DbIdentityLookup(MemoryIdentityStorage(database))
@@ -240,7 +241,7 @@ def test_client_needs_no_database():
 def test_start_does_not_change_settings():
     async def scenario() -> None:
         cluster = DbLookupCluster()
-        member = TestMember(cluster, "one")
+        member = DbMember(cluster, "one")
         before = member.lookup.settings
 
         await member.start()

@@ -9,8 +9,8 @@ import pytest
 import structlog
 
 from dbgrains.testing import virtual_clock
+from tests.simulation.support.lookup_database import DbLookupCluster
 from tests.support.parameters import thorough_after_first
-from tests.unit.lookups.db.members import DbLookupCluster
 from tests.unit.lookups.db.nemesis import FAULTS, Storm
 
 pytestmark = pytest.mark.slow
@@ -38,7 +38,7 @@ def weather(seed: int) -> tuple[str, ...]:
 @pytest.mark.parametrize("seed", thorough_after_first(SEEDS, 3))
 def test_single_activation_and_recovery_under_faults(seed: int):
     """
-    Goal: the invariants I1 to I3 (see `members`) hold under random faults, and the cluster recovers afterwards (I12).
+    Goal: I1 to I3 of `lookup_members` hold under random faults, and the cluster recovers afterwards (I12).
     Method: four members, five identities and four clients get a fault every few seconds for most of a virtual minute:
     crash, pause, partition, database outage, flush, restart and promotion with data loss, an old primary that still
     serves, clock jumps, lost and late messages, kill, leave. After healing, every grain must respond.

@@ -16,9 +16,10 @@ from dbgrains.lookups.db.lease import Era
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.testing import virtual_clock
-from tests.unit.lookups.db.members import CLUSTER, LEASE, DbLookupCluster, Grain, TestMember, Wire, identity
+from tests.simulation.support.lookup_database import LEASE, DbLookupCluster, DbMember, Wire
+from tests.simulation.support.lookup_members import CLUSTER, Grain, identity
 
-Scenario = Callable[[DbLookupCluster, TestMember, TestMember], Awaitable[None]]
+Scenario = Callable[[DbLookupCluster, DbMember, DbMember], Awaitable[None]]
 
 
 def run_with_two_members(scenario: Scenario, *, seed: int = 0) -> DbLookupCluster:
@@ -40,7 +41,7 @@ def run_with_two_members(scenario: Scenario, *, seed: int = 0) -> DbLookupCluste
     return cluster
 
 
-async def calls_fail_never(cluster: DbLookupCluster, member: TestMember, name: str, seconds: float) -> None:
+async def calls_fail_never(cluster: DbLookupCluster, member: DbMember, name: str, seconds: float) -> None:
     """Call the grain continuously, and assert that every call succeeds."""
     end = cluster.now + seconds
     while cluster.now < end:
@@ -48,7 +49,7 @@ async def calls_fail_never(cluster: DbLookupCluster, member: TestMember, name: s
         await asyncio.sleep(0.02)
 
 
-async def call_until_ok(cluster: DbLookupCluster, member: TestMember, name: str, within_s: float) -> float:
+async def call_until_ok(cluster: DbLookupCluster, member: DbMember, name: str, within_s: float) -> float:
     """Call the grain until it responds, and return how long that took."""
     began = cluster.now
     while (answer := await member.call(name)) != "ok":
@@ -61,7 +62,7 @@ async def call_until_ok(cluster: DbLookupCluster, member: TestMember, name: str,
 
 
 def test_takeover_after_crashed_owners_lease_expires():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         token = one.active["x"].token
         one.crash()
 
@@ -74,7 +75,7 @@ def test_takeover_after_crashed_owners_lease_expires():
 
 
 def test_wait_reason_names_crashed_predecessor():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         await two.stop()
         one.crash()
         await asyncio.sleep(2 * LEASE.gap_s)
@@ -95,7 +96,7 @@ def test_wait_reason_names_crashed_predecessor():
 
 
 def test_leave_releases_everything_immediately():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(30)))
         await one.stop()
 
@@ -107,7 +108,7 @@ def test_leave_releases_everything_immediately():
 
 
 def test_leave_removes_orphans_before_lease():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(30)))
         one.active.clear()  # the activations ended without a release
 
@@ -120,7 +121,7 @@ def test_leave_removes_orphans_before_lease():
 
 
 def test_pause_beyond_lease_fences_old_activation():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         grain = one.active["x"]
         one.pause(9)
         await call_until_ok(cluster, two, "x", 6)
@@ -134,7 +135,7 @@ def test_pause_beyond_lease_fences_old_activation():
 
 
 def test_unclaimed_grain_resumes_after_pause():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         grain = one.active["x"]
         one.pause(9)
         await asyncio.sleep(9.2)
@@ -146,7 +147,7 @@ def test_unclaimed_grain_resumes_after_pause():
 
 
 def test_confirmation_after_second_lapse_is_retried():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         grain = one.active["x"]
         one.wire.answers_after_s["reassert"] = 8
         one.pause(LEASE.ttl_s + 1)
@@ -165,7 +166,7 @@ def test_confirmation_after_second_lapse_is_retried():
 
 
 def test_killed_member_rejoins_as_new_incarnation():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         grain, old_id = one.active["x"], one.id
         cluster.database.shard(CLUSTER, 0).kill(cluster.database.moment, [old_id], None)
 
@@ -178,7 +179,7 @@ def test_killed_member_rejoins_as_new_incarnation():
 
 
 def test_blocked_member_loses_lease_and_grains():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         grain, old_id = one.active["x"], one.id
         two.hears_of_block(old_id)
 
@@ -190,7 +191,7 @@ def test_blocked_member_loses_lease_and_grains():
 
 
 def test_blocked_lease_is_revoked_after_reconnect():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         two.wire.cut = True
         await asyncio.sleep(LEASE.ttl_s)
         two.hears_of_block(one.id)
@@ -206,7 +207,7 @@ def test_blocked_lease_is_revoked_after_reconnect():
 
 
 def test_swept_member_drops_everything():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         one.wire.cut = True
         await asyncio.sleep(LEASE.ttl_s)
         shard = cluster.database.shard(CLUSTER, 0)
@@ -220,7 +221,7 @@ def test_swept_member_drops_everything():
 
 
 def test_survivors_sweep_dead_members_records():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(250)))
         one.crash()
         shard = cluster.database.shard(CLUSTER, 0)
@@ -237,7 +238,7 @@ def test_survivors_sweep_dead_members_records():
 
 
 def test_short_stall_interrupts_nothing():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         cluster.database.stall()
         asyncio.get_running_loop().call_later(LEASE.ttl_s - LEASE.margin_s - 1, cluster.database.resume)
 
@@ -248,7 +249,7 @@ def test_short_stall_interrupts_nothing():
 
 
 def test_long_stall_suspends_then_resumes_grain():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         grain = one.active["x"]
         cluster.database.stall()
         await asyncio.sleep(LEASE.ttl_s)
@@ -264,7 +265,7 @@ def test_long_stall_suspends_then_resumes_grain():
 
 
 def test_activation_fails_fast_during_outage():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         cluster.database.stall()
         await asyncio.sleep(2)  # two renewals were missed
 
@@ -280,7 +281,7 @@ def test_activation_fails_fast_during_outage():
 
 
 def test_flush_keeps_grain_and_restores_record():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         token = one.active["x"].token
         cluster.database.flush()
 
@@ -292,7 +293,7 @@ def test_flush_keeps_grain_and_restores_record():
 
 
 def test_confirm_restores_flushed_but_not_deleted_record():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         grain = one.active["x"]
         assert grain.fence is not None
         cluster.database.flush()
@@ -308,7 +309,7 @@ def test_confirm_restores_flushed_but_not_deleted_record():
 
 
 def test_slow_confirmation_is_storage_error():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         grain = one.active["x"]
         assert grain.fence is not None
         one.wire.losing.add("renew")
@@ -321,7 +322,7 @@ def test_slow_confirmation_is_storage_error():
 
 
 def test_confirmation_timeouts_are_independent():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         grain = one.active["x"]
         one.wire.losing.add("renew")
         cluster.database.flush()
@@ -335,7 +336,7 @@ def test_confirmation_timeouts_are_independent():
 
 
 def test_flush_starts_quarantine():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         cluster.database.flush()
         began = cluster.now
         await asyncio.sleep(1)
@@ -347,7 +348,7 @@ def test_flush_starts_quarantine():
 
 
 def test_owners_restore_records_after_lossy_restart():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         snapshot = cluster.database.snapshot()
         assert await one.call("young") == "ok"
         cluster.database.restart(lose_after=snapshot)
@@ -367,7 +368,7 @@ def test_r1_lapsed_record_is_never_restored():
     and `two` activates the grain and releases it. A stall closes the shard again when `one` returns.
     """
 
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         grain = one.active["x"]
         one.wire.losing.add("reassert")
         cluster.database.flush()
@@ -389,7 +390,7 @@ def test_r1_lapsed_record_is_never_restored():
 
 
 def test_r5_unverified_grain_drops_after_two_quarantines():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         one.wire.losing.add("reassert")
         one.pause(LEASE.ttl_s)
         await asyncio.sleep(LEASE.ttl_s + 2 * LEASE.quarantine_s)
@@ -402,7 +403,7 @@ def test_r5_unverified_grain_drops_after_two_quarantines():
 
 
 def test_r8_extended_quarantine_allows_late_restore():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         one.wire.losing.add("reassert")
         asyncio.get_running_loop().call_later(LEASE.quarantine_s * 1.5, one.wire.losing.clear)
         cluster.database.flush()
@@ -416,7 +417,7 @@ def test_r8_extended_quarantine_allows_late_restore():
 def test_restart_from_old_snapshot_keeps_grains():
     """The lease row in the snapshot expired long ago, but the member's lease is still valid."""
 
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         snapshot = cluster.database.snapshot()
         await asyncio.sleep(60)
         assert await one.call("young") == "ok"
@@ -429,7 +430,7 @@ def test_restart_from_old_snapshot_keeps_grains():
 
 
 def test_r2_lapse_with_data_loss_drops_grains():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         grain = one.active["x"]
         one.wire.cut = True
         cluster.database.flush()
@@ -450,7 +451,7 @@ def test_r2_matching_rolled_back_record_proves_nothing(seed: int):
     Method: `one` is cut off, `two` takes over its grain, and the database is then rolled back to before the takeover.
     """
 
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         snapshot = cluster.database.snapshot()
         one.wire.cut = True
         await call_until_ok(cluster, two, "x", 6)
@@ -476,7 +477,7 @@ def test_r4_unconfirmed_grain_stops_before_shard_opens():
     grain.
     """
 
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         grain = one.active["x"]
         one.wire.losing.add("reassert")
         flushed_at = cluster.now
@@ -494,7 +495,7 @@ def test_r4_unconfirmed_grain_stops_before_shard_opens():
 
 @pytest.mark.slow
 def test_r8_extension_is_limited_to_three_quarantines():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         one.wire.losing.add("reassert")
         cluster.database.flush()
         began = cluster.now
@@ -508,7 +509,7 @@ def test_r8_extension_is_limited_to_three_quarantines():
 def test_grant_lost_in_failover_is_not_reassigned():
     """The old primary still serves the owner for a while, and the new primary has no record of the grant."""
 
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         snapshot = cluster.database.snapshot()
         assert await one.call("young") == "ok"
         cluster.database = cluster.database.promote(lose_after=snapshot)
@@ -527,7 +528,7 @@ def test_grant_lost_in_failover_is_not_reassigned():
 def test_r6_resurrected_records_are_released():
     """Otherwise the records would block their identities for as long as the member lives."""
 
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         assert await one.call("gone") == "ok"
         snapshot = cluster.database.snapshot()
         await one.deactivate("gone")
@@ -544,7 +545,7 @@ def test_r6_resurrected_records_are_released():
 def test_busy_record_is_restored_after_release():
     """In the restored snapshot `two` still owns the identity, so `one` waits until `two` releases that orphan."""
 
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         assert await two.call("shared") == "ok"
         snapshot = cluster.database.snapshot()
         await two.deactivate("shared")
@@ -568,7 +569,7 @@ def test_busy_record_is_restored_after_release():
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_r7_forward_clock_jump_near_expiry_is_safe(seed: int):
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         one.wire.cut = True
         await asyncio.sleep(cluster.random.uniform(1, 5))
         cluster.database.step_clock(cluster.random.uniform(0.5, 4))
@@ -599,7 +600,7 @@ def test_member_with_slow_clock_stops_in_time():
 
 
 def test_backward_clock_jump_costs_at_most_one_quarantine():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         cluster.database.step_clock(-3600)
 
         await calls_fail_never(cluster, one, "x", 5)
@@ -612,7 +613,7 @@ def test_backward_clock_jump_costs_at_most_one_quarantine():
 
 
 def test_claim_with_lost_reply_is_granted_once():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         one.wire.deaf_to.add("claim")
         calling = asyncio.create_task(one.call("new"))
         await cluster.until(lambda: cluster.record("new") is not None)
@@ -632,7 +633,7 @@ def test_claim_with_lost_reply_is_granted_once():
 def test_own_orphan_record_is_reclaimed():
     """All replies to a claim were lost. The record names this member, so the next request is routed to it."""
 
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         one.wire.deaf_to.add("claim")
         assert await one.call("new") == "refused"
         token = cluster.record("new").token
@@ -646,7 +647,7 @@ def test_own_orphan_record_is_reclaimed():
 
 
 def test_lost_release_is_retried():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         one.wire.losing.add("release")
         await one.deactivate("x")
         assert cluster.record("x") is not None
@@ -658,7 +659,7 @@ def test_lost_release_is_retried():
 
 
 def test_grant_after_lapse_is_released_unused():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         calling = asyncio.create_task(one.call("new"))
         await asyncio.sleep(0)
         one.pause(LEASE.ttl_s - LEASE.margin_s)
@@ -672,7 +673,7 @@ def test_grant_after_lapse_is_released_unused():
 
 
 def test_deleted_record_drops_grain_within_minute():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(30)))
         del cluster.database.shard(CLUSTER, 0).records["counter/x"]
 
@@ -689,7 +690,7 @@ def test_orphans_are_released_within_minute():
     Method: the replies to a claim are lost. The releases are lost too, until the member stops retrying them.
     """
 
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         names = [f"y{n}" for n in range(20)]
         await asyncio.gather(*(one.call(name) for name in names))
         one.wire.deaf_to.add("claim")
@@ -710,7 +711,7 @@ def test_orphans_are_released_within_minute():
 
 @pytest.mark.slow
 def test_audit_during_rollback_drops_no_grain():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(30)))
         for _ in range(40):
             shard = cluster.database.shard(CLUSTER, 0)
@@ -736,7 +737,7 @@ def test_audit_runs_in_slices(monkeypatch):
         looked[-1] += 1
         return era_of(shard, fence)
 
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(600)))
         monkeypatch.setattr(Shard, "era_of", counted)
         await asyncio.sleep(AUDIT_PERIOD_S)
@@ -751,17 +752,17 @@ def test_audit_runs_in_slices(monkeypatch):
 def test_lost_grains_are_dropped_in_slices(monkeypatch):
     monkeypatch.setattr(Wire, "batch_max", 256)
     dropped = [0]
-    drop = TestMember.drop
+    drop = DbMember.drop
 
-    def counted(member: TestMember, grain: Grain, reason: str) -> None:
+    def counted(member: DbMember, grain: Grain, reason: str) -> None:
         if not dropped[-1]:
             asyncio.get_running_loop().call_soon(dropped.append, 0)
         dropped[-1] += 1
         drop(member, grain, reason)
 
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(300)))
-        monkeypatch.setattr(TestMember, "drop", counted)
+        monkeypatch.setattr(DbMember, "drop", counted)
         cluster.database.flush()
         one.pause(LEASE.ttl_s + 1)
         await cluster.until(lambda: not one.active)
@@ -773,7 +774,7 @@ def test_lost_grains_are_dropped_in_slices(monkeypatch):
 
 
 def test_renewals_survive_unexpected_error():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         cluster.database.failure = KeyError("a defect")
         await asyncio.sleep(2)
         assert await one.call("new") == "refused"
@@ -785,7 +786,7 @@ def test_renewals_survive_unexpected_error():
 
 
 def test_largest_token_survives_incarnation():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         token = one.active["x"].token
         cluster.database.shard(CLUSTER, 0).kill(cluster.database.moment, [one.id, two.id], None)
         await cluster.until(lambda: one.losses and two.losses)
@@ -800,7 +801,7 @@ def test_largest_token_survives_incarnation():
 
 
 def test_lookup_restarts_after_stop():
-    async def scenario(cluster: DbLookupCluster, one: TestMember, two: TestMember) -> None:
+    async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         await one.stop()
         assert isinstance(one.lookup, DbIdentityLookup)
 

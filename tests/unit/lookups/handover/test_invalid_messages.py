@@ -22,11 +22,12 @@ from dbgrains.model.topology import Member, Topology, View, ViewTag
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.waiting import until
 from dbgrains.wire.lookup_pb2 import LATER, Chunk, Claims, Find, Identities, Pull, Releases, Supersede
-from tests.simulation.support.lookup_members import KIND, LEASE, SLOTS, LookupCluster, SimulatedMember
+from tests.simulation.support.lookup_members import KIND
+from tests.simulation.support.lookup_registry import LEASE, SLOTS, RegistryCluster, RegistryMember
 
 
 def in_a_cluster(
-    scenario: Callable[[LookupCluster, list[SimulatedMember]], Coroutine[Any, Any, None]],
+    scenario: Callable[[RegistryCluster, list[RegistryMember]], Coroutine[Any, Any, None]],
     make: Any = None,
     *,
     ordered: bool = True,
@@ -34,7 +35,7 @@ def in_a_cluster(
     """Run `scenario` with three members that have the same view."""
 
     async def run() -> None:
-        cluster = LookupCluster(7, make or (lambda: PartitionIdentityLookup(slots=SLOTS)), ordered=ordered)
+        cluster = RegistryCluster(7, make or (lambda: PartitionIdentityLookup(slots=SLOTS)), ordered=ordered)
         cluster.wandering = 0.0
         members = [await cluster.join() for _ in range(3)]
         await asyncio.sleep(2.0)
@@ -48,14 +49,14 @@ def in_a_cluster(
     virtual_clock.run(run())
 
 
-def own_names(member: SimulatedMember, count: int = 3) -> list[str]:
+def own_names(member: RegistryMember, count: int = 3) -> list[str]:
     """Return identities that this member owns."""
     names = (f"n{number}" for number in range(1000))
     found = [n for n in names if member.choose_member(KIND, n) == member.member]
     return found[:count]
 
 
-def claim(member: SimulatedMember, name: str, *, by: str, tag: ViewTag) -> Any:
+def claim(member: RegistryMember, name: str, *, by: str, tag: ViewTag) -> Any:
     wanted = identities_to_wire([HeldIdentity(KIND, name)])
     return member.answer(SERVICE, Claims(view=tag_to_wire(tag), member_id=by, wanted=wanted))
 
@@ -69,7 +70,7 @@ def chunk(
 
 
 def test_claim_from_wrong_view_or_non_member_fails():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, other = members[:2]
         tag = owner.view.tag
         name = own_names(owner)[0]
@@ -89,7 +90,7 @@ def test_claim_from_wrong_view_or_non_member_fails():
 
 
 def test_possibly_evicted_owner_serves_nothing():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one = members[:2]
         tag, (name, free, *_) = owner.view.tag, own_names(owner)
         claim(owner, name, by=one.id, tag=tag)
@@ -110,7 +111,7 @@ def test_possibly_evicted_owner_serves_nothing():
 
 
 def test_first_claim_wins_and_others_get_location():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
 
@@ -127,7 +128,7 @@ def test_first_claim_wins_and_others_get_location():
 
 
 def test_mismatched_release_is_ignored():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one = members[:2]
         mine, foreign = own_names(owner)[0], own_names(one)[0]
         token = claim(owner, mine, by=one.id, tag=owner.view.tag).tokens[0]
@@ -147,7 +148,7 @@ def test_mismatched_release_is_ignored():
 
 
 def test_unreachable_owner_lets_another_member_activate():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
         cluster.cuts |= {frozenset((one.name, peer.name)) for peer in (owner, other)}  # so no member can relay
@@ -166,7 +167,7 @@ def test_unreachable_owner_lets_another_member_activate():
 def test_pending_releases_are_limited(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(claims, "UNRELEASED_MAX", 5)
 
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one, other = members
         names = own_names(owner, 20)
         tokens = [claim(owner, name, by=one.id, tag=owner.view.tag).tokens[0] for name in names]
@@ -186,7 +187,7 @@ def test_pending_releases_are_limited(monkeypatch: pytest.MonkeyPatch):
 
 
 def test_missing_duplicate_and_invalid_chunks():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one = members[:2]
         tag = owner.view.tag
         names = own_names(owner)
@@ -215,7 +216,7 @@ def test_missing_duplicate_and_invalid_chunks():
 
 
 def test_younger_duplicate_is_notified_and_reported():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one, other = members
         tag, (name, second, *_) = owner.view.tag, own_names(owner)
         for number, (who, held) in enumerate(
@@ -238,7 +239,7 @@ def test_younger_duplicate_is_notified_and_reported():
 
 
 def test_ordered_owner_keeps_grant_against_late_row():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
         assert await one.call(name) == "ok"
@@ -254,7 +255,7 @@ def test_ordered_owner_keeps_grant_against_late_row():
 
 
 def test_member_deactivates_younger_duplicate():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one, other = members
         name = own_names(owner)[0]
         one.cluster.wandering = 1.0
@@ -277,7 +278,7 @@ def test_member_deactivates_younger_duplicate():
 
 @pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_mismatched_columns_are_rejected(make: type):
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one = members[:2]
         broken = Identities(kinds=["a"], kind_rows=[0, 7], names=["x", "y"], tokens=[1, 2])
         message = Chunk(view=tag_to_wire(owner.view.tag), member_id=one.id, session=1, held=broken)
@@ -292,7 +293,7 @@ def test_mismatched_columns_are_rejected(make: type):
 
 @pytest.mark.parametrize("column", ["kinds", "kind_rows", "names", "tokens"])
 def test_oversized_batch_is_rejected_unread(column: str):
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one = members[:2]
         columns: dict[str, Any] = {column: ["x" if column in ("kinds", "names") else 0] * 251}
 
@@ -304,7 +305,7 @@ def test_oversized_batch_is_rejected_unread(column: str):
 
 @pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_stale_or_non_member_reminder_is_ignored(make: type):
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one = members[:2]
         tag = owner.view.tag
 
@@ -319,7 +320,7 @@ def test_stale_or_non_member_reminder_is_ignored(make: type):
 
 @pytest.mark.parametrize("make", [PartitionIdentityLookup, ConsistentHashIdentityLookup])
 def test_owner_reports_locations(make: type):
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner = members[0]
         name = own_names(owner)[0]
         assert owner.answer(SERVICE, Find(kind=KIND, identity=name)).member_id == ""
@@ -334,7 +335,7 @@ def test_owner_reports_locations(make: type):
 
 
 def test_view_change_invalidates_unused_grant():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one = members[:2]
         ask = one.ask
         later = View(one.view.number + 1, Topology([owner.member, one.member]))
@@ -360,7 +361,7 @@ def test_view_change_invalidates_unused_grant():
 def test_view_change_invalidates_undelivered_grants():
     """The handover lists the activations at the view change, so one that started later would never be reported."""
 
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one = members[:2]
         later = View(one.view.number + 1, Topology([owner.member, one.member]))
         admissions: list[Admission] = []
@@ -403,7 +404,7 @@ def test_crash_during_handover_loses_no_identity(transfer: Literal["push", "pull
     monkeypatch.setattr(sender, "CHUNK_COUNT_MAX", 1)
     names = [f"n{number}" for number in range(60)]
 
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         for name in names:
             assert await cluster.request(name, within_s=5.0) == "ok"
         newcomer = await cluster.join()
@@ -428,7 +429,7 @@ def test_crash_during_handover_loses_no_identity(transfer: Literal["push", "pull
 
 
 def test_duplicate_notice_is_retried():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one, other = members
         name, ask = own_names(owner)[0], owner.ask
         errors = [UnreachableError("no connection")] * 2
@@ -450,7 +451,7 @@ def test_duplicate_notice_is_retried():
 
 
 def test_resent_chunk_returns_same_duplicates():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one, other = members
         tag, name = owner.view.tag, own_names(owner)[0]
         owner.answer(SERVICE, chunk(0, [HeldIdentity(KIND, name, 10)], by=one.id, tag=tag))
@@ -464,7 +465,7 @@ def test_resent_chunk_returns_same_duplicates():
 
 
 def test_grant_predating_directory_rebuild_is_unused():
-    async def scenario(cluster: LookupCluster, members: list[SimulatedMember]) -> None:
+    async def scenario(cluster: RegistryCluster, members: list[RegistryMember]) -> None:
         owner, one, other = members
         ask, view = one.ask, owner.view
         between = View(0, Topology([*view.topology.members, Member("failed.1", "failed:1", frozenset({KIND}))]))
