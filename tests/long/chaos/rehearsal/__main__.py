@@ -2,6 +2,13 @@
 
 The bank starts on the previous release, with stored runs and grains. Under load, it goes through the events in year.py,
 and is audited. The report is build/rehearsal/index.html, next to the members' logs. Exits with status 1 on a violation.
+
+The databases are Redis with Sentinels, and then PostgreSQL with a synchronous standby. The size is a multiple of 1,000.
+
+No clock is faked. Midnight and the retention are a few minutes away, and are chosen from the speed at which the data is
+stored. They must not precede the second upgrade, so on a machine whose speed varies, postpone them with --slowdown 3.
+On two cores, the slowest call during the backlog can take five seconds or more. The rehearsal fails if a customer's
+call reaches its timeout of ten seconds.
 """
 
 from __future__ import annotations

@@ -14,6 +14,9 @@ from tests.long.chaos.rehearsal.stored import Stored
 
 WAITING = "waiting"
 
+VERSION_2 = b"\xc1dbgrains\x00\x02"
+"""The prefix of a stored value whose type has that version, by docs/design/formats.md."""
+
 
 class SavingsAudit:
     def __init__(self, cohorts: Cohorts) -> None:
@@ -31,15 +34,26 @@ class SavingsAudit:
             self._expect_bookings(numbers, f"{key} deposit", has_key=key == "live")
         self._expect_bookings(chain(*cohorts.old_loans, *cohorts.new_loans), "application")
         self._expect_bookings(chain(*cohorts.new_loans), "fee")
+        self._expect_bookings(cohorts.rollback_loans, "application")
+        self._expect_bookings(cohorts.rollback_loans, "payout")
+        self._expect_runs("loan", cohorts.rollback_loans)
         for *approved, never in (cohorts.old_loans, cohorts.new_loans):
             self._expect_bookings(chain(*approved), "payout")
             self._expect_runs("loan", chain(*approved))
             self._runs["saver.loan"] |= {f"{number}/only": WAITING for number in never}
 
+    def expect_booking(self, number: int, reason: str) -> None:
+        """Add an acknowledged booking without a key, for a saver that has no runs."""
+        self._expect_bookings([number], reason, has_key=False)
+
     def violations(self, stored: Stored) -> list[str]:
         found = self.expiry_violations(stored)
-        bookings = {saver: msgpack.decode(value) for saver, value in stored.values("saver", "").items()}
-        found += _differences("bookings of saver", self._bookings, bookings)
+        numbered = {
+            saver: [{"number": number, "reason": reason} for number, reason in enumerate(reasons)]
+            for saver, reasons in self._bookings.items()
+        }
+        bookings = {saver: _converted(value) for saver, value in stored.values("saver", "").items()}
+        found += _differences("bookings of saver", numbered, bookings)
         for kind, expected in self._runs.items():
             outcomes = {run: _outcome(record) for run, record in stored.values(kind, "record").items()}
             found += _differences(f"run of {kind}", expected, outcomes)
@@ -68,6 +82,15 @@ class SavingsAudit:
             self._bookings[saver].append(reason)
             if has_key:
                 self._key_counts[saver] += 1
+
+
+def unconverted_savers(stored: Stored) -> set[str]:
+    """The savers whose bookings are still stored in version 1."""
+    return {saver for saver, value in stored.values("saver", "").items() if not value.startswith(VERSION_2)}
+
+
+def _converted(value: bytes) -> object:
+    return msgpack.decode(value.removeprefix(VERSION_2)) if value.startswith(VERSION_2) else f"unconverted {value!r}"
 
 
 def _outcome(stored: bytes) -> str:

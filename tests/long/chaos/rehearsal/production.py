@@ -15,6 +15,9 @@ from tests.long.chaos.bank_deployment import DATABASES, PAUSE_S, BankDeployment
 from tests.long.chaos.deployment import NODES, STARTING_S
 from tests.released.packages import PREVIOUS, ROOT, environment_of, unpack
 
+ROLLBACK_S = 30.0
+"""The time allowed on an idle machine for the rollback to the previous release and the second upgrade."""
+
 
 class Production(BankDeployment):
     """Three members, at first of the previous release. There are no proxies, which would limit the throughput."""
@@ -24,7 +27,7 @@ class Production(BankDeployment):
     def __init__(self, store: str, servers, *, seed: int, logs: Path) -> None:
         super().__init__(servers.url, lease="default", accounts=DATABASES[store][1], seed=seed, nodes=NODES[:3])
         self.store, self.servers, self.pause_s = store, servers, PAUSE_S
-        self._tree = unpack(PREVIOUS, self.folder)
+        self._tree = self.previous_release = unpack(PREVIOUS, self.folder)
         self.environment = environment_of(self._tree) | {"REHEARSAL_LOGS": str(logs), "REHEARSAL_CODE": "original"}
         self.midnight = 0.0
         """The timestamp at which interest is due."""
@@ -40,31 +43,34 @@ class Production(BankDeployment):
         began, cpu_before_s = time.time(), os.times().children_user
         await self._store("lasting", size)
         lasting_s = max(time.time() - began, slowdown * (os.times().children_user - cpu_before_s))
-        self.midnight = time.time() + 60 + 2.4 * lasting_s
-        self.retention_s = 90 + 1.8 * lasting_s
+        rollback_s = ROLLBACK_S * slowdown
+        self.midnight = time.time() + 60 + rollback_s + 2.4 * lasting_s
+        self.retention_s = 90 + rollback_s + 1.8 * lasting_s
         self.environment["REHEARSAL_RETENTION_S"] = str(self.retention_s)
         await self._store("timed", size)
 
     async def start(self, node: str) -> MemberProcess:
         return self._checked(await super().start(node))
 
-    async def deploy(self, code: str) -> None:
-        """Replace one member at a time with the checkout's dbgrains and this version of `savings`."""
-        self._tree = ROOT
-        self.environment |= environment_of(ROOT) | {"REHEARSAL_CODE": code}
+    async def deploy(self, code: str, *, tree: Path = ROOT) -> None:
+        """Replace one member at a time with the dbgrains of `tree` and this version of `savings`."""
+        self._tree = tree
+        self.environment |= environment_of(tree) | {"REHEARSAL_CODE": code}
         for node in self.nodes:
             exit_code = await self.members[node].terminate()
             assert exit_code == 0, f"member {node} exited with {exit_code}"
             await self.restart(node)
 
-    async def command(self, line: str, *, code: str, expected_status: int = 0) -> str:
-        """Run a `dbgrains` command with this version of `savings`, and return its output."""
+    async def command(
+        self, line: str, *, code: str, tree: Path = ROOT, stdin: str = "", expected_status: int = 0
+    ) -> str:
+        """Run the `dbgrains` command of `tree` with this version of `savings`, and return its output."""
         variables = {"REHEARSAL_CODE": code, "REHEARSAL_ARGUMENTS": shlex.join(self.arguments("operator"))}
         done = await asyncio.to_thread(
             subprocess.run,
             [sys.executable, "-m", "dbgrains", *line.split(), "--program", f"{self.member_module}:program"],
-            env=os.environ | self.environment | variables,
-            stdin=subprocess.DEVNULL,
+            env=os.environ | self.environment | environment_of(tree) | variables,
+            input=stdin,
             capture_output=True,
             text=True,
         )

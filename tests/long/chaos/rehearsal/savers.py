@@ -40,13 +40,18 @@ class Cohorts:
         self.old_loans = Loans(*(self._percent(first, first + 2) for first in range(90, 100, 2)))
         self.new_loans = Loans(range(0), *(self._percent(first, first + 1) for first in range(50, 54)))
         """These start on the edited code."""
+        self.rollback_loans = self._percent(54, 55)
+        """These start on the checkout, and finish on 0.7.0."""
+        self.booking = {"deployment": self._percent(100, 110), "migration": self._percent(110, 200)}
+        """By the phase of the schema change in which they make bookings. They have no runs."""
+        self.repaired = self.everyone[-1]
 
     def _percent(self, first: int, until: int) -> range:
         return range(self._runs * first // 100, self._runs * until // 100)
 
 
 class Savers:
-    """Sends one kind of request for many savers. Each is idempotent, and is retried unless its error is final."""
+    """Sends the savers' requests. A request for many savers is idempotent, and is retried unless its error is final."""
 
     def __init__(self, cluster: Cluster, *, concurrency: int) -> None:
         self._cluster, self._concurrency = cluster, concurrency
@@ -77,6 +82,13 @@ class Savers:
 
     async def deposit(self, numbers: Iterable[int], key: str) -> None:
         await self._each(numbers, lambda saver: saver.book(f"{key} deposit"), key=key)
+
+    async def book(self, number: int, reason: str) -> None:
+        """One attempt without a key, so that the audit finds a call that the cluster has applied twice."""
+        await self._cluster.grain(Saver, str(number), timeout=TIMEOUT_S).book(reason)
+
+    async def booking_count(self, number: int) -> int:
+        return await self._cluster.grain(Saver, str(number), timeout=TIMEOUT_S).booking_count()
 
     async def _each(
         self, numbers: Iterable[int], request: Callable[[Saver], Awaitable[object]], key: str | None = None

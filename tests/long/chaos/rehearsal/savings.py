@@ -1,19 +1,23 @@
 """The bank's savings department, whose grains and runs are the rehearsal's stored data. It also runs on 0.7.0.
 
-The environment selects one of three versions of the code, and the retention of the data that is to expire.
+The environment selects a version of the code, and the retention of the data that is to expire.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+from dataclasses import dataclass
 from datetime import timedelta
 
-from dbgrains import Grain, GrainError, State, Topics, transaction, workflow
+from dbgrains import Grain, GrainError, State, Topics, readonly, transaction, workflow
 from tests.long.chaos import bank
 
 CODE = os.environ.get("REHEARSAL_CODE", "original")
-"""`original`, `edited` or `faulty`."""
+"""`original`, `edited` or `faulty`. `converting` is `edited` with numbered bookings, and `converted` has dropped their
+upgrade function."""
+
+NUMBERS_BOOKINGS = CODE in ("converting", "converted")
 
 RETENTION = timedelta(seconds=float(os.environ.get("REHEARSAL_RETENTION_S", "3600")))
 """Of statements, notices and the keys of deposits."""
@@ -31,20 +35,39 @@ async def print_contract(saver: str) -> str:
 
 def _charges_fee() -> bool:
     """The faulty code has dropped `patched` before the older runs have ended."""
-    return CODE == "faulty" or (CODE == "edited" and workflow.patched("fee"))
+    return CODE == "faulty" or (CODE != "original" and workflow.patched("fee"))
+
+
+@dataclass(frozen=True)
+class Booking:
+    number: int
+    reason: str
+
+
+def number_bookings(reasons: tuple[str, ...]) -> tuple[Booking, ...]:
+    return tuple(Booking(number, reason) for number, reason in enumerate(reasons))
 
 
 class Saver(Grain):
     """Every workflow returns the saver's letter."""
 
-    bookings = State(tuple[str, ...], default=())
+    if CODE == "converting":
+        bookings = State(tuple[Booking, ...], default=(), upgrade=number_bookings)
+    elif CODE == "converted":
+        bookings = State(tuple[Booking, ...], default=(), version=2)
+    else:
+        bookings = State(tuple[str, ...], default=())
 
     async def open(self) -> None:
         await self.bookings.save(("opening",))
 
     @transaction
     async def book(self, reason: str) -> None:
-        self.bookings.value += (reason,)
+        self.bookings.value += (Booking(len(self.bookings.value), reason) if NUMBERS_BOOKINGS else reason,)
+
+    @readonly
+    async def booking_count(self) -> int:
+        return len(self.bookings.value)
 
     @workflow
     async def welcome(self) -> str:

@@ -11,4 +11,4 @@ async def test_smallest_rehearsal_is_exact(seed, tmp_path):
     report = await rehearse("Redis", size=SIZE_STEP, seed=seed, slowdown=4, logs=tmp_path)
 
     assert report.violations == []
-    assert report.audited.endswith("700 savers with 258 runs and 243 keys")
+    assert report.audited.endswith("700 savers with 261 runs and 249 keys")
