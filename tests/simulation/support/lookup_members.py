@@ -301,11 +301,10 @@ class LookupCluster(Generic[M]):
 
     def judge(self) -> None:
         """Check I1 at this instant."""
-        grains = [grain for member in self.members for grain in member.grains]
         double = False
-        if len({grain.name for grain in grains}) < len(grains):  # otherwise no fence needs to be read
+        if self._has_duplicates():
             acting: dict[str, Grain] = {}
-            for grain in grains:
+            for grain in (grain for member in self.members for grain in member.grains):
                 if grain.may_act and (other := acting.setdefault(grain.name, grain)) is not grain:
                     double = True
                     self._violated("I1", f"{other} and {grain}")
@@ -318,6 +317,15 @@ class LookupCluster(Generic[M]):
         while True:
             self.judge()
             await asyncio.sleep(interval_s)
+
+    def _has_duplicates(self) -> bool:
+        """Whether an identity has two activations. That is rare, and much cheaper to check than every fence."""
+        names: list[str] = []
+        for member in self.members:
+            names += member.active
+            if member.hidden:
+                names += [grain.name for grain in member.hidden]
+        return len(set(names)) < len(names)
 
     def _violated(self, invariant: str, how: str) -> None:
         if self.ordered:
