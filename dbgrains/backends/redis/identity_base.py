@@ -9,9 +9,7 @@ from dbgrains.backends.redis.client.client import ScriptClient, as_text
 from dbgrains.backends.redis.client.opening import RedisAccess
 from dbgrains.backends.redis.client.operations import OperationCounts
 from dbgrains.backends.redis.client.script import packaged_scripts
-from dbgrains.backends.redis.client.url import (
-    Deployment,
-)
+from dbgrains.backends.redis.client.url import Deployment
 from dbgrains.backends.redis.identity_keys import ShardKeys
 from dbgrains.backends.redis.reminders import scan_keys
 from dbgrains.config.durability import Durability
