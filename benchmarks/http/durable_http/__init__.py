@@ -95,7 +95,7 @@ async def _measure(
         for one in scenarios:
             loads = plain  # they number their keys, so they must outlast a scenario
             if one.request != "increment" or one.is_hot:
-                loads = {name: load for name, service in services.items() if (load := _load_of(service, one))}
+                loads = {name: new for name, service in services.items() if (new := _load_of(service, one))}
                 for name, load in loads.items():
                     sent[name].append(load)
                     if one.request == "place":

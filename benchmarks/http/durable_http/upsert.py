@@ -97,7 +97,7 @@ async def main() -> None:
         @app.post("/carts/{number}/change")
         async def change(number: int) -> int:
             while True:
-                revision, body = await pool.fetchrow("SELECT n, body FROM counters WHERE id = $1", number)
+                [(revision, body)] = await pool.fetch("SELECT n, body FROM counters WHERE id = $1", number)
                 order = Order.model_validate_json(body)
                 order.lines[0].quantity += 1
                 if changed := await pool.fetchval(ORDER_UPDATE, number, revision, order.model_dump_json()):
