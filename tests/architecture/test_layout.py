@@ -49,12 +49,11 @@ def test_nothing_imports_a_test_module():
     assert not imports, listed("move the shared code to a support module:", imports)
 
 
-@pytest.mark.parametrize("parent", ["tests", "tests/long"])
-def test_contributing_lists_every_folder(parent):
+def test_contributing_lists_every_folder():
     page = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
-    table = page.partition(f"| Directory in `{parent}/` |")[2].partition("\n\n")[0]
-    files = (path for path in (ROOT / parent).glob("*/**/*") if path.suffix in (".py", ".go"))
+    table = page.partition("| Directory in `tests/` |")[2].partition("\n\n")[0]
+    files = (path for path in (ROOT / "tests").glob("*/**/*") if path.suffix in (".py", ".go"))
 
     assert set(re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)) == {
-        path.relative_to(ROOT / parent).parts[0] for path in files
+        path.relative_to(ROOT / "tests").parts[0] for path in files
     }

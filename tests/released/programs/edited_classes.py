@@ -4,7 +4,7 @@ import asyncio
 from typing import Literal
 
 import msgspec
-from pydantic import Field, create_model
+from pydantic import AliasChoices, Field, create_model
 from typing_extensions import TypeAliasType
 
 from dbgrains import Cluster, Grain, State
@@ -44,6 +44,12 @@ async def main():
     old = create_model("Bill", status=(Literal["open", "paid"], "open"))
     new = create_model("Bill", __base__=old, note=(str, ""))
     await history((new, new(note="mine")), (old, old(status="paid")), (new,))
+
+    old, new = (
+        create_model("Credit", cents=(int, Field(0, validation_alias=AliasChoices(*keys))))
+        for keys in (("amount", "cents"), ("cents", "amount"))
+    )
+    await history((old, old(cents=100)), (new, new(cents=120)), (old,))
 
 
 asyncio.run(main())
