@@ -21,10 +21,10 @@ from benchmarks.harness.isolated import run_isolated
 from benchmarks.harness.report import LEGEND, Row, print_table, read_baseline, write_json
 
 OVERVIEW: Final = (
-    "local_request", "remote_request", "activation", "lookups", "pubsub", "outbox", "failover", "workflows",
-    "durable_http",
+    "local_request", "remote_request", "outbox", "durable_http", "workflows", "pubsub", "activation", "lookups",
+    "failover",
 )  # fmt: skip
-"""The benchmarks that run if none is named."""
+"""The benchmarks that run if none is named, most important first. A slow machine does not reach the last ones."""
 
 OVERVIEW_EFFORT: Final = Effort(rounds=3, scale=0.2)
 
