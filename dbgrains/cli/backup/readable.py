@@ -1,4 +1,8 @@
-"""Adds the JSON of their state to exported grains."""
+"""Adds the JSON of their state to exported grains.
+
+Scripts read this JSON, so values keep the released forms of `JsonForm`. `dbgrains state get` has other forms, because
+`state put` must convert them back. They are used here only for a value that does not load.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,10 @@ import msgspec
 from dbgrains.api.cluster import Cluster
 from dbgrains.cli.backup.file_format import ExportedGrain
 from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.migration.json_state.states import StateJson, grain_json, states_of
+from dbgrains.management.member.json_form import JsonForm
+from dbgrains.migration.json_state.states import StateJson, states_of
+from dbgrains.state.map import StateMap
+from dbgrains.state.value import State
 from dbgrains.util.failure_text import summary_of
 
 
@@ -22,21 +29,50 @@ class Readable:
 
     def add_to(self, part: ExportedGrain, *, is_first: bool = True) -> ExportedGrain:
         """The first part of a grain names all its states. Each other part has only its own entries and items."""
-        stored, readable, errors = StoredValues(part.version, part.values), dict[str, object](), dict[str, str]()
+        converter = _PartConverter(part, self._program)
         for state in self._states_of(part.kind):
             if is_first or (not state.state._is_value and state.state.name in part.maps):
-                try:
-                    found = grain_json([state], stored, part.maps, masks=True)
-                except Exception as error:  # noqa: BLE001 - such as an undefined type, which must not fail a backup
-                    errors[state.attribute] = summary_of(error)
-                else:
-                    readable |= found.state
-                    errors |= found.errors
-        if errors:
+                converter.add(state)
+        if converter.errors:
             self.invalid[f"{part.kind}/{part.identity}"] = None
-        return msgspec.structs.replace(part, readable=readable, errors=errors)
+        return msgspec.structs.replace(part, readable=converter.readable, errors=converter.errors)
 
     def _find_states(self, kind: str) -> list[StateJson]:
         hosted = None if self._program is None else self._program.kinds.get(kind)
         cls = None if hosted is None else hosted.class_with_states
         return [] if cls is None else list(states_of(cls, self._program).values())
+
+
+class _PartConverter:
+    def __init__(self, part: ExportedGrain, program: Cluster | None) -> None:
+        self._part, self._program = part, program
+        self._form = JsonForm(characters=None)
+        self.readable: dict[str, object] = {}
+        self.errors: dict[str, str] = {}
+
+    def add(self, state: StateJson) -> None:
+        try:
+            self.readable[state.attribute] = self._form.of(self._content_of(state))
+        except Exception as error:  # noqa: BLE001 - such as an undefined type, which must not fail a backup
+            self.readable[state.attribute], self.errors[state.attribute] = None, summary_of(error)
+
+    def _content_of(self, state: StateJson) -> object:
+        declared, entries = state.state, self._part.maps.get(state.state.name, ())
+        if isinstance(declared, State):
+            payload = state.payload_in(StoredValues(self._part.version, self._part.values))
+            return declared._default() if payload is None else self._load(state, payload, state.attribute)
+        if isinstance(declared, StateMap):
+            return {
+                state.loaded_key(key): self._load(state, payload, state.path_of(state.name_of_key(key)))
+                for key, payload in entries
+            }
+        return [self._load(state, payload, state.path_of(position)) for position, (_, payload) in enumerate(entries)]
+
+    def _load(self, state: StateJson, payload: bytes, path: str) -> object:
+        """Return the value. If it does not load, record the error, and return its stored form."""
+        try:
+            return state.state._codec.decode(payload, self._program)
+        except Exception:  # noqa: BLE001 - a validator may raise anything
+            stored = state.read(payload)
+            self.errors[path] = stored.error
+            return state.json_of(stored, masks=True)

@@ -7,6 +7,7 @@ the displayed part of a large value is traversed.
 from __future__ import annotations
 
 import dataclasses
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
 from enum import Enum
 from itertools import islice
@@ -27,10 +28,11 @@ _OVERHEAD_CHARACTERS: Final = 8
 
 
 class JsonForm:
-    """Converts values that are displayed together, with a total budget of `characters`."""
+    """Converts values that are displayed together, with a total budget of `characters`. None truncates nothing."""
 
-    def __init__(self, characters: int) -> None:
-        self._characters_left = characters
+    def __init__(self, characters: int | None) -> None:
+        limits = (sys.maxsize,) * 4 if characters is None else (characters, ITEMS_MAX, TEXT_MAX, DEPTH_MAX)
+        self._characters_left, self._items_max, self._text_max, self._depth_max = limits
         self.is_shortened = False
 
     def of(self, value: Any, depth: int = 0) -> Any:
@@ -47,7 +49,7 @@ class JsonForm:
             return self._shortened(value)
         if isinstance(value, bytes | bytearray | memoryview):
             return self._bytes(value)
-        if depth >= DEPTH_MAX or self._characters_left <= 0:
+        if depth >= self._depth_max or self._characters_left <= 0:
             return self._truncated()
         fields = _fields_of(value)
         if fields is not None:
@@ -59,13 +61,13 @@ class JsonForm:
         return self._text(str, getattr(value, "cluster_identity", value))  # references to grains have one
 
     def _bytes(self, value: bytes | bytearray | memoryview) -> str:
-        shown = bytes(value[: TEXT_MAX // 4])
+        shown = bytes(value[: self._text_max // 4])
         rest = self._truncated() if len(shown) < len(value) else ""
         return f"{self._shortened(repr(shown))}{rest} ({len(value):,} bytes)"
 
     def _list(self, values: Collection[object], depth: int) -> list[object]:
         found: list[object] = []
-        for value in islice(values, ITEMS_MAX):
+        for value in islice(values, self._items_max):
             if self._characters_left <= 0:
                 break
             found.append(self.of(value, depth + 1))
@@ -75,7 +77,7 @@ class JsonForm:
 
     def _object(self, fields: Collection[tuple[object, object]], count: int, depth: int) -> dict[str, object]:
         found: dict[str, object] = {}
-        for key, value in islice(fields, ITEMS_MAX):
+        for key, value in islice(fields, self._items_max):
             if self._characters_left <= 0:
                 break
             plain = key.value if isinstance(key, Enum) else key
@@ -95,7 +97,7 @@ class JsonForm:
 
     def _shortened(self, text: str) -> str:
         available = max(0, self._characters_left)  # the overhead of a value can overdraw the budget
-        shown = text[: min(TEXT_MAX, available)]
+        shown = text[: min(self._text_max, available)]
         self._characters_left -= len(shown)
         whole = shown.encode("utf-8", "backslashreplace").decode()  # lone surrogates cannot be encoded
         return whole if len(shown) == len(text) else f"{whole}{self._truncated()} ({len(text):,} characters)"

@@ -79,9 +79,12 @@ class StateJson:
 
     def value_in(self, stored: StoredValues) -> Stored:
         """The value of a `State`."""
-        assert isinstance(self.state, State)
-        payload = self.state._payload_in(stored, has_single_state=self._has_single_state)
+        payload = self.payload_in(stored)
         return self._default if payload is None else self.read(payload)
+
+    def payload_in(self, stored: StoredValues) -> bytes | None:
+        assert isinstance(self.state, State)
+        return self.state._payload_in(stored, has_single_state=self._has_single_state)
 
     @cached_property
     def _default(self) -> Stored:
@@ -137,6 +140,12 @@ class StateJson:
             if self._keys.encode(value) == key and not (name := str(msgspec.to_builtins(value))).startswith(_RAW_KEY):
                 return name
         return _RAW_KEY + b64encode(key).decode()
+
+    def loaded_key(self, key: bytes) -> object:
+        """The key of a map's entry, or its JSON if it does not have the declared type."""
+        assert isinstance(self.state, StateMap)
+        codec = self.state._key_codec
+        return codec.decode(key) if _is_valid_key(codec, key) else self.name_of_key(key)
 
     @cached_property
     def _keys(self) -> KeyCodec:
