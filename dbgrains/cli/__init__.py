@@ -23,6 +23,7 @@ import gc
 import sys
 from typing import Final
 
+from dbgrains.cli.catalog import is_overview
 from dbgrains.util import pid1, process_memory
 
 _IMPORTS_BYTES: Final = 45 * 2**20
@@ -33,7 +34,7 @@ def main() -> None:
     """Run the CLI. Without the `cli` extra, exit with the name of the missing package."""
     if sys.argv[1:2] == ["run"]:
         pid1.exit_on_sigterm()  # before the slow imports, ours and the application's
-    elif sys.argv[1:] != ["--version"]:
+    elif not is_overview(sys.argv[1:]):
         _exit_without_memory()
     gc.disable()  # imports create little garbage, but collections take a fifth of their time
     try:

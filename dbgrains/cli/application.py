@@ -13,7 +13,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from dbgrains.cli.catalog import COMMANDS as COMMANDS
-from dbgrains.cli.catalog import GROUPS, import_command
+from dbgrains.cli.catalog import GROUPS, import_command, is_overview
 from dbgrains.cli.encoding import escape_unencodable_output
 from dbgrains.version import __version__
 
@@ -142,15 +142,15 @@ def _help_of(command: object) -> str:
 def application_for(arguments: Sequence[str]) -> typer.Typer:
     """Build the CLI. If the arguments start with a command, import only that command, for a faster start."""
     application = typer.Typer(cls=_Commands, no_args_is_help=True, pretty_exceptions_enable=False)
-    is_overview = list(arguments) in (["--help"], ["--version"])
-    if not is_overview:
+    only_lists = is_overview(arguments)
+    if not only_lists:
         from dbgrains.cli.options import with_address_options
 
         with_address_options(before_each_command, hidden=True)
-    application.callback(help=_help_of(before_each_command))(_without_command if is_overview else before_each_command)
+    application.callback(help=_help_of(before_each_command))(_without_command if only_lists else before_each_command)
     for name in [arguments[0]] if arguments and arguments[0] in COMMANDS else COMMANDS:
         group = COMMANDS[name]
-        command = _without_command if is_overview else import_command(name)
-        text = GROUPS[group][name].summary if is_overview else _help_of(command)
+        command = _without_command if only_lists else import_command(name)
+        text = GROUPS[group][name].summary if only_lists else _help_of(command)
         application.command(name, cls=_Command, help=text, rich_help_panel=group)(command)
     return application

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import importlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 
@@ -117,6 +117,11 @@ GROUPS: Final = {
 
 COMMANDS: Final = {name: group for group, commands in GROUPS.items() for name in commands}
 """The group of each command."""
+
+
+def is_overview(arguments: Sequence[str]) -> bool:
+    """True for a command line that imports no command, and so needs little time and memory."""
+    return list(arguments) in (["--help"], ["--version"])
 
 
 def import_command(name: str) -> Callable[..., None]:
