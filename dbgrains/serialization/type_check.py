@@ -16,8 +16,6 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
-import msgspec
-
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.message_copy import is_row
 from dbgrains.serialization.model_reader import PydanticRoot
@@ -181,8 +179,6 @@ class _Source:
         values = [one.value for one in choices] if is_enum else choices
         has_large_int = any(type(one) is int and one.bit_length() > 63 for one in values)
         if set(map(type, values)) not in ({str}, {int}) or has_large_int:
-            return _FAIL
-        if msgspec.msgpack.encode(choices) != msgspec.msgpack.encode(values):  # a mixin's content is not the value
             return _FAIL
         cls, allowed = self._constant(type(choices[0])), self._constant(set(choices))
         return _require(f"type({name}) is {cls} and {name} in {allowed}")
