@@ -16,11 +16,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
-from difflib import get_close_matches
 from functools import lru_cache
 from typing import Final, Protocol
 
 from dbgrains.errors import ConfigError
+from dbgrains.util.spelling import did_you_mean
 
 SECOND_US: Final = 1_000_000
 
@@ -150,10 +150,7 @@ def zone_of(name: str) -> tzinfo:
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError, TypeError) as error:
-        near = get_close_matches(str(name), _zones(), n=1)
-        hint = f"did you mean {near[0]!r}?" if near else "expected a name such as 'Europe/Berlin'"
-        if not _zones():
-            hint = "this system has no time zones: pip install tzdata"
+        hint = did_you_mean(name, _zones(), otherwise="expected a name such as 'Europe/Berlin'")
         raise ConfigError(f"zone: got {name!r:.80}, which is an unknown time zone; {hint}") from error
 
 

@@ -16,18 +16,13 @@ from dbgrains.backends.redis.client.client import as_text
 from dbgrains.backends.redis.client.errors import slot_moves
 from dbgrains.backends.redis.client.packing import as_bytes
 from dbgrains.backends.redis.identity_base import RedisStorageBase, encode_changes
-from dbgrains.backends.redis.identity_replies import (
-    number,
-    save_reply,
-)
+from dbgrains.backends.redis.identity_replies import number, save_reply
 from dbgrains.backends.redis.reminders import RedisReminderStore, ReminderKeys, write_arguments
 from dbgrains.config.durability import Durability
 from dbgrains.errors import StorageCorruptError, StorageUnavailableError
 from dbgrains.interfaces.state_index import split_write_id
 from dbgrains.interfaces.state_store import SCAN_MAX, UNNAMED, KeyRange, StoredValues, Write
-from dbgrains.lookups.db.storage import (
-    SaveReply,
-)
+from dbgrains.lookups.db.storage import SaveReply
 from dbgrains.util.full_database import FREES_MEMORY, is_database_full
 
 _ONE_VALUE: Final = 9

@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from decimal import Decimal
-from difflib import get_close_matches
 from itertools import cycle
 from typing import Any, Final
 
@@ -33,6 +32,7 @@ from dbgrains.migration.json_state.to_json import (
 )
 from dbgrains.serialization.models import NOT_SET
 from dbgrains.serialization.plain import unpacked
+from dbgrains.util.spelling import did_you_mean
 
 ABSENT: Final[Any] = object()
 """Marks a position in which nothing is stored."""
@@ -161,10 +161,8 @@ def _large_numbers(value: Any) -> Iterator[int | Decimal]:
 def unknown_name(name: object, known: Iterable[str], what: str, advice: str = "") -> str:
     """The reason for a name that is not `what`, such as "a field of Ticket". `advice` is for one that is no typo."""
     known = list(known)
-    similar = get_close_matches(str(name), known, n=1)
-    return f"this is not {what}; " + (
-        f"did you mean {similar[0]!r}?" if similar else f"it has {', '.join(known[:20])}{advice}"
-    )
+    hint = did_you_mean(name, known, otherwise=f"it has {', '.join(known[:20])}{advice}")
+    return f"this is not {what}; {hint}"
 
 
 def _has_mask(value: Json) -> bool:

@@ -19,7 +19,7 @@ from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotations import field_names, is_typed_dict
 from dbgrains.serialization.plain import packed, plain_of
 from dbgrains.serialization.records import hides_value
-from dbgrains.util.introspection import code_of
+from dbgrains.util.introspection import code_of, uses_only_literals
 
 PARTS_MAX: Final = 100
 """A default with more parts has one digest for all of them."""
@@ -58,10 +58,12 @@ def of_factory(factory: Callable[..., object]) -> Default:
             fields = {name: of_field(factory, name) or UNKNOWN for name in names}
             digests = {f".{name}{at}": one for name, field in fields.items() for at, one in field.digests.items()}
             return GENERATED if GENERATED in fields.values() else Default({"": _digest("object"), **digests})
-    code = code_of(factory) if isinstance(factory, FunctionType) else None
+    if not isinstance(factory, FunctionType):
+        return GENERATED
+    code = code_of(factory)
     if code is None or code.co_freevars or code.co_argcount:
         return GENERATED
-    if not code.co_names and not any(isinstance(one, CodeType) for one in code.co_consts):
+    if uses_only_literals(factory) and not any(isinstance(one, CodeType) for one in code.co_consts):
         with suppress(Exception):  # the like of `lambda: ["read"]` is a literal, and cannot have a side effect
             return of_value(factory())
     scope = getattr(factory, "__globals__", {})  # `ULID` is a class, and no constant

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Sequence
-from difflib import get_close_matches
 from typing import Any, Final
 
 from dbgrains.errors import ConfigError
@@ -22,6 +21,7 @@ from dbgrains.serialization.nodes import Node
 from dbgrains.serialization.pydantic_api import is_secret
 from dbgrains.serialization.records import Record, is_hidden
 from dbgrains.state.search.index import INDEXED_TYPES, IndexCodec, after_all, check_length, class_in
+from dbgrains.util.spelling import did_you_mean
 
 _VALUE: Final = b"\x01"
 
@@ -116,8 +116,7 @@ def _field_of(what: str, owner: Node, name: str, path: str) -> Node:
         )
     fields = {field.name: field for field in owner.fields}
     if name not in fields:
-        similar = get_close_matches(name, fields, n=1)
-        advice = f"did you mean {similar[0]!r}?" if similar else f"it has {', '.join(fields)}"
+        advice = did_you_mean(name, fields, otherwise=f"it has {', '.join(fields)}")
         raise ConfigError(f"{what}: {owner.cls.__name__} has no field {name!r}; {advice}")
     if is_hidden(owner.cls, fields[name]) or any(is_secret(one.cls) for one in fields[name].node.alternatives):
         raise ConfigError(
