@@ -44,7 +44,7 @@ async def rows(effort: Effort) -> list[Row]:
         warm, floor = results[f"warm {lookup}"], results["warm db"]
         found.append(
             Row.of(
-                f"calls to active grains, {lookup}",
+                f"calls to active grains: dbgrains ({lookup})",
                 warm.rate,
                 "/s",
                 Target(ratio_at_least=None if warm is floor else 0.9),
@@ -53,14 +53,16 @@ async def rows(effort: Effort) -> list[Row]:
         )
     for lookup in LOOKUPS:
         cold, floor = results[f"cold {lookup}"], results["cold db"]
+        latency = f"p50 {1e3 * cold.latency_s(0.5):.1f} ms, p99 {1e3 * cold.latency_s(0.99):.1f} ms"
         found.append(
             Row.of(
-                f"first calls, {lookup}",
+                f"first calls: dbgrains ({lookup})",
                 cold.rate,
                 "/s",
                 Target(),
                 floor=None if cold is floor else floor.rate,
-                note=f"p50 {1e3 * cold.latency_s(0.5):.1f} ms, p99 {1e3 * cold.latency_s(0.99):.1f} ms",
+                note=latency,
+                detail=latency,
             )
         )
     return [*found, _owner_row(effort), *(_share_row(count) for count in SHARES_OF)]

@@ -170,9 +170,16 @@ def _wrapped(text: str) -> str:
 
 
 def _results(rows: Sequence[Row]) -> str:
+    """A table of the rows that compare systems, and one of the others."""
+    if not any(": dbgrains" in row.name for row in rows):
+        return _figures(rows)
+    comparison = _comparison([row for row in rows if ": " in row.name])
+    others = [row for row in rows if ": " not in row.name]
+    return f"{comparison}\n\n{_figures(others)}" if others else comparison
+
+
+def _figures(rows: Sequence[Row]) -> str:
     """A table of the rows, without the columns that are empty."""
-    if all(": " in row.name for row in rows) and any(": dbgrains" in row.name for row in rows):
-        return _comparison(rows)
     columns = {"Scenario": [row.name for row in rows], **figure_columns(rows), "Notes": [row.note for row in rows]}
     used = {heading: cells for heading, cells in columns.items() if any(cells)}
     return _table(list(used), zip(*used.values(), strict=True))

@@ -70,6 +70,14 @@ def test_comparison_has_a_column_for_each_system():
     ]
 
 
+def test_rows_without_a_system_follow_the_comparison():
+    rows = [Row.of("reads: dbgrains", 6, "/s", Target()), Row.of("a grain", 5, "B", Target())]
+
+    text = page.render({"workflows": rows}, {})["Workflows"]
+
+    assert text.endswith("| reads | 6 /s |  |\n\n| Scenario | Result |\n|---|--:|\n| a grain | 5 B |")
+
+
 def test_failure_keeps_other_results(tmp_path, monkeypatch):
     row = Row.of("calls", 5, "/s", Target())
     monkeypatch.setattr(command, "run_isolated", lambda name, *_: None if name == "gateway" else [row])
