@@ -30,7 +30,8 @@ services:
       --maxmemory 600mb --maxmemory-policy noeviction --bind 0.0.0.0 --protected-mode no
       --requirepass "${REDIS_PASSWORD:-}"
     environment:
-      REDISCLI_AUTH: ${REDIS_PASSWORD:-}
+      # Unset without a password, because redis-cli would log in with an empty one.
+      - REDISCLI_AUTH${REDIS_PASSWORD:+=${REDIS_PASSWORD:-}}
     volumes:
       - redis-data:/data
     # Check the output: redis-cli also exits with 0 while Redis is still loading its data.
