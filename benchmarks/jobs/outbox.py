@@ -86,7 +86,8 @@ async def rows(effort: Effort) -> list[Row]:
                 importlib.import_module("benchmarks.jobs.celery_jobs").start()
             )
         queues |= await stack.enter_async_context(_own_queues())
-        cases = [Case(name, partial(queue.run, effort.operations(CALLS))) for name, queue in queues.items()]
+        count = max(CALLS, effort.operations(CALLS))  # a smaller burst would mostly measure the delay until jobs start
+        cases = [Case(name, partial(queue.run, count)) for name, queue in queues.items()]
         results = await interleave(cases, rounds=effort.rounds)
     return [
         *_compare("jobs enqueued", {name: Figure(queue.enqueue_rates[1:]) for name, queue in queues.items()}),
