@@ -6,13 +6,13 @@ import inspect
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import fields, is_dataclass
+from difflib import get_close_matches
 from functools import wraps
 from importlib.util import find_spec
 from typing import Any, Final, Protocol, TypeVar, runtime_checkable
 
 from dbgrains.config.passwords import without_passwords
 from dbgrains.errors import ConfigError
-from dbgrains.util.spelling import did_you_mean
 
 REQUEST_TIMEOUT_S_MAX: Final = 3600.0
 
@@ -38,8 +38,9 @@ def names_its_settings(cls: type[T]) -> type[T]:
     def __init__(self: T, *arguments: Any, **settings: Any) -> None:  # noqa: N807
         for name in settings:
             if name not in names:
-                hint = did_you_mean(name, names, otherwise=f"there are {', '.join(names)}")
-                raise ConfigError(f"{cls.__name__} has no setting {name!r}; {hint}")
+                near = get_close_matches(name, names, n=1)
+                hint = f"; did you mean {near[0]!r}?" if near else f"; there are {', '.join(names)}"
+                raise ConfigError(f"{cls.__name__} has no setting {name!r}{hint}")
         build(self, *arguments, **settings)
 
     cls.__init__ = __init__  # type: ignore[assignment]
