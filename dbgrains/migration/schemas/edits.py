@@ -38,7 +38,8 @@ def remedy_for(subject: Subject, change: Change) -> str:
     if subject.role != "state":  # only state can be migrated
         wait = "keep the old definition until the stored work has ended"
         remedy = wait if "dbgrains migrate" in remedy else remedy.replace(UPGRADE, wait)
-    if change.cause in ("unreadable", "unwritten") or (change.cause == "generated" and subject.role == "state"):
+    is_migrated = change.cause == "generated" and subject.role == "state"
+    if is_migrated or change.cause in ("unreadable", "unwritten", "moved"):
         return remedy
     return f"{remedy}. If this is intended, deploy it and run `dbgrains migrate --accept {name}`"
 
@@ -138,6 +139,8 @@ def _of_schema(recorded: Recorded, new: Schema, history: Sequence[Recorded]) -> 
             continue
         if change.cause == "default" and _is_always_stored(history, parent, change.detail):
             continue
+        if change.cause == "moved" and (later or old.version < new.version):
+            continue  # that code has been replaced, or declines to load the new values
         yield change
 
 

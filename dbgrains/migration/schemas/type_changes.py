@@ -12,9 +12,10 @@ from dbgrains.migration.schemas.types import LOWER_LIMITS, UPPER_LIMITS
 
 Cause: TypeAlias = Literal[
     "unreadable", "changed", "reinterpreted", "renamed", "generated", "default", "keys", "form", "upgrade", "truncated",
-    "unwritten",
+    "unwritten", "moved",
 ]  # fmt: skip
-"""The ways in which code can damage data. A `reinterpreted` value keeps its bytes, so only its schema reveals that."""
+"""The ways in which code can damage data. A `reinterpreted` value keeps its bytes, so only its schema reveals that.
+A `moved` field loads, but is then written under a key that the old code does not read."""
 
 UPGRADE: Final = "declare the state with upgrade=, a function that converts the old value"
 
@@ -63,12 +64,7 @@ def may_replace(old: Type, new: Type) -> bool:
 
 def moves_fields(old: Type, new: Type) -> bool:
     """True if `new` writes a field under a key from which `old` does not read it."""
-    read = {(path, field.name): field.keys for path, one in old.objects() for field in one.fields}
-    return any(
-        field.keys[0] not in read.get((path, field.name), field.keys)
-        for path, one in new.objects()
-        for field in one.fields
-    )
+    return any(change.cause == "moved" for change in changes_between(old, new))
 
 
 def rename_remedy(old: str, new: str) -> str:
@@ -135,11 +131,23 @@ def _by_key(old: Type, new: Type, path: str) -> Iterator[Change]:
     for field in new.fields:
         before = next((stored[key] for key in field.keys if key in stored), None)
         yield from _of_field(old, before, field, path)
+        if before is not None and field.keys[0] not in before.keys:
+            yield _moved(before, field, path)
         for one in () if before else removed:
             if _is_reshaped(one, field) or may_replace(one.type, field.type):
                 was, now = one.keys[0], field.keys[0]
                 consequence = f"{was!r} seems to have been renamed to {now!r}, which does not get its stored value"
                 yield Change(f"{path}.{was}", "renamed", consequence, rename_remedy(was, now), now)
+
+
+def _moved(old: Field, new: Field, path: str) -> Change:
+    was, now = old.keys[0], new.keys[0]
+    consequence = f"it is now written as {now!r}, so the deployed code loses it in a rolling deployment or a rollback"
+    remedy = (
+        f'first deploy the old field {old.name} with `validation_alias=AliasChoices("{was}", "{now}")`, or stop all '
+        "members before you start this code"
+    )
+    return Change(f"{path}.{new.name}", "moved", consequence, remedy)
 
 
 def _is_reshaped(old: Field, new: Field) -> bool:

@@ -224,6 +224,36 @@ def test_warnings(releases, names):
     assert warnings == [f"account.data{name}" for name in names]
 
 
+def credit_with(name, *aliases, **config):
+    field = pydantic.Field(0, validation_alias=pydantic.AliasChoices(*aliases) if aliases else None)
+    return pydantic.create_model("Credit", __config__=pydantic.ConfigDict(**config), **{name: (int, field)})
+
+
+@pytest.mark.parametrize(
+    ("releases", "is_lost"),
+    [
+        ([credit_with("cents", "amount", "cents")], False),
+        ([credit_with("cents", "amount", "cents"), credit_with("cents", "cents", "amount")], False),
+        ([credit_with("cents", "cents", "amount")], True),
+        ([credit_with("cents", "amount", "cents", populate_by_name=True)], True),
+        ([credit_with(name, "amount", "cents", populate_by_name=True) for name in ("amount", "cents")], False),
+        ([credit_with("amount", alias_generator=str.upper)], True),
+        ([credit_with("amount", alias_generator=str.upper, populate_by_name=True)], False),
+    ],
+)
+def test_key_that_the_deployed_code_does_not_read(releases, is_lost):
+    record, stored = SchemaRecord({}), msgspec.msgpack.encode({"amount": 500})
+    *earlier, new = (grain_with(data=State(model)) for model in (credit_with("amount"), *releases))
+    assert [deploy(record, cls)[1] for cls in earlier] == [[]] * len(earlier)
+
+    check, warnings = deploy(record, new)
+
+    [(_, read_back)] = earlier[-1].data._codec.decode(new.data._codec.encode(new.data._codec.decode(stored)))
+    assert read_back == (0 if is_lost else 500)
+    assert (bool(warnings), [one.cause for one in findings_in(check, new, [stored])]) == (is_lost, ["moved"] * is_lost)
+    assert findings_in(deploy(record, new)[0], new, [stored]) == [], "once deployed, it can be migrated"
+
+
 def test_secret_default_has_no_digest():
     def schemas(secret):
         login = pydantic.create_model(

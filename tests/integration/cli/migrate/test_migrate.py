@@ -44,6 +44,11 @@ class AliasedCents(BaseModel):
     cents: int = Field(0, validation_alias=AliasChoices("cents", "amount"))
 
 
+class CentsStoredAsAmount(BaseModel):
+    reason: str = ""
+    cents: int = Field(0, validation_alias=AliasChoices("amount", "cents"))
+
+
 def to_cents(dollars: int) -> int:
     return 100 * dollars
 
@@ -232,7 +237,8 @@ async def test_renamed_field_of_stored_work(site):
         await cluster.grain(old, "a", timeout=30).refund.start(credit)
         await cluster.publisher().publish("credits", event(credit))
 
-    assert found(await site.check(release(AliasedCents)[0])) == []
+    assert found(await site.check(release(CentsStoredAsAmount)[0])) == []
+    assert {cause for _, cause, _ in found(await site.check(release(AliasedCents)[0]))} == {"moved"}
     new, _ = release(Cents)
     counts = {"Credited.credit.amount": 1, "account.credit.credit.amount": 1, "account.refund.credit.amount": 2}
     assert found(await site.check(new)) == [(name, "renamed", count) for name, count in counts.items()]
