@@ -19,7 +19,7 @@ from dbgrains.serialization.annotations import name_of
 from dbgrains.serialization.models import Model
 from dbgrains.serialization.nodes import Node
 from dbgrains.serialization.pydantic_api import is_secret
-from dbgrains.serialization.records import Record, is_hidden
+from dbgrains.serialization.records import Field, Record, is_hidden
 from dbgrains.state.search.index import INDEXED_TYPES, IndexCodec, after_all, check_length, class_in
 from dbgrains.util.spelling import did_you_mean
 
@@ -38,16 +38,14 @@ _PYDANTIC_MARKERS: Final = {"EmailStr": str, "PastDate": datetime.date, "FutureD
 class FieldsCodec:
     """`paths` such as "customer.country" name fields of the type `tree`. Raises ConfigError, which names `what`."""
 
-    __slots__ = ("_codecs", "_fields", "_what")
+    __slots__ = ("_codecs", "_fields", "_what", "form")
 
     def __init__(self, what: str, tree: Node, paths: Sequence[str]) -> None:
         self._what = what
         self._codecs = {path: codec_at(what, tree, path) for path in paths}
         self._fields = [(path.split("."), codec) for path, codec in self._codecs.items()]
-
-    @property
-    def form(self) -> str:
-        return " ".join(f"{path}:{codec.form}" for path, codec in self._codecs.items())
+        self.form = " ".join(f"{_stored_path(what, tree, path)}:{codec.form}" for path, codec in self._codecs.items())
+        """Identifies the fields by their stored keys, so that a rename with an alias needs no new index."""
 
     def encode(self, value: object) -> bytes | None:
         """None for None, which is not indexed. Raises as `IndexCodec.encode` does."""
@@ -95,9 +93,7 @@ class FieldsCodec:
 
 
 def codec_at(what: str, tree: Node, path: str) -> IndexCodec:
-    nodes = [tree]
-    for name in path.split("."):
-        nodes = [_field_of(what, owner, name, path) for node in nodes for owner in node.alternatives]
+    nodes = [field.node for field in _fields_along(what, tree, path)[-1]]
     classes = {_standard_class(class_in(node.annotation)) for node in nodes}
     try:
         return IndexCodec(f"{what}: field {path}", classes.pop() if len(classes) == 1 else None)
@@ -108,7 +104,21 @@ def codec_at(what: str, tree: Node, path: str) -> IndexCodec:
         ) from None
 
 
-def _field_of(what: str, owner: Node, name: str, path: str) -> Node:
+def _stored_path(what: str, tree: Node, path: str) -> str:
+    steps = _fields_along(what, tree, path)
+    return ".".join(min(".".join(map(str, field.keys)) for field in fields) for fields in steps)
+
+
+def _fields_along(what: str, tree: Node, path: str) -> list[list[Field]]:
+    """For each name in the path, its field in each class of a union."""
+    nodes, steps = [tree], list[list[Field]]()
+    for name in path.split("."):
+        steps.append([_field_of(what, owner, name, path) for node in nodes for owner in node.alternatives])
+        nodes = [field.node for field in steps[-1]]
+    return steps
+
+
+def _field_of(what: str, owner: Node, name: str, path: str) -> Field:
     if not isinstance(owner, Record | Model):
         raise ConfigError(
             f"{what}: {name_of(owner.annotation)} has no field {name!r}; expected a dataclass or a model. To index a "
@@ -123,7 +133,7 @@ def _field_of(what: str, owner: Node, name: str, path: str) -> Node:
             f"{what}: field {path!r} is a secret, or has repr=False or exclude=True, and cursors would reveal it. "
             "Index a digest of it in another field"
         )
-    return fields[name].node
+    return fields[name]
 
 
 def _standard_class(cls: Any) -> Any:

@@ -6,7 +6,7 @@ from typing import Any, TypedDict
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import AwareDatetime, BaseModel, Field, SecretStr, field_validator
+from pydantic import AliasChoices, AwareDatetime, BaseModel, Field, SecretStr, field_validator
 from structlog.testing import capture_logs
 
 from dbgrains import (
@@ -352,3 +352,14 @@ async def test_value_that_does_not_load_names_its_grain():
     async with Cluster("desk", kinds=[new], extensions=[store]) as cluster:
         with pytest.raises(StorageCorruptError, match="account/a:1 does not load"):
             await cluster.find(new, new.inbox.where()).page(9, values=new.data)
+
+
+def test_index_follows_the_stored_key_of_a_renamed_field():
+    class Renamed(BaseModel):
+        due_on: date = Field(validation_alias=AliasChoices("due", "due_on"))
+        paid_on: date
+
+    def version(model, name):
+        return indexes_of(grain_with(data=(data := State(model)), inbox=StateIndex(data, name))).all_versions
+
+    assert version(Data, "due") == version(Renamed, "due_on") != version(Renamed, "paid_on")
