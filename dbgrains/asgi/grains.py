@@ -18,6 +18,7 @@ from dbgrains.errors import (
     AccessDeniedError,
     ActorFailedError,
     ClusterNotRunningError,
+    ClusterStateError,
     ConfigError,
     DbgrainsError,
     GrainError,
@@ -87,6 +88,8 @@ def http_status(error: DbgrainsError) -> int:
         # Only an outage or a timeout keeps its status. An invalid request that the method made is not the client's
         # fault.
         status = status if status in _TRANSIENT else HTTPStatus.INTERNAL_SERVER_ERROR
+    elif isinstance(error, ClusterStateError) and error.retryable:  # as while an index is being built
+        status = HTTPStatus.SERVICE_UNAVAILABLE
     else:
         status = _status_of(type(error), error.outcome)
     if status is HTTPStatus.SERVICE_UNAVAILABLE and error.outcome is Outcome.RAN and not error.retryable:

@@ -218,3 +218,9 @@ def test_runs_are_compatible_with_previous_release(tmp_path):
     printed = subprocess.check_output([sys.executable, "-c", program], env=environment_of(unpack(PREVIOUS, tmp_path)))
 
     assert differences(run_class("order.fulfil").contract().shape, ContractShape.from_plain(json.loads(printed))) == ()
+
+
+def test_mismatch_names_a_constraint():
+    limited, plain = '{"type": "string", "maxLength": 10}', '{"type": "string"}'
+
+    assert mismatch(limited, plain) == "is string (maxLength 10) here and string there"
