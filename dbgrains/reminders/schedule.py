@@ -151,6 +151,8 @@ def zone_of(name: str) -> tzinfo:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError, TypeError) as error:
         hint = did_you_mean(name, _zones(), otherwise="expected a name such as 'Europe/Berlin'")
+        if not _zones():
+            hint = "this system has no time zones: pip install tzdata"
         raise ConfigError(f"zone: got {name!r:.80}, which is an unknown time zone; {hint}") from error
 
 

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from dbgrains.errors import ConfigError
-from dbgrains.reminders.schedule import SECOND_US, Cron, Every, from_us, name_of_zone, to_us
+from dbgrains.reminders.schedule import SECOND_US, Cron, Every, from_us, name_of_zone, to_us, zone_of
 from tests.support.parameters import thorough_after_first
 
 MINUTE = timedelta(minutes=1)
@@ -216,3 +216,10 @@ def test_utc_works_without_tzdata(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(zoneinfo, "ZoneInfo", none)
 
     assert Cron("0 8 * * *").next(0, 0) == 8 * 3600 * SECOND_US
+
+
+def test_system_without_zones_needs_tzdata(monkeypatch):
+    monkeypatch.setattr("dbgrains.reminders.schedule._zones", list)
+
+    with pytest.raises(ConfigError, match="pip install tzdata"):
+        zone_of("Europe/Atlantis")
