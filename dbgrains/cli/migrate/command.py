@@ -82,8 +82,10 @@ def _confirm(reason: str, *, yes: bool, may_ask: bool) -> None:
 
 def _print(result: Result, *, is_check: bool) -> None:
     for one in result.findings:
-        say(f"{one.name}  {one.count:,} of {counted(one.total, one.unit)}: {one.consequence}")
-        say(f"  In: {', '.join(one.examples[:EXAMPLES_SHOWN])}{', ...' * (len(one.examples) > EXAMPLES_SHOWN)}")
+        affected = f"{one.count:,} of {counted(one.total, one.unit)}: " if one.count else ""
+        say(f"{one.name}  {affected}{one.consequence}")
+        if one.examples:
+            say(f"  In: {', '.join(one.examples[:EXAMPLES_SHOWN])}{', ...' * (len(one.examples) > EXAMPLES_SHOWN)}")
         say(f"  To fix: {one.remedy}")
     if result.workflows.checked or result.workflows.unreadable or result.workflows.entries:
         print_report(result.workflows)

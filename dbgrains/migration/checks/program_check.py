@@ -30,6 +30,9 @@ class ProgramCheck:
             for edit in edits_of(self.schemas, record)
         ]
         self.report = Report()
+        for edit in self.edits:  # a moved field is lost in future writes and calls, whatever is stored now
+            if edit.change.cause == "moved" and not (edit.is_accepted or edit.is_rollback):
+                self.report.add_finding(edit.subject, edit.change)
         self._accepted = accepted
         self._successors: dict[str, str | None] = {}
         self._checks: dict[Subject, ValueCheck] = {}

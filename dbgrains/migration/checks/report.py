@@ -41,13 +41,18 @@ class Report:
 
     def add(self, subject: Subject, changes: Iterable[Change], example: str) -> None:
         """Count the damage that one value would get."""
-        for (path, cause), change in {change[:2]: change for change in changes}.items():
-            if (finding := self._findings.get((subject, path, cause))) is None:
-                finding = Finding(f"{subject}{path}", cause, change.consequence, remedy_for(subject, change))
-                self._findings[subject, path, cause] = finding
+        for change in {change[:2]: change for change in changes}.values():
+            finding = self.add_finding(subject, change)
             finding.count += 1
             if len(finding.examples) < EXAMPLES_MAX and example not in finding.examples:
                 finding.examples.append(example)
+
+    def add_finding(self, subject: Subject, change: Change) -> Finding:
+        """Report a change once, without counting a value."""
+        if (key := (subject, change.path, change.cause)) not in self._findings:
+            name, remedy = f"{subject}{change.path}", remedy_for(subject, change)
+            self._findings[key] = Finding(name, change.cause, change.consequence, remedy)
+        return self._findings[key]
 
     @property
     def damaged(self) -> set[Subject]:

@@ -91,7 +91,7 @@ class ValueCheck:
             consequence = "it is not stored, and gets another value at each load"
             return self.unless_accepted(Change(path, "generated", consequence, "deploy, and run `dbgrains migrate`"))
         if what == "moved":
-            return [edit.change for edit in self.edits("moved") if edit.change.path == path]
+            return []
         edits = self.edits("default" if what == "filled" else "renamed")
         return [edit.change for edit in edits if edit.change.path == path] or self._unrecorded_rename(path, successors)
 

@@ -238,7 +238,7 @@ async def test_renamed_field_of_stored_work(site):
         await cluster.publisher().publish("credits", event(credit))
 
     assert found(await site.check(release(CentsStoredAsAmount)[0])) == []
-    assert {cause for _, cause, _ in found(await site.check(release(AliasedCents)[0]))} == {"moved"}
+    assert ("account.quote.credit.cents", "moved", 0) in found(await site.check(release(AliasedCents)[0]))
     new, _ = release(Cents)
     counts = {"Credited.credit.amount": 1, "account.credit.credit.amount": 1, "account.refund.credit.amount": 2}
     assert found(await site.check(new)) == [(name, "renamed", count) for name, count in counts.items()]
