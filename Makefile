@@ -22,7 +22,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help demo test test-all test-mailbox coverage lint format docs api lock protos bench long release clean quick check compat site ci
 
 # Prints the targets of a makefile that have a ## comment, each after a prefix.
-list = grep -E '^[a-z-]+:.*\#\#' $(1) | sed -E 's/^([a-z-]+):.*\#\#[[:space:]]*/  $(2)\1\t/' | expand -t 18
+list = grep -E '^[a-z-]+:.*\#\#' $(1) | sed -E 's/^([a-z-]+):.*\#\#[[:space:]]*/  $(2)\1\t/' | expand -t 21
 
 help:
 	@$(call list,Makefile,make )
