@@ -30,9 +30,6 @@ if TYPE_CHECKING:
 
 MIGRATION_SERVICE: Final = "$migration"
 
-FIRST_RELEASE: Final = (0, 8)
-"""Members of earlier releases lack this service."""
-
 REQUESTS_MAX: Final = 8
 
 EDIT_TIMEOUT_S: Final = 10.0

@@ -27,6 +27,7 @@ COMMITS = {
     "0.5.0": "781b629d2c8130539f690b10496abe20e8e07cee",
     "0.6.0": "260d0d6b658cc787fda6ae41fbc9bb461f8f1ae5",
     "0.7.0": "8eae371d317f9868223d307d908f870d3afbe157",
+    "0.8.0": "643c60ae9d5e47d076cbcff80908dc44f508e105",
 }
 
 VERSIONS = list(COMMITS)

@@ -10,11 +10,10 @@ from dbgrains.cli.backup.databases import reading, schemas_in
 from dbgrains.cli.commands.export_commands import backend_for
 from dbgrains.cli.doctor.finding import Finding
 from dbgrains.cli.migrate.members import ask
-from dbgrains.core.membership.releases import all_run
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.schemas.record import SchemaRecord
-from dbgrains.migration.service import FIRST_RELEASE, DescribeSchemas, SchemaReport
+from dbgrains.migration.service import DescribeSchemas, SchemaReport
 from dbgrains.migration.start_check import edits_to_report
 
 if TYPE_CHECKING:
@@ -32,7 +31,7 @@ async def examine_member_schemas(observer: Observer, members: Sequence[Member]) 
         except DbgrainsError as error:
             return _not_checked(error)
 
-    reports = await asyncio.gather(*(examine(one) for one in members if all_run([one], FIRST_RELEASE)))
+    reports = await asyncio.gather(*(examine(one) for one in members))
     return [finding for report in reports for finding in report]
 
 

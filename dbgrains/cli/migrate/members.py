@@ -12,13 +12,11 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from dbgrains.actor.pid import PID
 from dbgrains.cli.observer import Address, Observer, observing
 from dbgrains.cli.options import who_asks
-from dbgrains.core.membership.releases import all_run
 from dbgrains.errors import ClusterStateError, DbgrainsError, Outcome
 from dbgrains.migration.put import PutState
 from dbgrains.migration.rewrite import RewriteState
 from dbgrains.migration.service import (
     EDIT_TIMEOUT_S,
-    FIRST_RELEASE,
     MIGRATION_SERVICE,
     DescribeSchemas,
     EditResult,
@@ -49,11 +47,6 @@ async def ask(observer: Observer, member: Member, request: object, reply: type[T
     return found
 
 
-def check_releases(observer: Observer) -> None:
-    if older := [one.id for one in observer.members if not all_run([one], FIRST_RELEASE)]:
-        raise ClusterStateError(f"member {older[0]} runs a dbgrains before 0.8. Finish the upgrade first")
-
-
 @asynccontextmanager
 async def members_with_code(address: Address, check: ProgramCheck) -> AsyncIterator[EditSender | None]:
     """Check the members' code before and after the block, since a rollback may store data of an old schema again."""
@@ -68,7 +61,6 @@ async def members_with_code(address: Address, check: ProgramCheck) -> AsyncItera
 
 async def _check_same_code(observer: Observer, check: ProgramCheck) -> None:
     """Raise ClusterStateError if a member has other schemas than the program, for the kinds that they share."""
-    check_releases(observer)
     request = DescribeSchemas(sorted(check.record.settings))
     own = {(*subject, schema.digest) for subject, schema in check.schemas.items()}
     for member in observer.members:
@@ -126,7 +118,6 @@ class EditSender:
             await asyncio.sleep(RETRY_S)
 
     async def _try(self, kind: str, edits: list[RewriteState | PutState]) -> list[EditResult]:
-        check_releases(self._observer)
         failure = f"no member hosts kind {kind!r}"
         if hosts := [member for member in self._observer.members if kind in member.kinds]:
             host, request = hosts[next(self._turns) % len(hosts)], EditStates(edits, who_asks())

@@ -16,7 +16,7 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.cli.backup.databases import ExportBackend
 from dbgrains.cli.backup.scan import BATCH_SIZE, ScannedGrain, name_digest, read_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
-from dbgrains.cli.migrate.members import WRITES_MAX, EditSender, check_releases
+from dbgrains.cli.migrate.members import WRITES_MAX, EditSender
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import who_asks
 from dbgrains.cli.state.get import class_of
@@ -200,7 +200,6 @@ def _next_batch(items: Iterator[Item]) -> list[Item]:
 async def _send(address: Address, requests: IO[bytes], check: _FileCheck) -> Result:
     result, show_progress = check.skipped, progress_reporter(f"of {check.count:,} grains written or compared")
     async with observing(address) as observer:
-        check_releases(observer)
         for kind in check.kinds:
             observer.check_hosted(kind)
         sender = EditSender(observer)

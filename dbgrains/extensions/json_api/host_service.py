@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 from dbgrains.config import Action, Right
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.service import TaskService, ask_in_turn
-from dbgrains.core.membership.releases import all_run
 from dbgrains.errors import ClusterStateError, MessageError, NoMemberForKindError, NotHereError, UnreachableError
 from dbgrains.model.topology import by_age
 
@@ -66,20 +65,11 @@ async def ask_host(
     timeout_s: float,
     *,
     oldest: bool = False,
-    since: tuple[int, int] | None = None,
 ) -> T:
-    """Send a request to a member that hosts its kind: a random one, or with `oldest` always the oldest.
-
-    `since` is the first release that knows the request.
-    """
+    """Send a request to a member that hosts its kind: a random one, or with `oldest` always the oldest."""
     system, members = cluster.system, cluster.member_list
     hosts = members.select(request.kind)
     error = NoMemberForKindError(f"no member hosts kind {request.kind!r:.80}; {members.describe()}")
-    if since is not None and hosts and not (hosts := tuple(host for host in hosts if all_run([host], since))):
-        error = NoMemberForKindError(
-            f"all hosts of kind {request.kind!r:.80} run a dbgrains before {since[0]}.{since[1]}, which this request "
-            "needs. Upgrade the members first"
-        )
     if oldest:
         chosen = sorted(hosts, key=lambda host: by_age(host.id))[:1]
     else:

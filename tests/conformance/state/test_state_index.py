@@ -12,9 +12,6 @@ from decimal import Decimal
 import pytest
 
 from dbgrains import Cluster, ClusterConfig, ClusterStateError, Grain, LeaseConfig, RemoteConfig, State, StateIndex
-from dbgrains.core.membership.releases import RELEASE_LABEL, RELEASE_LABELS
-from dbgrains.errors import NoMemberForKindError
-from dbgrains.testing import cluster_of
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
@@ -157,14 +154,3 @@ async def test_client_reads_a_page_that_exceeds_one_message_and_activates_nothin
 
         assert page.values == rows
         assert not [one for one in member.activations() if one.kind == "item"]
-
-
-async def test_values_are_not_requested_from_the_previous_release(monkeypatch):
-    monkeypatch.setitem(RELEASE_LABELS, RELEASE_LABEL, "0.7.0")
-    async with cluster_of(1, kinds=[Item]) as fixture:
-        client = await fixture.add_client()
-        await client.grain(Item, "a").put(Row("a", 1, None, None))
-        await until(lambda: is_built(client))
-
-        with pytest.raises(NoMemberForKindError, match="Upgrade the members first"):
-            await client.find(Item, Item.index.where()).page(5, values=Item.data)

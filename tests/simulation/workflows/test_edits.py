@@ -10,7 +10,7 @@ import pytest
 
 from dbgrains.workflows.replay.loop import WorkflowLoop
 from dbgrains.workflows.replay.waits import WaitMatcher
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import environment_of, releases_since, unpack
 from tests.simulation.workflows.editable_programs import add_required_field, change_all_durations
 from tests.simulation.workflows.edits import BLOCKING, SAFE, violation_of
 from tests.simulation.workflows.offline_run import Result, execute
@@ -40,7 +40,7 @@ def test_check_fails_if_waits_are_not_compared(monkeypatch):
 @pytest.mark.thorough
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
-    ("release", "programs"), [("0.4.0", "300"), ("0.5.0", "100"), ("0.6.0", "100"), ("0.7.0", "100")]
+    ("release", "programs"), [("0.4.0", "300"), *((release, "100") for release in releases_since("0.5.0"))]
 )
 def test_released_journals_replay_as_they_did(release, programs, tmp_path):
     command = [sys.executable, "-m", "tests.simulation.workflows.released_journals", programs]
