@@ -149,15 +149,25 @@ class Draft(Generic[T]):
         if not (is_committed or self._is_write_applied):  # a cancellation may arrive after the write has succeeded
             self._roll_back()
             return
-        # After `self.items.value = items`, the method may go on to mutate `items`, so that object must become the live
-        # one. A write does that, but there was none if `items` equals the stored value. Then do it here, unless another
-        # state field has the same object: mutating it would change both fields.
         is_unwritten = self._commit_save is None and memory.current is self._original
-        if is_unwritten and not memory.is_held_by_other_state(self.value):
-            memory.current = self.value
+        if is_unwritten and self.value is not self._original:
+            self._apply_unwritten_assignment()
         if memory.current is self.value:
             # The method's next transaction must notice further mutations.
             memory.record_use(self.value, in_transaction=True)
+
+    def _apply_unwritten_assignment(self) -> None:
+        """Apply `self.items.value = items`, which needed no write because `items` equals the stored value.
+
+        The method may go on to mutate `items`, so that object becomes the live one, unless another state field has it:
+        mutating it would change both fields. The old object then stays, if the method has neither mutated it nor moved
+        it to another field.
+        """
+        memory = self._memory
+        if not memory.is_held_by_other_state(self.value):
+            memory.current = self.value
+        elif self._differs(self._original) or memory.is_held_by_other_state(self._original):
+            self.detach()
 
     def _roll_back(self) -> None:
         """Undo the transaction's mutations of the live object. An object that it has assigned is simply dropped."""

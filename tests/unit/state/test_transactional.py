@@ -506,3 +506,49 @@ async def test_using_a_map_as_a_dict_names_its_methods(use):
     async with open_shop() as (_, shop):
         with pytest.raises(GrainError, match=r"Shop.vouchers is a StateMap.*put\(key, value\)"):
             await shop.run(body(lambda self: use(self.vouchers, 1)))
+
+
+class Page(Grain, transactional=True):
+    published = State(list[list[str]], default=[])
+    draft = State(list[list[str]], default=[])
+    archive = State(list[list[str]], default=[])
+
+    async def publish(self) -> None:
+        self.draft.value, self.published.value = [["hello"]], [["hello"]]
+
+    async def discard_edit(self) -> None:
+        self.draft.value[0].append("spam")
+        self.draft.value = self.published.value
+
+    async def archive_draft(self) -> None:
+        self.archive.value, self.draft.value = self.draft.value, self.published.value
+
+    async def edit(self, name: str) -> None:
+        getattr(self, name).value[0].append(name)
+
+    async def leave(self) -> None:
+        self.context.deactivate()
+
+    async def view(self) -> list[list[list[str]]]:
+        return [self.published.value, self.draft.value, self.archive.value]
+
+
+async def test_edit_is_discarded_by_assigning_equal_state():
+    async with open_shop(Page) as (_, page):
+        await page.publish()
+
+        for _ in range(3):
+            await page.discard_edit()
+        await page.edit("draft")
+
+        assert await stored(page) == [[["hello"]], [["hello", "draft"]], []]
+
+
+async def test_moved_object_leaves_state_that_gets_equal_value():
+    async with open_shop(Page) as (_, page):
+        await page.publish()
+
+        await page.archive_draft()
+        await page.edit("archive")
+
+        assert await stored(page) == [[["hello"]], [["hello"]], [["hello", "archive"]]]
