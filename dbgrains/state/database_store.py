@@ -57,6 +57,12 @@ class BatchingStorage(Protocol):
     ) -> Sequence[Mapping[str, bytes] | None]: ...
 
 
+class VersionStorage(Protocol):
+    """A ValueStorage that reads the version of a record without its values."""
+
+    async def _read_version(self, shard: int, key: str) -> int: ...
+
+
 class DatabaseStateStore:
     """Stores grain state in an identity storage, which fences each write by the grain's activation record."""
 
@@ -92,6 +98,11 @@ class DatabaseStateStore:
     async def look(self, identity: FencedContext) -> StoredValues:
         # `open` does not write here: fencing uses the activation records.
         return await self._storage.open(*_shard_and_key(self._storage, identity))
+
+    async def _read_version(self, identity: FencedContext) -> int:
+        if (storage := capability(self._storage, VersionStorage)) is None:
+            return (await self.look(identity)).version
+        return await storage._read_version(*_shard_and_key(self._storage, identity))
 
     async def look_many(
         self, grains: Sequence[ClusterIdentity], names: Sequence[str]

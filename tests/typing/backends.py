@@ -22,6 +22,7 @@ from dbgrains.interfaces.state_store import (
     BatchReadableStore,
     KeepsReminders,
     ReadableStore,
+    ReadsVersions,
     ReplicatedStore,
     SamplesGrains,
     StateStore,
@@ -40,7 +41,13 @@ from dbgrains.reminders.store import (
     ReadsInBulk,
     StagesJobs,
 )
-from dbgrains.state.database_store import BatchingStorage, DatabaseStateStore, PagedDatabaseStore, ReplicatedStorage
+from dbgrains.state.database_store import (
+    BatchingStorage,
+    DatabaseStateStore,
+    PagedDatabaseStore,
+    ReplicatedStorage,
+    VersionStorage,
+)
 from dbgrains.state.memory import MemoryStateStore
 
 
@@ -61,6 +68,8 @@ def database_stores(postgres: PostgresStateStore, adapter: DatabaseStateStore, r
     _sampling: list[SamplesGrains] = [postgres, adapter, redis]
     _batching: list[BatchReadableStore] = [postgres, adapter]
     _batching_storage: BatchingStorage = redis
+    _versions: list[ReadsVersions] = [postgres, adapter]
+    _version_storage: VersionStorage = redis
     _replicated_store: ReplicatedStore = adapter
     _replicated_storage: ReplicatedStorage = redis
 

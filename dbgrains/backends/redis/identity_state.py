@@ -73,6 +73,12 @@ class RedisStateRecords(RedisStorageBase):
             number(state_key, version), values, write_id, index_versions, as_text(fields.get(b"m", b"")).split()
         )
 
+    async def _read_version(self, shard: int, key: str) -> int:
+        """Read only a grain's version. `open` explains the fields."""
+        state_key = self._keys[shard].state(key)
+        version, unnamed_version = await self._command("HMGET", state_key, "V", "v")
+        return number(state_key, version or unnamed_version)
+
     async def _look_many(
         self, shard: int, keys: Sequence[str], names: Sequence[str]
     ) -> list[Mapping[str, bytes] | None]:

@@ -34,6 +34,7 @@ from dbgrains.interfaces.capabilities import capabilities_of, capability
 from dbgrains.interfaces.state_index import IndexWrite, no_index_changes
 from dbgrains.interfaces.state_store import (
     ReadableStore,
+    ReadsVersions,
     ReplicatedStore,
     SaveCode,
     SaveReply,
@@ -332,7 +333,7 @@ class StateWriter:
 
     async def find_conflict(self) -> StateConflictError | None:
         """Do `check_version` for a caller that holds `lock`. Returns the conflict that has ended the writer, if any."""
-        if type(self.state) is not Ended:
+        if type(self.state) is not Ended and not await self._confirm_version():
             found = (await self._read()).version
             has_lost_write = found < self.version
             # A deletion resets the version, so losing one brings back a higher version. A write in doubt may too.
@@ -342,6 +343,14 @@ class StateWriter:
         if type(self.state) is Ended and isinstance(self.state.error, StateConflictError):
             return self.state.error.again()
         return None
+
+    async def _confirm_version(self) -> bool:
+        """True if a read without the values shows that `version` is stored.
+
+        False proves no conflict: an application's subclass or wrapper of the store may redirect only its public reads.
+        """
+        store = capability(self.store, ReadsVersions)
+        return store is not None and await store._read_version(self.context) == self.version
 
     async def _read(self) -> StoredValues:
         if (readable := capability(self.store, ReadableStore)) is not None:
