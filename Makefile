@@ -19,7 +19,7 @@ COVER ?= dbgrains
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-all test-mailbox coverage lint format docs api lock protos bench long release clean quick check compat site ci
+.PHONY: help demo test test-gate test-nightly test-all test-mailbox coverage lint format docs api lock protos bench long release clean quick check compat site ci
 
 # Prints the targets of a makefile that have a ## comment, each after a prefix.
 list = grep -E '^[a-z-]+:.*\#\#' $(1) | sed -E 's/^([a-z-]+):.*\#\#[[:space:]]*/  $(2)\1\t/' | expand -t 21
@@ -35,6 +35,12 @@ quick: $(VENV)/.dev  ## run the quick tests of one path, in one process; ARGS=te
 
 test: $(VENV)/.dev  ## test every part, in about four minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) $(ARGS)
+
+test-gate: $(VENV)/.dev  ## run the thorough tests that guard every change: guarantees, upgrades and released programs
+	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --gate $(ARGS)
+
+test-nightly: $(VENV)/.dev  ## run the other thorough tests; ARGS=tests/simulation
+	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --nightly $(ARGS)
 
 test-all: test  ## also run slow tests, real-time fault tests, other servers, upgrades and more seeds
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --thorough
@@ -107,14 +113,16 @@ COMPAT_TESTS = $(sort $(shell grep -rl --include='test_*.py' '^from tests.releas
 
 compat: $(VENV)/.dev  ## test with old releases, and guard the private APIs of other projects; needs the git history
 	@$(BIN)/python -m tests.released.packages
-	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --rerun $(COMPAT_TESTS) $(ARGS)
+	@$(BIN)/python -m tests $(WORKERS:%=--workers %) $(COMPAT_TESTS) $(ARGS)
 
 site: $(VENV)/.dev  ## build the website in build/site; its diagrams need npm
 	$(BIN)/python docs/hooks/diagrams.py
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
-ci:  ## run lint, test-all, test-mailbox and the short rows of the version matrix
-	bash .ci/run --matrix
+ci:  ## run the gate (.ci/run), then test-nightly and the short rows of the version matrix
+	bash .ci/run
+	$(MAKE) test-nightly
+	bash .ci/matrix
 
 # --- Installation -----------------------------------------------------------------------------------------
 

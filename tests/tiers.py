@@ -1,4 +1,4 @@
-"""A pytest plugin that assigns tests to `make test` or `make test-all`, and groups skipped tests by reason."""
+"""A pytest plugin that assigns tests to their tiers, and groups skipped tests by reason."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from dbgrains.actor.scheduler import inline
+from tests import gate
 
 THOROUGH_FOLDERS = ("examples/", "tests/long/chaos/", "tests/multiprocess/")
 """Tests in these folders are thorough unless they are marked `smoke`."""
@@ -28,7 +29,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
         marks = {mark.name for mark in item.iter_markers()}
         if marks & {"thorough", "redis_server"} or (item.nodeid.startswith(THOROUGH_FOLDERS) and "smoke" not in marks):
@@ -37,6 +38,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         elif "slow" in marks:
             item.add_marker(pytest.mark.thorough)
             item.add_marker(pytest.mark.only_slow)
+    if "gate" in config.getoption("markexpr"):
+        for item in gate.select(items):
+            item.add_marker(pytest.mark.gate)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

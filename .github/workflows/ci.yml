@@ -1,5 +1,4 @@
-# The README's test command and the linters, on every supported Python, and the compatibility tests.
-# nightly.yml runs the other thorough tests.
+# The gate on the oldest supported Python, and the linters and the README's test command on the others.
 name: CI
 
 on:
@@ -15,6 +14,22 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
+  gate:
+    name: The gate
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # old releases come from the history
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - name: Check that the history has every release
+        run: python3 -m tests.released.packages
+      - run: .ci/run
+
   make:
     name: make ${{ matrix.target }} on Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
@@ -23,7 +38,7 @@ jobs:
       fail-fast: false
       matrix:
         target: [lint, test]
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
+        python: ["3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
         with:
@@ -36,21 +51,3 @@ jobs:
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends redis-server postgresql pgbouncer lua-check
       - run: make ${{ matrix.target }}
-
-  compat:
-    name: Old releases and private APIs
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0 # old releases come from the history
-          persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.11"
-      - name: Install the servers, without which their tests are skipped
-        run: |
-          sudo apt-get update
-          sudo apt-get install --yes --no-install-recommends redis-server postgresql pgbouncer
-      - run: make compat

@@ -1,4 +1,4 @@
-# Everything that is too slow for a pull request: the thorough tests and the short rows of the version matrix.
+# What `make ci` adds to the gate: the other thorough tests, and the short rows of the version matrix.
 name: Nightly
 
 on:
@@ -10,10 +10,37 @@ permissions:
   contents: read
 
 jobs:
-  ci:
-    name: make ci
+  tests:
+    name: ${{ matrix.paths }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        paths:
+          - tests/unit tests/conformance
+          - tests/simulation
+          - tests/integration
+          - tests/multiprocess
+          - tests/architecture examples
+          - tests/long
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # old releases come from the history
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - name: Check that the history has every release
+        run: python3 -m tests.released.packages
+      - run: .ci/install
+      - run: make test-nightly ARGS="${{ matrix.paths }}"
+
+  matrix:
+    name: Version matrix
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
         with:
@@ -25,6 +52,5 @@ jobs:
           python-version: |
             3.15
             3.11
-      - name: Check that the history has every release
-        run: python3 -m tests.released.packages
-      - run: make ci
+      - run: .ci/install
+      - run: .ci/matrix

@@ -22,10 +22,23 @@ def test_classifiers_and_ci_match():
     classifiers = PYPROJECT["project"]["classifiers"]
 
     assert tuple(one.rpartition(" ")[2] for one in classifiers if "Python :: 3." in one) == VERSIONS
-    assert f"newest={VERSIONS[-1]}\n" in (ROOT / ".ci" / "run").read_text(encoding="utf-8")
+    assert f"newest={VERSIONS[-1]}\n" in (ROOT / ".ci" / "matrix").read_text(encoding="utf-8")
+
+
+def jobs_of(workflow):
+    return yaml.safe_load((ROOT / ".github" / "workflows" / workflow).read_text(encoding="utf-8"))["jobs"]
 
 
 def test_github_workflow_covers_supported_pythons():
-    workflow = yaml.safe_load((ROOT / ".github" / "workflows" / "ci.yml").read_text(encoding="utf-8"))
+    jobs = jobs_of("ci.yml")
+    [of_gate] = [step["with"]["python-version"] for step in jobs["gate"]["steps"] if "setup-python" in str(step)]
 
-    assert tuple(workflow["jobs"]["make"]["strategy"]["matrix"]["python"]) == VERSIONS
+    assert (of_gate, *jobs["make"]["strategy"]["matrix"]["python"]) == VERSIONS
+
+
+def test_nightly_jobs_have_each_test_file_once():
+    folders = " ".join(jobs_of("nightly.yml")["tests"]["strategy"]["matrix"]["paths"]).split()
+    files = [file for root in ("tests", "examples") for file in (ROOT / root).rglob("test_*.py")]
+
+    assert files
+    assert [file for file in files if sum(file.is_relative_to(ROOT / folder) for folder in folders) != 1] == []

@@ -1,7 +1,8 @@
-"""`python -m tests` selects the right tier, and reruns only thorough tests."""
+"""`python -m tests` selects the right tier, and reruns nothing."""
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,11 +13,13 @@ from tests.architecture.source import ROOT
 
 pytestmark = pytest.mark.thorough
 
+PROMISES = "tests/architecture/promises.toml"
+
 FAILS_ONCE = """
 from pathlib import Path
 import pytest
 
-{mark}
+@pytest.mark.{mark}
 def test_it():
     first = not Path("ran").exists()
     Path("ran").touch()
@@ -26,40 +29,51 @@ def test_it():
 
 def run(folder: Path, files: dict[str, str], *arguments: str) -> tuple[int, str]:
     """Run the tests of a project that consists of `files`; return the exit code and the output."""
-    conftest = 'pytest_plugins = ["tiers"]\nimport hypothesis\nhypothesis.settings.register_profile("quick")'
-    plugin = (ROOT / "tests" / "tiers.py").read_text(encoding="utf-8")
-    for name, text in {"pytest.ini": "", "conftest.py": conftest, "tiers.py": plugin, **files}.items():
+    conftest = 'pytest_plugins = ["tests.tiers"]\nimport hypothesis\nhypothesis.settings.register_profile("quick")'
+    runner = {
+        name: (ROOT / name).read_text("utf-8") for name in ("tests/__main__.py", "tests/gate.py", "tests/tiers.py")
+    }
+    setup = {"pytest.ini": "", "conftest.py": conftest, "tests/__init__.py": "", PROMISES: ""}
+    for name, text in (setup | runner | files).items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(text, encoding="utf-8")
-    command = [sys.executable, "-P", ROOT / "tests" / "__main__.py", "--workers", "0", *arguments]
+    command = [sys.executable, "-m", "tests", "--workers", "0", *arguments]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=150, process_group=0)
     return done.returncode, done.stdout
 
 
-def test_make_test_reruns_nothing(tmp_path: Path):
-    code, output = run(tmp_path, {"test_a.py": FAILS_ONCE.format(mark="")})
+@pytest.mark.parametrize(("mark", "tier"), [("smoke", []), ("thorough", ["--thorough"])])
+def test_nothing_is_rerun(tmp_path: Path, mark, tier):
+    code, output = run(tmp_path, {"test_a.py": FAILS_ONCE.format(mark=mark)}, *tier)
 
     assert code == 1
     assert output.splitlines()[-1].startswith("1 failed")
 
 
-def test_only_passing_thorough_rerun_is_flaky(tmp_path: Path):
-    flaky = FAILS_ONCE.format(mark="@pytest.mark.thorough")
-    broken = "import pytest\n@pytest.mark.thorough\ndef test_it():\n    assert False"
+def test_each_case_is_in_one_tier_and_gate_has_one_per_database(tmp_path: Path):
+    tests = """
+import pytest
 
-    code, output = run(tmp_path, {"test_flaky.py": flaky, "test_broken.py": broken}, "--thorough")
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.slow), 1])
+def test_has_quick_case(seed): pass
 
-    assert code == 1
-    assert [line for line in output.splitlines() if "FLAKY" in line] == ["FLAKY test_flaky.py::test_it"]
+@pytest.mark.thorough
+@pytest.mark.parametrize("case", ["redis-kill", "redis-pause", "postgres-kill", "postgres-pause"])
+def test_promised(case): pass
 
+@pytest.mark.thorough
+def test_other(): pass
+"""
+    files = {"tests/test_a.py": tests, PROMISES: '[Calls]\n"In order" = ["test_has_quick_case", "test_promised"]'}
 
-def test_unreached_rerun_stays_failed(tmp_path: Path):
-    exits = FAILS_ONCE.format(mark="@pytest.mark.thorough").replace("not first", "not first and os._exit(0)")
-    broken = "import pytest\n@pytest.mark.thorough\ndef test_it():\n    assert False"
+    quick, gate, nightly = (
+        re.findall(r"::test_(.+)", run(tmp_path, files, "--collect-only", *tier)[1])
+        for tier in ([], ["--gate"], ["--nightly"])
+    )
 
-    code, _ = run(tmp_path, {"test_a.py": f"import os\n{exits}", "test_b.py": broken}, "--thorough")
-
-    assert code == 1
+    assert quick == ["has_quick_case[1]"]
+    assert gate == ["promised[redis-kill]", "promised[postgres-kill]"]
+    assert nightly == ["has_quick_case[0]", "promised[redis-pause]", "promised[postgres-pause]", "other"]
 
 
 def test_ctrl_c_waits_for_teardown_and_reports_failures(tmp_path: Path):

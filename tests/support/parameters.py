@@ -9,7 +9,7 @@ import pytest
 
 
 def thorough_after_first(values: Iterable[Any], count: int = 1) -> list[Any]:
-    """The values for `parametrize`: the first ones run in `make test`, the others in `make test-all` only.
+    """The values for `parametrize`: the first ones run in `make test`, and the others are thorough.
 
     A tuple has the values of several parameters.
     """

@@ -62,7 +62,7 @@ def passes(name: str, row: Row, interpreter: str) -> bool:
     started = time.monotonic()
     python = install(interpreter, row.version, lowest=row.lowest)
     print(f"== {name}: {answer(python, PRINT_VERSIONS)}", flush=True)
-    command = [python, "-m", "tests", "--workers", "3", "--rerun"]
+    command = [python, "-m", "tests", "--workers", "3"]
     environment = {**os.environ, "DBGRAINS_TEST_LOOP": row.loop}
     passed = all(subprocess.call(command + run, cwd=ROOT, env=environment) == 0 for run in row.runs)
     print(f"== {name}: {'passed' if passed else 'FAILED'} in {time.monotonic() - started:.0f} s", flush=True)

@@ -17,7 +17,7 @@ from tests.simulation.workflows.offline_run import Result, execute
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("edit", SAFE + BLOCKING)
+@pytest.mark.parametrize("edit", BLOCKING + SAFE)  # the gate runs the first, which must be a real edit
 def test_edits_preserve_recorded_history(edit):
     for seed in range(8):
         violation = violation_of(edit, seed)
