@@ -68,12 +68,14 @@ class Overflow(Enum):
 class Mailbox:
     """An unbounded FIFO queue, and the base class of all mailboxes."""
 
-    __slots__ = ("_queue",)
+    __slots__ = ("_arrivals", "_queue")
 
     overflow: Overflow = Overflow.ERROR
 
     def __init__(self) -> None:
         self._queue: deque[Queued] = deque()
+        self._arrivals: dict[tuple[int, float], float] | None = None
+        """When the calls that wait behind topic messages have arrived: see `pubsub/receiver/overtaking`."""
 
     def push(self, item: Queued) -> Queued | None:
         """Add `item`. On overflow, return the item that was left out: `item` itself or an older one."""

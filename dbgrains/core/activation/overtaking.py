@@ -44,7 +44,7 @@ class Overtaking:
     def sample(self, cell: GrainCell) -> None:
         """Record who has the grain. Call this periodically, and once more when its mailbox has become empty."""
         debt, box = self._debts.pop(cell, 0), cell.box
-        if box is None or not any(map(_is_stored_call, box)):
+        if box is None or not any(map(is_stored_call, box)):
             return
         headers = mailbox_headers(cell) if is_in_turn(cell) else next(iter(box))[2]
         debt += 1 if STORED_CALL_HEADERS.isdisjoint(headers or ()) else -1
@@ -59,11 +59,11 @@ class Overtaking:
         items = (*box, *(box.line or ()))
         # These end the activation, so the jobs behind them would be rejected, and could lose their order.
         if not any(type(item[0]) in (PoisonPill, ForgetGrain) for item in items):
-            pinned = _pinned_steps(items)
-            box._move_back(lambda item: _is_stored_call(item) and id(item) not in pinned)
+            pinned = pinned_steps(items)
+            box._move_back(lambda item: is_stored_call(item) and id(item) not in pinned)
 
 
-def _pinned_steps(items: Sequence[Queued]) -> set[int]:
+def pinned_steps(items: Sequence[Queued]) -> set[int]:
     """The `id` of each one-way call step, and of the steps that its run has sent before it."""
     runs: set[str | None] = set()
     pinned: set[int] = set()
@@ -78,6 +78,6 @@ def _pinned_steps(items: Sequence[Queued]) -> set[int]:
     return pinned
 
 
-def _is_stored_call(item: Queued) -> bool:
+def is_stored_call(item: Queued) -> bool:
     headers = item[2]
     return headers is not None and not STORED_CALL_HEADERS.isdisjoint(headers)
