@@ -27,7 +27,8 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     nodes, records, annotated       collections and unions; classes with fields; `Annotated`
     models, model_reader            write and read pydantic models
     protobuf                        Protobuf messages in stored values
-    aliases                         reads data from before a model gained aliases
+    aliases, name_fallback          read data from before a model gained aliases
+    written_keys                    gives such data the current keys, for a merge
     writer_source                   generates the function that writes the fields of a record or model
     after_decode                    checks constraints outside models, and fills in dataclass defaults
     changes                         compares a value with its round trip

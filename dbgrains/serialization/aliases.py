@@ -1,19 +1,28 @@
-"""Reads data that was written before its pydantic class gained aliases.
+"""Finds the fields that data has by name, because it was written before its pydantic class gained aliases.
 
 A field is written under the key that pydantic reads. So older data has its name, which pydantic would now ignore.
 Pydantic's own `by_name` does not reach into a custom `__init__`, and would let a field take another field's alias.
+`name_fallback` decides which of these fields are moved to their aliases.
 """
 
 from __future__ import annotations
 
-from functools import lru_cache, partial
-from typing import Any
+from collections.abc import Callable, Container, Iterator
+from functools import lru_cache
+from itertools import chain
+from typing import Any, TypeAlias
 
 from dbgrains.serialization import pydantic_api as api
-from dbgrains.serialization.models import METADATA, Model
+from dbgrains.serialization.models import DEFAULTS, METADATA, Model
 from dbgrains.serialization.nodes import NODES_MAX, Entries, Items, Node, Untyped
 from dbgrains.serialization.records import Field, Record
 from dbgrains.serialization.writer_source import put
+
+FieldId: TypeAlias = tuple[type, str]
+"""A class, and the name of one of its fields."""
+
+Change: TypeAlias = Callable[[Node, Node, Any], Any]
+"""Gets a position's node, the member of its union that reads the data there, and that data. Returns the new data."""
 
 
 @lru_cache(maxsize=NODES_MAX)
@@ -31,66 +40,89 @@ def fields_read_by_name(node: Node) -> dict[str, Field]:
         return {}
     if api.config_of(node.cls).get("extra") == "allow" and not node.mode.is_stored:
         return {}  # a call omits an unset field, so its name would be that of an extra
-    taken = {key for field in node.fields for key in _input_keys(field)}
+    taken = {key for field in node.fields for key in input_keys(field)}
     return {field.name: field for field in node.fields if field.name not in taken}
 
 
-def with_aliases(tree: Node, plain: Any, *, for_merge: bool = False) -> Any:
-    """Return `plain`, with each field that it has only by name moved to its alias.
+def input_keys(field: Field) -> list[str | int]:
+    """The keys under which pydantic looks for a field."""
+    return [field.keys[0], *(api.alias_choices(field.info) if field.info else ())]
 
-    `for_merge` leaves each field only under the key that is written. Another of its keys would otherwise be kept as an
-    unknown field, and its stale value would be read by a version of the class that prefers that key.
-    """
-    if type(plain) not in (dict, list) or not (for_merge or has_aliases(tree)):
+
+def fields_with_only_name(node: Node, plain: dict[Any, Any]) -> Iterator[Field]:
+    """The fields that the data of one object has by name, and under none of their aliases."""
+    by_name = fields_read_by_name(node)
+    named = (by_name[key] for key in plain if key in by_name)
+    return (field for field in named if plain.keys().isdisjoint(input_keys(field)))
+
+
+class NameSearch:
+    """A fast test for the name of any aliased field. It spares current data the slower walk along its types."""
+
+    def __init__(self, tree: Node) -> None:
+        nodes = list(tree.walk())
+        self._names = frozenset(name for node in nodes for name in fields_read_by_name(node))
+        fields = (field for node in nodes if isinstance(node, Model | Record) for field in node.fields)
+        self._nested_keys = frozenset(field.keys[0] for field in fields if has_aliases(field.node))
+        self._follows_any_key = any(isinstance(node, Entries) and has_aliases(node) for node in nodes)
+
+    def finds_name_in(self, plain: object) -> bool:
+        nested_keys, follows_any_key = self._nested_keys, self._follows_any_key
+        level: list[Any] = [plain]
+        while level:
+            objects = [one for one in level if type(one) is dict]
+            if not self._names.isdisjoint(chain.from_iterable(objects)):
+                return True
+            level = [item for one in level if type(one) is list for item in one]
+            if follows_any_key:  # `DEFAULTS` always has names
+                level += [one[key] for one in objects for key in one if key != DEFAULTS]
+            else:
+                level += [one[key] for one in objects for key in one if key in nested_keys]
+        return False
+
+
+def with_aliases(tree: Node, plain: Any, chosen: Container[FieldId]) -> Any:
+    """Return `plain`, with each `chosen` field that it has only by name moved to its alias."""
+
+    def move(_: Node, node: Node, data: Any) -> Any:
+        if not isinstance(data, dict):
+            return data
+        result = dict(data)
+        for field in fields_with_only_name(node, data):
+            if (node.cls, field.name) in chosen:
+                part, is_alias_path = result.pop(field.name), len(field.keys) > 1  # `rewritten` follows no path
+                put(result, field.keys, with_aliases(field.node, part, chosen) if is_alias_path else part)
+        return result
+
+    return rewritten(tree, plain, move, has_aliases)
+
+
+def rewritten(tree: Node, plain: Any, change: Change, is_wanted: Callable[[Node], bool]) -> Any:
+    """Apply `change` to each dict and list in `plain` whose position `is_wanted`, outermost first."""
+    if type(plain) not in (dict, list) or not is_wanted(tree) or (node := _reader_of(tree, plain)) is None:
         return plain
-    node, moved = _reader_of(tree, plain), partial(with_aliases, for_merge=for_merge)
+
+    def descend(inner: Node, part: object) -> Any:
+        return rewritten(inner, part, change, is_wanted)
+
+    plain = change(tree, node, plain)
     if isinstance(node, Model) and node.is_root:
-        return moved(node.fields[0].node, plain)
+        return descend(node.fields[0].node, plain)
     if isinstance(plain, dict):
         if isinstance(node, Entries):
-            return {key: moved(node.item, item) for key, item in plain.items()}
-        return _object_with_aliases(node, plain, for_merge=for_merge) if isinstance(node, Model | Record) else plain
+            return {key: descend(node.item, item) for key, item in plain.items()}
+        if not isinstance(node, Model | Record):
+            return plain
+        parts = {field.keys[0]: field.node for field in node.fields if len(field.keys) == 1}
+        parts |= {field.name: field.node for field in fields_with_only_name(node, plain)}
+        return {key: descend(parts[key], part) if key in parts else part for key, part in plain.items()}
     if isinstance(node, Items) and not node.is_fixed:
-        return [moved(node.items[0], item) for item in plain]
+        return [descend(node.items[0], item) for item in plain]
     if isinstance(node, Items | Record):  # a tuple, or a class that is stored as one
         start = 1 if isinstance(node, Record) and node.tag_field else 0
-        items = [*plain[:start], *map(moved, node.children, plain[start:])]
+        items = [*plain[:start], *map(descend, node.children, plain[start:])]
         return items + plain[len(items) :]
     return plain
-
-
-def _object_with_aliases(node: Model | Record, plain: dict[Any, Any], *, for_merge: bool) -> dict[Any, Any]:
-    plain = _with_one_key_per_field(node, plain) if for_merge else plain
-    result, by_name = dict(plain), fields_read_by_name(node)
-    for name in by_name.keys() & plain.keys():
-        field = by_name[name]
-        if plain.keys().isdisjoint(_input_keys(field)):
-            put(result, field.keys, with_aliases(field.node, result.pop(name), for_merge=for_merge))
-    for key, inner in _nested_fields(node, for_merge):
-        if key in plain:
-            result[key] = with_aliases(inner, plain[key], for_merge=for_merge)
-    return result
-
-
-def _with_one_key_per_field(node: Model | Record, plain: dict[Any, Any]) -> dict[Any, Any]:
-    result, written = dict(plain), {field.keys[0] for field in node.fields}
-    for field in node.fields if node.in_model else ():
-        if field.info is not None and len(field.keys) == 1:
-            key = field.keys[0]
-            aliases = [one for one in api.plain_aliases(field.info) if one == key or one not in written]
-            if values := [result.pop(one) for one in (*aliases, key) if one in result]:
-                result[key] = values[0]  # the one that pydantic reads
-    return result
-
-
-@lru_cache(maxsize=NODES_MAX)
-def _nested_fields(node: Model | Record, for_merge: bool) -> list[tuple[str | int, Node]]:
-    fields = (field for field in node.fields if len(field.keys) == 1)
-    return [(field.keys[0], field.node) for field in fields if for_merge or has_aliases(field.node)]
-
-
-def _input_keys(field: Field) -> list[str | int]:
-    return [field.keys[0], *(api.alias_choices(field.info) if field.info else ())]
 
 
 def _reader_of(tree: Node, plain: Any) -> Node | None:
@@ -119,5 +151,5 @@ def _has_shape_and_tags(node: Node, plain: Any) -> bool:
 def _knows_all_keys(node: Node, plain: Any) -> bool:
     if isinstance(plain, list) or not isinstance(node, Model | Record) or (isinstance(node, Model) and node.is_root):
         return True
-    known = METADATA | {key for field in node.fields for key in (field.name, *_input_keys(field))}
+    known = METADATA | {key for field in node.fields for key in (field.name, *input_keys(field))}
     return known.issuperset(plain) or api.config_of(node.cls).get("extra") == "allow"

@@ -28,8 +28,8 @@ from dbgrains.migration.json_state.from_json import (
 from dbgrains.migration.json_state.positions import Position, position_of
 from dbgrains.migration.json_state.to_json import Json, comparable, to_json
 from dbgrains.migration.schemas import defaults
-from dbgrains.serialization.aliases import with_aliases
 from dbgrains.serialization.nodes import MismatchError
+from dbgrains.serialization.written_keys import with_written_keys
 from dbgrains.state.declaration import Declaration, declarations_of, indexes_of
 from dbgrains.state.encoding.keys import KeyCodec
 from dbgrains.state.encoding.versioned import split_version
@@ -120,7 +120,7 @@ class StateJson:
     def _plain_of(self, payload: bytes) -> Any:
         codec = self.state._codec
         try:
-            return with_aliases(codec.node, codec.unpack_plain(payload), for_merge=True)
+            return with_written_keys(codec.node, codec.unpack_plain(payload))
         except (ValueError, TypeError, RecursionError):  # it is damaged, or has objects as keys
             return msgspec.Raw(split_version(payload)[1])
 

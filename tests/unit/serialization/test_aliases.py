@@ -1,11 +1,24 @@
 """A model that gains aliases reads what was written by field name."""
 
+from dataclasses import dataclass
 from typing import Annotated, Literal
 
 import pytest
-from pydantic import AliasChoices, AliasPath, BaseModel, ConfigDict, Field, RootModel, create_model, model_validator
+from pydantic import (
+    AliasChoices,
+    AliasPath,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    RootModel,
+    create_model,
+    field_validator,
+    model_validator,
+)
 from pydantic.alias_generators import to_camel
 
+from dbgrains.errors import StorageCorruptError
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.state.encoding.codec import StateCodec
 from dbgrains.state.encoding.renamed_fields import renamed_fields
@@ -114,3 +127,127 @@ def test_a_validator_of_raw_input_sees_the_stored_keys():
 
     assert loaded.credit == 500
     assert "debt" in renamed_fields(stored, loaded).stored
+
+
+class Line(BaseModel):
+    price: int = Field(0, alias="priceCents")
+    sku_code: str = Field("", alias="skuCode")
+
+
+@dataclass
+class PlainLine:
+    price: Annotated[int, Field(alias="priceCents")] = 0
+    sku_code: Annotated[str, Field(alias="skuCode")] = ""
+
+
+def in_cents(line):
+    if "price" in line:
+        line["priceCents"] = line.pop("price") * 100
+    return line
+
+
+def reversed_in_cents(lines):
+    return [in_cents(line) for line in reversed(lines)]
+
+
+class ConvertingOrder(BaseModel):
+    lines: list[Line]
+
+    @model_validator(mode="before")
+    @classmethod
+    def convert(cls, data):
+        return {"lines": reversed_in_cents(data["lines"])}
+
+
+class ConstructedOrder(BaseModel):
+    lines: list[Line]
+
+    def __init__(self, lines):
+        super().__init__(lines=reversed_in_cents(lines))
+
+
+class FieldOrder(BaseModel):
+    lines: list[Line]
+    convert = field_validator("lines", mode="before")(reversed_in_cents)
+
+
+def annotated_order(line):
+    return create_model("Order", lines=(Annotated[list[line], BeforeValidator(reversed_in_cents)], ...))
+
+
+def loaded(annotation, data):
+    return state(annotation).decode(state(dict).encode(data))
+
+
+@pytest.mark.parametrize("sku_key", ["skuCode", "sku_code"])
+@pytest.mark.parametrize(
+    "order", [ConvertingOrder, ConstructedOrder, FieldOrder, annotated_order(Line), annotated_order(PlainLine)]
+)
+def test_converted_key_is_not_read_by_name(order, sku_key):
+    lines = [{"price": 20, sku_key: "tea"}, {"priceCents": 5}, {}] * 500
+
+    read = loaded(order, {"lines": lines}).lines
+
+    assert [(line.price, line.sku_code) for line in read] == [(0, ""), (5, ""), (2000, "tea")] * 500
+
+
+def test_converted_key_survives_retry_for_required_field():
+    shop = create_model("Shop", last_order=(ConvertingOrder, Field(alias="lastOrder")))
+
+    assert loaded(shop, {"last_order": {"lines": [{"price": 20}]}}).last_order.lines[0].price == 2000
+
+
+def test_old_value_of_another_type_is_ignored_and_stays_stored():
+    codec = state(create_model("Customer", name=(str, ""), address=(list[str], Field([], alias="address_v2"))))
+    stored = state(dict).encode({"name": "Ada", "address": "1 High Street"})
+
+    customer = codec.decode(stored)
+    saved = codec.with_unknown_fields(codec.encode(customer), stored)
+
+    assert (customer.name, customer.address) == ("Ada", [])
+    assert state(dict).decode(saved)["address"] == "1 High Street"
+
+
+def test_name_is_read_although_after_validator_would_set_field():
+    class Page(BaseModel):
+        url_slug: str = Field("", alias="urlSlug")
+
+        @model_validator(mode="after")
+        def fill(self):
+            self.url_slug = self.url_slug or "untitled"
+            return self
+
+    assert loaded(Page, {"url_slug": "home"}).url_slug == "home"
+
+
+def test_names_select_union_member():
+    card = create_model("Card", last_digits=(str, Field(alias="lastDigits")))
+    cash = create_model("Cash", cents=(int, 0))
+
+    assert (
+        loaded(create_model("Bill", paid=(card | cash, ...)), {"paid": {"last_digits": "42"}}).paid.last_digits == "42"
+    )
+
+
+def test_names_are_read_although_stored_default_is_invalid():
+    model = create_model(
+        "Profile", __config__=ConfigDict(alias_generator=to_camel), full_name=(str, ""), top_score=(int, None)
+    )
+
+    profile = loaded(model, {"full_name": "Ada", "top_score": None, "__pydantic_fields_not_set__": ["top_score"]})
+
+    assert (profile.full_name, profile.top_score) == ("Ada", None)
+
+
+def test_first_error_stands_if_names_do_not_help():
+    with pytest.raises(StorageCorruptError, match="Field required"):
+        loaded(create_model("Account", credit=(int, Field(alias="cents"))), {"credit": "much"})
+
+
+@pytest.mark.parametrize("codec", [state, AnnotationCodec])
+def test_current_data_is_not_walked(codec, monkeypatch):
+    model = customer(alias_generator=to_camel)
+    value = model(allPayments=[{"paidBy": "cash"}] * 200, byShop={"north": (1, {"paidBy": "card"})})
+    monkeypatch.setattr("dbgrains.serialization.model_reader.read_with_fallback", None)
+
+    assert codec(model).decode(codec(model).encode(value)) == value
