@@ -178,7 +178,8 @@ class _Source:
         choices = schema["members" if is_enum else "expected"]
         values = [one.value for one in choices] if is_enum else choices
         has_large_int = any(type(one) is int and one.bit_length() > 63 for one in values)
-        if set(map(type, values)) not in ({str}, {int}) or has_large_int:
+        overrides_value = is_enum and any(one.value is not one._value_ for one in choices)  # msgspec writes `_value_`
+        if set(map(type, values)) not in ({str}, {int}) or has_large_int or overrides_value:
             return _FAIL
         cls, allowed = self._constant(type(choices[0])), self._constant(set(choices))
         return _require(f"type({name}) is {cls} and {name} in {allowed}")

@@ -178,3 +178,42 @@ def test_pydantic_that_hides_a_rule_fails_the_probe(monkeypatch):
 
     with pytest.raises(TypeError, match="greater than 0"):
         StateCodec("state", line).encode(line.model_construct(quantity=0))
+
+
+class Plan(enum.Enum):
+    FREE = "free", "Free of charge"
+    PRO = "pro", "Professional"
+
+    @property
+    def value(self):
+        return self._value_[0]
+
+
+class Weight(enum.Enum):
+    LIGHT = frozenset({1})
+
+    @property
+    def value(self):
+        return self.name
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"), [(Plan, Plan.PRO), (Plan | None, Plan.PRO), (list[Plan], list(Plan) * 500)]
+)
+def test_enum_of_tuples_that_overrides_value_loads(annotation, value):
+    codec = StateCodec("state", model := create_model("Terms", plan=(annotation, ...)))
+
+    assert codec.decode(codec.encode(model(plan=value))).plan == value
+
+
+def test_enum_that_was_stored_as_its_tuple_loads():
+    stored = StateCodec("state", dict).encode({"plan": ["pro", "Professional"]})
+
+    assert StateCodec("state", create_model("Terms", plan=(Plan, ...))).decode(stored).plan is Plan.PRO
+
+
+def test_other_enum_that_overrides_value_is_rejected_if_it_would_not_load():
+    model = create_model("Parcel", weight=(Weight, ...))
+
+    with pytest.raises(TypeError, match="must be Parcel"):
+        StateCodec("state", model).encode(model(weight=Weight.LIGHT))
