@@ -10,10 +10,28 @@ from dbgrains.extensions.django.sql import Builtins
 from dbgrains.util.introspection import count_references_from
 
 _BUILTINS: Final = """
-    SELECT lower(proname), bool_or(provolatile = 'v') FROM pg_catalog.pg_proc GROUP BY 1
-    HAVING bool_and(pronamespace = 'pg_catalog'::regnamespace AND oid < 16384)
+    SELECT name, bool_or(provolatile = 'v')
+    FROM pg_catalog.pg_proc p
+    JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace
+    LEFT JOIN pg_catalog.pg_depend ON classid = 'pg_catalog.pg_proc'::regclass AND objid = p.oid AND deptype = 'e'
+    LEFT JOIN pg_catalog.pg_extension e ON e.oid = refobjid,
+    unnest(ARRAY[lower(proname), lower(nullif(nspname, 'pg_catalog') || '.' || proname)]) AS name
+    WHERE name IS NOT NULL
+    GROUP BY name
+    HAVING bool_and(
+        nspname = 'pg_catalog' AND p.oid < 16384
+        OR extname IS NOT NULL AND (
+            proparallel = 's' OR provolatile = 'i' AND proparallel = 'u'
+            OR extname IN ('pg_trgm', 'sslinfo', 'tablefunc', 'tsm_system_rows', 'tsm_system_time')
+        )
+    )
 """
-"""Omits a name that a user's function also has. PostgreSQL numbers the objects of users from 16384."""
+"""The functions whose state a reset clears, without and with their schema. Omits a name that another function also has.
+
+PostgreSQL numbers the objects of users from 16384. An extension's function must declare that it keeps no state in its
+session: as PARALLEL SAFE, or as IMMUTABLE and not PARALLEL RESTRICTED. That excludes `dblink_connect` and `isn_weak`.
+The listed extensions are known to keep none that outlasts a reset.
+"""
 
 
 def read_builtins(driver: Any) -> Builtins:

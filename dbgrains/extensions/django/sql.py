@@ -17,7 +17,7 @@ _NAME: Final = re.compile(r"'\w+'")
 _INSERT: Final = re.compile(r"\binsert\b")
 _OUTLASTS_RESET: Final = re.compile(r"\b(prepare|listen|load)\b")
 _CUSTOM_SETTING: Final = re.compile(
-    r"""\b(re)?set \s+ ((local|session)\s+)? [\w"$%]++ \s*\. | \bset_config \s*\( (?! \s*'\w+'\s*, )
+    r"""\b(re)?set \s+ ((local|session)\s+)? [\w"$%]++ \s*\. | \bset_config"? \s*\( (?! \s*'\w+'\s*, )
     | (\A|;|\*/) \s* (do|call|execute)\b""",
     re.VERBOSE,
 )
@@ -57,7 +57,7 @@ _HARMLESS: Final = re.compile(
 
 
 class Builtins(NamedTuple):
-    """The names of PostgreSQL's own functions."""
+    """The names of PostgreSQL's own functions, and of the extensions' functions whose state a reset clears."""
 
     volatile: frozenset[str] = frozenset()
     non_volatile: frozenset[str] = frozenset()
@@ -79,7 +79,7 @@ def effects_of(sql: str, builtins: Builtins) -> Effects:
     inserts = bool(_INSERT.search(code))
     calls = code if _DISTINCT_ON.search(code) else _COLUMN_LIST.sub(" ", code)  # a call may follow `DISTINCT ON (a)`
     names = {name.removeprefix("pg_catalog.") for name in _CALL.findall(calls) if name}
-    stateful = {name for name in names - builtins.non_volatile if not _HARMLESS.fullmatch(name)}
+    stateful = {name.replace('"', "") for name in names if not _HARMLESS.fullmatch(name)} - builtins.non_volatile
     if not stateful and not _STATEMENT.search(code):
         return Effects(inserts)
     return Effects(

@@ -11,6 +11,7 @@ BUILTINS = Builtins(volatile=frozenset({"nextval", "set_config", "random"}), non
     "sql",
     [
         "SELECT TRUNC(random()), pg_catalog.trunc(1.5)",
+        'SELECT "trunc"(1.5)',
         "/* the report's rows; see list() */ SELECT 1",
         "-- the report's rows\nSELECT 1; -- see list()",
         "SELECT 'it''s paid (in full); thanks'",
@@ -50,6 +51,7 @@ def test_leaves_state_that_a_reset_clears(sql):
         "SELECT * FROM enter(1) AS (a int)",
         "SELECT pg_catalog.set_config('app.tenant', %s, true)",
         "SELECT set_config(%s, %s, true)",
+        'SELECT "set_config"(%s, %s, true)',
         "SELECT set_config('app' || '.tenant', %s, true)",
         "DO 'BEGIN PERFORM enter(); END'",
         "SELECT north.trunc(1)",
