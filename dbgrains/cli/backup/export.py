@@ -67,6 +67,8 @@ class Exported:
     """Grains that changed during every attempt to read them. They are not in the file."""
     invalid: list[str] = field(default_factory=list)
     """Grains with a value that the program cannot load."""
+    shortened: list[str] = field(default_factory=list)
+    """Grains whose readable form is incomplete."""
 
 
 async def export_grains(
@@ -100,7 +102,7 @@ async def export_grains(
         if backend.topics is not None and not kind:
             await export_topics(backend.topics, writer)
     exported.changing = [name for name in dict.fromkeys(exported.changing) if not writer.has(name)]  # has duplicates
-    exported.invalid = list(readable.invalid)
+    exported.invalid, exported.shortened = list(readable.invalid), list(readable.shortened)
     exported.grains, exported.topics = writer.count, len(writer.topics)
     return exported
 

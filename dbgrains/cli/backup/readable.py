@@ -6,18 +6,26 @@ Scripts read this JSON, so values keep the released forms of `JsonForm`. `dbgrai
 
 from __future__ import annotations
 
-from functools import cache
+from collections.abc import Iterator
+from functools import cache, partial
+from typing import Final
 
 import msgspec
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.cli.backup.file_format import ExportedGrain
+from dbgrains.cli.backup.file_format import LINE_MB_MAX, MB, ExportedGrain
 from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.management.member.json_form import JsonForm
 from dbgrains.migration.json_state.states import StateJson, states_of
 from dbgrains.state.map import StateMap
 from dbgrains.state.value import State
 from dbgrains.util.failure_text import summary_of
+
+_LINE_BYTES_MAX: Final = LINE_MB_MAX * MB - len("\r\n")
+"""What an import accepts by default."""
+
+_SHORTER_FORMS: Final = (partial(JsonForm, None, shortens_bytes=True), partial(JsonForm, 60_000))
+"""The first loses least, because the content of bytes is in `values` too."""
 
 
 class Readable:
@@ -26,6 +34,8 @@ class Readable:
         self._states_of = cache(self._find_states)
         self.invalid: dict[str, None] = {}
         """An ordered set of the grains with a value that does not load."""
+        self.shortened: dict[str, None] = {}
+        """An ordered set of the grains whose whole JSON would make a line too long for an import."""
 
     def add_to(self, part: ExportedGrain, *, is_first: bool = True) -> ExportedGrain:
         """The first part of a grain names all its states. Each other part has only its own entries and items."""
@@ -35,7 +45,11 @@ class Readable:
                 converter.add(state)
         if converter.errors:
             self.invalid[f"{part.kind}/{part.identity}"] = None
-        return msgspec.structs.replace(part, readable=converter.readable, errors=converter.errors)
+        whole = converter.line()
+        if not (whole.readable and _is_too_long(whole)) or _is_too_long(part):  # shortening is needless, or useless
+            return whole
+        self.shortened[f"{part.kind}/{part.identity}"] = None
+        return next((line for line in converter.shorter_lines() if not _is_too_long(line)), part)
 
     def _find_states(self, kind: str) -> list[StateJson]:
         hosted = None if self._program is None else self._program.kinds.get(kind)
@@ -43,18 +57,37 @@ class Readable:
         return [] if cls is None else list(states_of(cls, self._program).values())
 
 
+def _is_too_long(line: ExportedGrain) -> bool:
+    return len(msgspec.json.encode(line)) > _LINE_BYTES_MAX
+
+
 class _PartConverter:
     def __init__(self, part: ExportedGrain, program: Cluster | None) -> None:
         self._part, self._program = part, program
         self._form = JsonForm(characters=None)
+        self._contents: dict[str, object] = {}
         self.readable: dict[str, object] = {}
         self.errors: dict[str, str] = {}
 
     def add(self, state: StateJson) -> None:
         try:
-            self.readable[state.attribute] = self._form.of(self._content_of(state))
+            content = self._content_of(state)
+            self.readable[state.attribute] = self._form.of(content)
+            self._contents[state.attribute] = content
         except Exception as error:  # noqa: BLE001 - such as an undefined type, which must not fail a backup
             self.readable[state.attribute], self.errors[state.attribute] = None, summary_of(error)
+
+    def line(self) -> ExportedGrain:
+        return msgspec.structs.replace(self._part, readable=dict(self.readable), errors=self.errors)
+
+    def shorter_lines(self) -> Iterator[ExportedGrain]:
+        """Shorten one state after the other, largest first, and yield the line after each step."""
+        for new_form in _SHORTER_FORMS:
+            for name in sorted(self._contents, key=lambda name: -len(msgspec.json.encode(self.readable[name]))):
+                form = new_form()
+                self.readable[name] = form.of(self._contents[name])
+                if form.is_shortened:
+                    yield self.line()
 
     def _content_of(self, state: StateJson) -> object:
         declared, entries = state.state, self._part.maps.get(state.state.name, ())

@@ -79,6 +79,7 @@ def export(
             say(f"The file also has {counted(found.topics, 'topic')}.")
         _say_names("Skipped, because they kept changing", found.changing)
     _say_names('Exported with "errors", because a value does not load', found.invalid, stderr=True)
+    _say_names('Exported whole, but with "readable" shortened to fit a line', found.shortened, stderr=True)
     if not is_snapshot:
         say(
             "This export is not a snapshot. If the service ran jobs or outbox calls during it, a restore can lose "

@@ -28,11 +28,14 @@ _OVERHEAD_CHARACTERS: Final = 8
 
 
 class JsonForm:
-    """Converts values that are displayed together, with a total budget of `characters`. None truncates nothing."""
+    """Converts values that are displayed together, with a total budget of `characters`. None truncates nothing,
+    or only bytes with `shortens_bytes`.
+    """
 
-    def __init__(self, characters: int | None) -> None:
+    def __init__(self, characters: int | None, *, shortens_bytes: bool = False) -> None:
         limits = (sys.maxsize,) * 4 if characters is None else (characters, ITEMS_MAX, TEXT_MAX, DEPTH_MAX)
         self._characters_left, self._items_max, self._text_max, self._depth_max = limits
+        self._bytes_max = (TEXT_MAX if shortens_bytes else self._text_max) // 4
         self.is_shortened = False
 
     def of(self, value: Any, depth: int = 0) -> Any:
@@ -61,7 +64,7 @@ class JsonForm:
         return self._text(str, getattr(value, "cluster_identity", value))  # references to grains have one
 
     def _bytes(self, value: bytes | bytearray | memoryview) -> str:
-        shown = bytes(value[: self._text_max // 4])
+        shown = bytes(value[: self._bytes_max])
         rest = self._truncated() if len(shown) < len(value) else ""
         return f"{self._shortened(repr(shown))}{rest} ({len(value):,} bytes)"
 
