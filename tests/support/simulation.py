@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable, Coroutine, Iterable
 from datetime import timedelta
+from functools import partial
 from typing import Any, TypeVar
+from unittest.mock import patch
 
-from dbgrains import Cluster, ClusterConfig, Topics, TopicsConfig
+from dbgrains import ActorSystem, Cluster, ClusterConfig, Topics, TopicsConfig
 from dbgrains.backends.memory.database import MemoryDatabase
-from dbgrains.testing import virtual_clock
+from dbgrains.testing import cluster_fixture, virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.simulation.simulation import SimulatedClient, SimulatedMember, Simulation, Stage
 
@@ -72,8 +75,11 @@ def on_memory_database(scenario: Callable[[Cluster, MemoryDatabase], Coroutine[A
 
     async def main() -> None:
         database = MemoryDatabase(virtual_clock.VirtualClock().wall)
-        async with cluster_of(1, kinds=kinds, site=MemorySite(database), config=ClusterConfig()) as fixture:
+        seed = random.randrange(2**32)  # with a seed, the fixture creates the actor system itself
+        async with cluster_of(1, kinds=kinds, site=MemorySite(database), config=ClusterConfig(), seed=seed) as fixture:
             async with asyncio.timeout(120):
                 await scenario(fixture.members[0], database)
 
-    virtual_clock.run(main())
+    # On the real clock, the lease would expire whenever a busy machine needs that long for the scenario.
+    with patch.object(cluster_fixture, "ActorSystem", partial(ActorSystem, clock=virtual_clock.VirtualClock())):
+        virtual_clock.run(main())
