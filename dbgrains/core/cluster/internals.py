@@ -126,7 +126,7 @@ class ClusterInternals:
         return self._cluster._send_request(identity, kind, message, timeout_s, headers)
 
     def begin_request(
-        self, identity: str, kind: str, message: object, timeout_s: float, headers: Headers | None
+        self, identity: str, kind: str, message: object, timeout_s: float | None, headers: Headers | None
     ) -> ClusterCall:
         return self._cluster._begin_request(identity, kind, message, timeout_s, headers)
 
