@@ -114,7 +114,7 @@ class FencedReply(_WrappedReply):
             self.sender.fail(self._cell._fenced_error())
 
     def fail(self, error: DbgrainsError) -> None:
-        self.sender.fail(error if self._cell.may_act else self._cell._fenced_error())
+        self.sender.fail(error if self._cell.may_act or error._predates_fence else self._cell._fenced_error())
 
     def for_next_receiver(self) -> ReplyTo:
         following = self.sender.for_next_receiver()

@@ -142,6 +142,12 @@ class StateLoader(Protocol):
     async def has_stored_key(self, grain: GrainBase, method: GrainMethod | None) -> bool:
         """True if the state has the key of the running call. Raises if it was stored with other arguments."""
 
+    def record_outage(self, grain: GrainBase) -> float:
+        """Record that the grain could not reach its store. Returns the time until which calls may wait for that."""
+
+    async def recover(self, grain: GrainBase, turn: Any, until: float) -> bool:
+        """Wait until the store responds, and bring the state up to date. Returns False if that fails by `until`."""
+
     def journal_of(self, grain: GrainBase) -> CommittedJobs:
         """The `Journal` of a grain whose state is loaded."""
 

@@ -46,6 +46,7 @@ from dbgrains.errors import (
     StorageUnavailableError,
 )
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, UNSURE_HEADER
+from dbgrains.util.short_outage import has_own_retries
 
 if TYPE_CHECKING:
     from dbgrains.core.messaging.dispatcher import Dispatcher
@@ -134,6 +135,11 @@ class ClusterCall(Future):
     def repeatable(self) -> bool:
         """True if the call's idempotency key or method allows a retry even if it may have run."""
         return self.has_key or (isinstance(self.message, CallMessage) and self.message.method.repeatable)
+
+    @property
+    def awaits_storage(self) -> bool:
+        """True if the call is retried while a short outage keeps it from starting."""
+        return self.repeatable and isinstance(self.message, CallMessage) and not has_own_retries(self.call_headers)
 
     def local_message(self) -> object:
         """Return the message to post to a grain in this process.

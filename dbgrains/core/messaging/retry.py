@@ -18,8 +18,9 @@ with an idempotent or read-only method or an idempotency key. A call that ran, o
     overloaded, final                          Raise: the call has already been in a wait queue, or must not wait
     overloaded                                 Wait: not every limit has a wait queue
 
-A buffered one-way call has no caller to raise an error to. After a failed activation or a storage outage it gets Wait
-instead of Raise, while the calls that have a caller fail.
+Two kinds of call get Wait instead of Raise, while the other calls to their grain fail. One is a buffered one-way call
+after a failed activation or a storage outage, because it has no caller to raise an error to. The other is a call that
+is safe to repeat, while a storage outage is short (`util/short_outage`).
 
 A Wait that would pass the deadline is cut to half of the remaining time, and becomes Raise if that is too short. Every
 Wait lasts at least `retry_min_s / 2`, so the deadline limits the number of attempts. No Wait lasts much longer than the
@@ -49,7 +50,7 @@ HOPS_MAX: Final = 4
 """Consecutive retries without a backoff. Two are normal: a stale location, then a redirect."""
 
 REACTIVATION_BACKOFF_MAX_S: Final = 0.25
-"""Longest backoff after a failed activation, for buffered one-way calls. A longer one makes more of them time out."""
+"""Longest backoff after a failed activation. New calls wait for it too, and should fail quickly."""
 
 WRONG_LOCATION: Final = (MovedError, NotHereError, UnreachableError)
 
@@ -84,6 +85,9 @@ class Attempt:
     has_no_caller: bool = False
     """True if one of the calls is a buffered one-way call."""
 
+    awaits_storage: bool = False
+    """True if the error is a short outage, and one of the calls is safe to repeat."""
+
 
 FIRST_ATTEMPT: Final = Attempt(now=0.0, deadline=0.0, waits=0, hops=0, repeatable=True, jitter=0.0)
 """The initial state of a route. It is `repeatable` because a route only queues calls that have passed `may_retry`."""
@@ -116,7 +120,7 @@ class Wait:
 
     until: float
     fails_callers: bool = False
-    """True if only buffered one-way calls are retried. The other calls fail now."""
+    """True if only buffered one-way calls are retried, and those that await the storage. The other calls fail now."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,7 +146,7 @@ def next_step(error: DbgrainsError, attempt: Attempt, *, retry_min_s: float, ret
         return Raise(out_of_time=True)
     # If the grain cannot start, a waiting caller should get the error. A buffered one-way call has no caller, and would
     # be lost, so it is retried while the other calls fail.
-    retries_only_buffered = attempt.has_no_caller and _is_failed_activation(error)
+    retries_only_some = (attempt.has_no_caller or attempt.awaits_storage) and _is_failed_activation(error)
     match error:
         case MovedError() if attempt.hops < HOPS_MAX and error.member_id not in attempt.unreachable:
             return Follow(error.member_id, error.address)
@@ -152,15 +156,15 @@ def next_step(error: DbgrainsError, attempt: Attempt, *, retry_min_s: float, ret
             return Relocate(avoid_member=False)
         case UnreachableError() | StorageUnavailableError() if attempt.hops < 2:  # only that member may be affected
             return Relocate(avoid_member=True)
-        case StorageUnavailableError() if not retries_only_buffered:  # the database itself seems to be down
+        case StorageUnavailableError() if not retries_only_some:  # the database itself seems to be down
             return Raise(out_of_time=False)
-    return _back_off(attempt, retry_min_s, retry_max_s, retries_only_buffered=retries_only_buffered)
+    return _back_off(attempt, retry_min_s, retry_max_s, retries_only_some=retries_only_some)
 
 
-def _back_off(attempt: Attempt, retry_min_s: float, retry_max_s: float, *, retries_only_buffered: bool) -> Wait | Raise:
+def _back_off(attempt: Attempt, retry_min_s: float, retry_max_s: float, *, retries_only_some: bool) -> Wait | Raise:
     """An exponential backoff that leaves time for another attempt, or `Raise` if the deadline is too close for that."""
     wait_s = backoff_s(attempt.waits, first_s=retry_min_s, max_s=retry_max_s, jitter=0.5, random=attempt.jitter)
-    if retries_only_buffered:
+    if retries_only_some:
         wait_s = min(wait_s, REACTIVATION_BACKOFF_MAX_S)
     if attempt.lease_ends > attempt.now:
         # Retry just after the owner's lease expires: if it has crashed, the grain can be activated from then on.
@@ -171,7 +175,7 @@ def _back_off(attempt: Attempt, retry_min_s: float, retry_max_s: float, *, retri
         wait_s = left_s / 2
         if wait_s < retry_min_s:
             return Raise(out_of_time=True)
-    return Wait(attempt.now + wait_s, fails_callers=retries_only_buffered)
+    return Wait(attempt.now + wait_s, fails_callers=retries_only_some)
 
 
 def after_step(attempt: Attempt, step: Step, member_id: str) -> Attempt:

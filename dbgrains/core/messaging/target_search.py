@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from math import inf
 from typing import TYPE_CHECKING
 
 from dbgrains.core.activation.request_queue import RequestQueue
@@ -11,6 +12,7 @@ from dbgrains.core.messaging.call import ClusterCall
 from dbgrains.core.messaging.location_cache import Target
 from dbgrains.core.messaging.retry import (
     FIRST_ATTEMPT,
+    REACTIVATION_BACKOFF_MAX_S,
     WRONG_LOCATION,
     Attempt,
     Follow,
@@ -25,9 +27,11 @@ from dbgrains.errors import (
     MovedError,
     NoMemberForKindError,
     RequestError,
+    StorageUnavailableError,
 )
 from dbgrains.logger import get_logger
 from dbgrains.util.failure_text import failure_fields, summary_of
+from dbgrains.util.short_outage import SHORT_OUTAGE_S
 
 if TYPE_CHECKING:
     from dbgrains.core.messaging.dispatcher import Dispatcher
@@ -44,6 +48,7 @@ class TargetSearch:
     __slots__ = (
         "_attempt",
         "_dispatcher",
+        "_first_outage_at",
         "_grain",
         "_waiting",
         "_wake_up",
@@ -63,6 +68,7 @@ class TargetSearch:
         self.failed_member_id = ""
         """The member at which a call last failed, which the next lookup may have to avoid."""
         self._attempt = FIRST_ATTEMPT
+        self._first_outage_at = inf
         self._wake_up: asyncio.Future[None] | None = None
         """Set during a backoff. Cancelling it ends the delay."""
 
@@ -105,7 +111,7 @@ class TargetSearch:
                 return relay
             case Wait(until, fails_callers):
                 if fails_callers:
-                    self._fail_awaited_calls(error)
+                    self._fail_awaited_calls(error, spares_repeatable=attempt.awaits_storage)
                 await self._back_off(until - attempt.now)
             case Raise(out_of_time):
                 for call in self._waiting.take_all():  # each caller gets its own copy of the error
@@ -128,12 +134,22 @@ class TargetSearch:
             lease_ends=lease_ends,
             relays=can_relay,
             has_no_caller=any(map(dispatcher.is_buffered_one_way, self._waiting)),
+            awaits_storage=self._is_short_outage(error, now) and any(call.awaits_storage for call in self._waiting),
         )
 
-    def _fail_awaited_calls(self, error: DbgrainsError) -> None:
+    def _is_short_outage(self, error: DbgrainsError, now: float) -> bool:
+        """True if the host reports an outage that will still be short after the next backoff."""
+        if not isinstance(error, StorageUnavailableError) or not error._retry_until:
+            return False
+        # A database that renews leases, but fails this grain's requests, would seem to have a new outage each time.
+        self._first_outage_at = min(self._first_outage_at, now)
+        return now + REACTIVATION_BACKOFF_MAX_S < min(error._retry_until, self._first_outage_at + SHORT_OUTAGE_S)
+
+    def _fail_awaited_calls(self, error: DbgrainsError, *, spares_repeatable: bool) -> None:
         """Fail the calls whose callers can handle `error`. Buffered one-way calls would be lost, so they stay."""
         for call in list(self._waiting):
-            if not self._dispatcher.is_buffered_one_way(call) and self._waiting.remove(call):
+            stays = self._dispatcher.is_buffered_one_way(call) or (spares_repeatable and call.awaits_storage)
+            if not stays and self._waiting.remove(call):
                 call.fail_without_retry(error.again())
 
     async def _back_off(self, delay_s: float) -> None:

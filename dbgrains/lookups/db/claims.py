@@ -38,6 +38,7 @@ from dbgrains.lookups.db.lease import (
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import Corrupt, IdentityStorage, Record
 from dbgrains.util.failure_text import failure_fields
+from dbgrains.util.short_outage import is_outage
 from dbgrains.util.tasks import TaskSet
 
 QUEUED_REQUESTS_MAX: Final = 1_024
@@ -109,7 +110,7 @@ class Claims:
             return
         now = self._shard.boottime()
         if (reason := self._reason_not_to_claim(now)) is not None:
-            asker.refused(self._unavailable(reason))
+            asker.refused(self._shard.with_outage_age(self._unavailable(reason), self._config))
             return
         claim = _Claim(key, now, asker)
         try:
@@ -265,6 +266,8 @@ class Claims:
 
     def _fail(self, claim: _Claim, error: DbgrainsError) -> None:
         del self._in_flight[claim.key]
+        if is_outage(error):
+            error = self._shard.with_outage_age(error, self._config)
         for asker in claim.askers:
             try:
                 asker.refused(error)

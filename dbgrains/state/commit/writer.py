@@ -53,6 +53,7 @@ from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind
 from dbgrains.state.commit.writer_state import CLEAN, Ended, InDoubt, Settlement, Settling, WriterState
 from dbgrains.util.full_database import is_database_full
+from dbgrains.util.short_outage import mark_store_failure
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
@@ -280,7 +281,8 @@ class StateWriter:
         """Await a request that a write depends on. If it fails, count a failed write in the metrics."""
         try:
             return await request
-        except Exception:
+        except Exception as error:
+            mark_store_failure(error)
             if type(self.state) is not Ended:  # `_end` has counted that
                 self._count_failure("error")
             raise
@@ -351,6 +353,13 @@ class StateWriter:
         """
         store = capability(self.store, ReadsVersions)
         return store is not None and await store._read_version(self.context) == self.version
+
+    async def probe(self) -> None:
+        """Send the cheapest request that shows whether the store responds."""
+        if (store := capability(self.store, ReadsVersions)) is not None:
+            await store._read_version(self.context)
+        else:
+            await self._read()
 
     async def _read(self) -> StoredValues:
         if (readable := capability(self.store, ReadableStore)) is not None:

@@ -32,6 +32,7 @@ from dbgrains.core.activation.methods.failures import (
 )
 from dbgrains.core.activation.methods.interleaving import cycle_error, decide
 from dbgrains.core.activation.methods.invoker import GrainActor, oneway_reply
+from dbgrains.core.activation.methods.outage_retry import retry_after_outage
 from dbgrains.core.activation.methods.resources import Resources
 from dbgrains.core.activation.methods.streams import check_stream_count, open_stream, stream_message
 from dbgrains.core.activation.nested_timeouts import admit_turn, record_failed_turn, record_returned_turn
@@ -42,7 +43,7 @@ from dbgrains.core.grains.context import DataRequest, EditState, ForgetGrain, Gr
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode
 from dbgrains.core.grains.streams import StreamCancel, StreamNext
-from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError
+from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError, StorageUnavailableError
 from dbgrains.model.headers import OUTBOX_HEADER
 from dbgrains.util.awaitables import is_awaitable
 from dbgrains.util.can_wait import Handling, handling_of, may_wait
@@ -138,13 +139,17 @@ class WaitingGrainActor(GrainActor):
                 await self._start_deferred(context, handler, message, turn)
                 return None
             value: Any
-            if turn.headers is not None and OUTBOX_HEADER in turn.headers:
-                value = await self._run_job(turn, handler, message)
-            elif method.attribute in context.hosted.checks.finished:
-                assert self._grain is not None
-                value = await handler.invoke(self._grain, message)
-            else:
-                value = await self._invoke_checked(context, handler, message)
+            assert self._grain is not None
+            try:
+                if turn.headers is not None and OUTBOX_HEADER in turn.headers:
+                    value = await self._run_job(turn, handler, message)
+                elif method.attribute in context.hosted.checks.finished:
+                    value = await handler.invoke(self._grain, message)
+                else:
+                    value = await self._invoke_checked(context, handler, message)
+            except StorageUnavailableError as outage:
+                attempt = partial(handler.invoke, self._grain, message)
+                value = await retry_after_outage(self._grain, turn, method, outage, attempt)
 
             if turn.replayed_reply is not None:  # the call is a duplicate of a stored idempotency key
                 return turn.replayed_reply(value)

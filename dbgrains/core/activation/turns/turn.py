@@ -125,6 +125,10 @@ class Turn(msgspec.Struct, eq=False):
     def _sender(self) -> Sender:
         return self.cell._sender if self is self.cell._mailbox_turn or self.mode is None else self.caller
 
+    def reset_for_retry(self) -> None:
+        """Discard what a failed attempt of the method has recorded, before the next attempt."""
+        self.effects, self.failed_in, self.extensions = 0, None, None
+
     def waits_for(self, headers: Headers | None) -> bool:
         """True if the call with these headers was caused by a call that this turn still awaits."""
         return bool(self.calls) and waits_for_any(self, calls_made_by(self.cell, headers))

@@ -146,10 +146,8 @@ async def test_cached_reply_outlasts_an_outage(site, pay):
 
 async def test_decorators_finish_a_commit_whose_reply_was_lost(site, pay):
     lose_next_write(site, applied=True)
-    with pytest.raises(GrainError, match="lost"):
-        await pay(30)
 
-    assert [await pay(30) for _ in range(2)] == [FIRST_REPLY] * 2
+    assert [await pay(30) for _ in range(3)] == [FIRST_REPLY] * 3
 
 
 async def test_decorators_rebuild_a_reply_that_was_too_large_to_cache(shop, monkeypatch):

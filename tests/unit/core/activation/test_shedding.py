@@ -168,7 +168,8 @@ async def test_brief_outage_does_not_shed_burst():
         calls = (shop.client.grain(Till, str(number % GRAINS), timeout=60).add() for number in range(3 * GRAINS))
         outcomes = Counter(await asyncio.gather(*map(outcome_of, calls)))
 
-        assert outcomes == {"ok": 3 * GRAINS - CAPACITY, Outcome.MAY_HAVE_RUN: CAPACITY}
+        assert outcomes == {"ok": 3 * GRAINS}
+        assert shop.site.database.failing_writes == 0
 
 
 @pytest.mark.parametrize("kind", [Pricer, StatefulPricer])
