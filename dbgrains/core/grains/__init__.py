@@ -6,6 +6,7 @@ Start with `context.GrainBase`, the base of every grain class. The public `Grain
     grain, reentrancy, hooks    method decorators, the rules for interleaving, and the lifecycle hooks
     kind, factory               what a member registers, and how grain objects are constructed
     reference, streams, search  the caller's side: `cluster.grain(...)`, streamed results and `cluster.find(...)`
+    call_size                   measures local calls, which no connection limits
     host                        what these modules need of their cluster
     protobuf, implementation    methods defined in a .proto file, and checks of the classes that implement them
 """

@@ -440,6 +440,26 @@ def sharing_test(annotation: object, value: str, names: dict[str, object], withi
     return tests[0] if len(tests) == 1 else f"({' or '.join(tests)})"
 
 
+def length_source(annotation: object, value: str, names: dict[str, object], within: tuple[type, ...] = ()) -> str:
+    """Generate a Python expression for the total length of the strings and bytes in a `value` that is shared.
+
+    Returns "" if all values of the annotation are small, and "0" if the large ones are always encoded. `names` and
+    `within` are as in `sharing_test`.
+    """
+    lengths = []
+    for cls in _members(annotation):
+        if cls is str or cls is bytes:
+            lengths.append(f"(len({value}) if {_is_one_of([cls], value, names)} else 0)")
+        elif not sharing_test(cls, value, {}, within):
+            lengths.append("0")
+        elif isinstance(cls, type) and _is_frozen(cls):
+            hints = type_hints(cls)
+            fields = (length_source(hints[name], f"{value}.{name}", names, (*within, cls)) for name in _fields_of(cls))
+            if total := " + ".join(filter(None, fields)):
+                lengths.append(f"({total} if {_is_one_of([cls], value, names)} else 0)")
+    return " + ".join(lengths)
+
+
 def _members(annotation: object) -> tuple[object, ...]:
     if typing.get_origin(annotation) in (typing.Union, types.UnionType):
         return tuple(member for one in typing.get_args(annotation) for member in _members(one))
@@ -467,21 +487,23 @@ def _is_frozen(cls: type) -> bool:
     return dataclasses.is_dataclass(cls) and cls.__dataclass_params__.frozen  # type: ignore[attr-defined]
 
 
+def _fields_of(cls: Any) -> tuple[str, ...]:
+    if issubclass(cls, msgspec.Struct):
+        return tuple(cls.__struct_fields__)
+    return tuple(field.name for field in dataclasses.fields(cls))
+
+
 def _fields_test(cls: type, value: str, names: dict[str, object], within: tuple[type, ...]) -> list[str] | None:
     """For each field of the frozen class `cls`, source code that tests whether a local call may pass it unencoded.
 
     For `Point(x: int)` and the `value` "p", that is the like of `["p.x.__class__ is int"]`. Returns None if instances
     must always be encoded, because a field may be mutable or unset, or its annotation cannot be resolved.
     """
-    if issubclass(cls, msgspec.Struct):
-        fields = cls.__struct_fields__
-    elif dataclasses.is_dataclass(cls) and all(field.init for field in dataclasses.fields(cls)):
-        fields = tuple(field.name for field in dataclasses.fields(cls))
-    else:  # a field with `init=False` may be unset
-        return None
+    if dataclasses.is_dataclass(cls) and not all(field.init for field in dataclasses.fields(cls)):
+        return None  # a field with `init=False` may be unset
     try:
         hints = type_hints(cls)
     except (NameError, TypeError):
         return None
-    tests = [sharing_test(hints[name], f"{value}.{name}", names, within) for name in fields]
+    tests = [sharing_test(hints[name], f"{value}.{name}", names, within) for name in _fields_of(cls)]
     return tests if all(tests) else None

@@ -13,8 +13,15 @@ if TYPE_CHECKING:
     from dbgrains.remote.remote import Remote
 
 
+class SizeCheck(Protocol):
+    def check_size(self, method: GrainMethod, call: object, reply: object) -> None: ...
+
+
 class HostInternals(Protocol):
     is_development: bool
+
+    @property
+    def message_check(self) -> SizeCheck: ...
 
 
 class HostCluster(Protocol):

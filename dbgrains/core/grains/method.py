@@ -254,9 +254,9 @@ class GrainMethod:
         """None if the method's arguments are never decoded incrementally."""
         self.decoded_ahead: Final = WeakSet[DecodedCall]()
         """The queued instances of `decoded_call`."""
-        self._shared_reply: Final = self._message_class(SharedReply)
-        self._bytes_reply: Final = self._message_class(BytesReply)
-        self.accepted: Final = self._bytes_reply(b"")
+        self.shared_reply: Final = self._message_class(SharedReply)
+        self.bytes_reply: Final = self._message_class(BytesReply)
+        self.accepted: Final = self.bytes_reply(b"")
         """The empty reply: the method returns nothing, or a one-way call was accepted."""
         self.no_arguments: Final = self.shared_calls[0]() if 0 in self.shared_calls else None
         """The call without arguments; None when the method needs some."""
@@ -301,9 +301,9 @@ class GrainMethod:
         cls = reply.__class__
         if cls in self.bare_results:
             return reply
-        if cls is self._shared_reply:
+        if cls is self.shared_reply:
             return reply.value
-        if cls is not self._bytes_reply:
+        if cls is not self.bytes_reply:
             raise SerializationError(
                 f"{self.full_name} was answered with {cls.__name__}: caller and grain have different contracts",
                 outcome=Outcome.RAN,
@@ -330,9 +330,9 @@ class GrainMethod:
         cls = reply.__class__
         if cls in self.bare_results or self.is_stream:
             return reply
-        if cls is known._bytes_reply:
-            return self._bytes_reply(reply.payload)
-        return self._bytes_reply(self.result.pack(reply.value if cls is known._shared_reply else reply))
+        if cls is known.bytes_reply:
+            return self.bytes_reply(reply.payload)
+        return self.bytes_reply(self.result.pack(reply.value if cls is known.shared_reply else reply))
 
     def reads(self, call: CallMessage) -> bool:
         """True if the call's arguments are valid for this process's version of the class."""
@@ -386,7 +386,7 @@ class GrainMethod:
         Decoding can lose the marks that hide secrets from web clients, so `reencoded` might reveal one.
         """
         reply = self.reply(value)
-        return self._bytes_reply(original) if isinstance(reply, BytesReply) and reply.payload == reencoded else reply
+        return self.bytes_reply(original) if isinstance(reply, BytesReply) and reply.payload == reencoded else reply
 
     def reply(self, value: Any) -> Any:
         """Encode a return value. Raises InvalidValue if it does not match the method's annotation."""
@@ -405,9 +405,9 @@ class GrainMethod:
                 )
             )
         if self._may_be_shared is not None and self._may_be_shared(value):
-            return self._shared_reply(value)
+            return self.shared_reply(value)
         try:
-            return self._bytes_reply(result.pack(value))
+            return self.bytes_reply(result.pack(value))
         except MessageError as error:
             _mark_as_invalid_result(error)
             raise InvalidValue(error) from error
@@ -429,10 +429,10 @@ class GrainMethod:
         serializers.register_call(name, calls, self.bytes_call)
         if not self.is_stream:
             replies: dict[type, Callable[[Any], bytes]] = {
-                self._shared_reply: self._pack_shared_reply,
-                self._bytes_reply: _payload_of,
+                self.shared_reply: self._pack_shared_reply,
+                self.bytes_reply: _payload_of,
             }
-            serializers.register_call(f"{name}:reply", replies, self._bytes_reply)
+            serializers.register_call(f"{name}:reply", replies, self.bytes_reply)
 
     async def decoded(self, payload: bytes) -> DecodedCall | None:
         """Decode a large call incrementally. None leaves the decoding to the grain's turn."""
@@ -453,7 +453,7 @@ class GrainMethod:
         if decode is None:
             return None
         try:
-            return self._shared_reply(await decode(payload))
+            return self.shared_reply(await decode(payload))
         except Exception:  # noqa: BLE001  the caller decodes it again, for a better error
             return None
 

@@ -21,6 +21,7 @@ import msgspec
 from dbgrains.actor.fence import with_header
 from dbgrains.config import check_count, check_flag
 from dbgrains.config.timeouts import check_timeout
+from dbgrains.core.grains.call_size import large_call_test
 from dbgrains.core.grains.codec import TypedArguments, sharing_test
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.idempotency_key import check_key, key_of_caller
@@ -56,6 +57,8 @@ def {name}(self, {parameters}):
 
 async def dbgrains_sent(self, message):
     reply = await self._request(self._identity, {kind!r}, message, self._timeout_s)
+    if {is_large}:
+        dbgrains_check_size(self._requests, dbgrains_method, message, reply)
     return reply if reply.__class__ in dbgrains_bare else {value}
 """
 """The source of a reference's method. It builds the message before the first `await`, because the caller may mutate the
@@ -381,6 +384,7 @@ def compiled_method(method: GrainMethod) -> Callable[..., Any]:
     assert isinstance(arguments, TypedArguments)
     scope: dict[str, Any] = {
         "dbgrains_bare": method.bare_results,
+        "dbgrains_check_size": check_size,
         "dbgrains_packed": method.call,
         "dbgrains_in_name_of": in_name_of,
         "dbgrains_method": method,
@@ -401,6 +405,7 @@ def compiled_method(method: GrainMethod) -> Callable[..., Any]:
         parameters=", ".join(parameters),
         kind=method.kind,
         message=_message(method, arguments, scope),
+        is_large=large_call_test(method, scope),
         value="dbgrains_in_name_of(self._requests, dbgrains_value, reply)"
         if has_references
         else "dbgrains_value(reply)",
@@ -414,6 +419,12 @@ def compiled_method(method: GrainMethod) -> Callable[..., Any]:
         if mark is not None:
             mark(function)
     return function
+
+
+def check_size(requests: Any, method: GrainMethod, call: object, reply: object) -> None:
+    """Warn if a call that has succeeded would have been too large for a connection."""
+    cluster: HostCluster = requests.system.cluster
+    cluster._internals.message_check.check_size(method, call, reply)
 
 
 async def rejected(error: Exception) -> NoReturn:

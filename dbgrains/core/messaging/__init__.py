@@ -11,5 +11,5 @@ placement              which member should host a new activation
 relay                  reaches a member through a third one
 store_and_forward      buffers the one-way calls of grains
 digest                 detects an idempotency key that is reused for another message
-message_check          in memory, warns of messages that could not be sent to another process
+message_check          warns of local messages that could not be sent to another process
 """

@@ -1,10 +1,11 @@
-"""In a cluster without connections, warns of messages that a cluster with connections could not send."""
+"""Warns of messages that stay in this process, and could not be sent to another one."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from dbgrains.core.grains.method import CallMessage, ReplyMessage
+from dbgrains.core.grains.call_size import size_above
+from dbgrains.core.grains.method import CallMessage, GrainMethod, ReplyMessage
 from dbgrains.errors import MessageError
 from dbgrains.logger import get_logger
 from dbgrains.remote.serializer import Serializers
@@ -15,13 +16,29 @@ FIRST_MESSAGES: Final = 1000
 
 
 class MessageCheck:
-    """Warns once per class. Each class has its own logger, so that an application can silence a deliberate use."""
+    """Warns once per class or method. Each has its own logger, so that an application can silence a deliberate use."""
 
     def __init__(self, serializers: Serializers) -> None:
         self._serializers = serializers
         self._counts: dict[type, int] = {}
         self.finished: set[type] = {type(None), bool, float}
         """The classes that need no further check. Hot paths test this before they call `check`."""
+        self._oversized_methods: set[str] = set()
+
+    def check_size(self, method: GrainMethod, call: object, reply: object) -> None:
+        """Warn if a call or its reply exceeds `message_bytes_max`. Only a local call can have succeeded then."""
+        bytes_max = self._serializers.message_bytes_max
+        for part, message in (("arguments", call), ("result", reply)):
+            if method.full_name not in self._oversized_methods and (size := size_above(message, bytes_max)):
+                self._oversized_methods.add(method.full_name)
+                logger = f"dbgrains.checks.{method.full_name}"
+                get_logger(logger).warning(
+                    "a local call is too large to be sent, so it will fail if its grain is in another process",
+                    method=method.full_name,
+                    help=f"its {part}: {size} bytes > {bytes_max} (RemoteConfig.message_bytes_max). Send the data in "
+                    "parts, or raise the limit in every process",
+                    if_deliberate=f'logging.getLogger("{logger}").setLevel(logging.ERROR)',
+                )
 
     def checked_copy(self, message: object) -> object:
         """The cluster's `copy_for_wire`, which sees the untyped requests to grains and their responses."""
@@ -30,6 +47,7 @@ class MessageCheck:
         return copied(message)
 
     def check(self, message: object) -> None:
+        """Encode a message in a cluster without connections, where nothing else would."""
         cls = message.__class__
         # dbgrains registers its own messages only if the cluster has connections.
         if issubclass(cls, CallMessage | ReplyMessage) or cls.__module__.startswith("dbgrains."):
