@@ -4,6 +4,7 @@
     sender task    runs while messages are queued, and publishes up to `max_in_flight` batches at a time
     backpressure   the producer waits, even during a close, for a topic that is full or still delivers the batch
     errors         go to the error handler, which decides what follows (see `rules`)
+    outages        without a handler, a batch is resent for a limited time (see `outage`); then the producer stops
     close          publishes the queue as long as the topic accepts batches; the remaining messages fail
 
 Every queued message has exactly one outcome: published, failed, or cancelled by the caller. Each batch has an
@@ -30,6 +31,7 @@ from dbgrains.config.topics import PubSubBatch as PubSubBatch
 from dbgrains.core.activation.turns.effects import Operation, record_effect
 from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION
 from dbgrains.core.activation.turns.turn import responsible_turns
+from dbgrains.core.grains.idempotency_key import TRAVEL_TIME_MAX_S
 from dbgrains.errors import (
     ConfigError,
     DeliveryFailedError,
@@ -37,12 +39,14 @@ from dbgrains.errors import (
     Outcome,
     ProducerQueueFullError,
     ProducerStoppedError,
+    RequestError,
     RequestTimeoutError,
     TopicOverloadedError,
     WrongLoopError,
 )
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import check_topic
+from dbgrains.pubsub.publishing.outage import ATTEMPT_MIN_S, Outage, is_key_retained, may_be_outage
 from dbgrains.pubsub.publishing.producer_queue import Produced, ProducerBatch, ProducerQueue
 from dbgrains.pubsub.publishing.publisher import object_of
 from dbgrains.pubsub.rules import PublishingErrorDecision, RetryBatch, after_error
@@ -139,6 +143,9 @@ class BatchingProducer:
 
     Use it with `async with`, or call `await aclose()`, so that the queued messages are published.
 
+    Without `on_error`, it resends a batch through an outage of the database, for at most the lease's `ttl_s` plus 5 s.
+    It stops after a longer outage, after any other error, and if resending could duplicate or reorder messages.
+
     With `wait_for="delivered"`, a batch that any subscriber failed to handle fails with `DeliveryFailedError`. Retrying
     it sends it to all subscribers again. A grain must not use such a producer for a topic that it subscribes to,
     because it would wait for its own turn.
@@ -162,8 +169,8 @@ class BatchingProducer:
         # A close waits for one attempt, and then for the topic to move to another member.
         self._life = ProducerLifecycle(self._loop, stall_s=self._timeout_s + publisher.accept_timeout_s)
         self._lingers = self.config.linger_s > 0
-        self._publishing: set[ProducerBatch] = set()
-        """Batches that are being published."""
+        self._publishing: dict[ProducerBatch, None] = {}
+        """Batches that are being published, as an ordered set."""
         self._in_flight: dict[asyncio.Task[None], ProducerBatch] = {}
         self._sender: asyncio.Task[None] | None = None
         """None while the queue is empty, so a producer that is never closed leaves no task behind."""
@@ -325,10 +332,13 @@ class BatchingProducer:
             if self._lingers and self._life.phase is RUNNING and not queue.has_full_batch:
                 await self._linger()
             await self._publisher.turn()
+            if self._in_flight and any(one.outage for one in self._in_flight.values()):
+                await asyncio.wait(self._in_flight)  # a new batch must not overtake one that is resent
+                continue
             items = queue.take_batch()
             if not items:
                 continue
-            batch = ProducerBatch(items, self._new_key)
+            batch = ProducerBatch(items, self._new_key, self._loop.time())
             if config.max_in_flight == 1:
                 await self._publish(batch)
                 continue
@@ -346,10 +356,11 @@ class BatchingProducer:
                 return
 
     async def _publish(self, batch: ProducerBatch) -> None:
-        """Publish one batch. There are two kinds of retry.
+        """Publish one batch. There are three kinds of retry.
 
         Backpressure is retried without asking the error handler, until the batch's deadline. Any other error goes to
-        the handler, and a retry that it requests gets a new deadline.
+        the handler, and a retry that it requests gets a new deadline. Without a handler, an outage is retried until its
+        own deadline.
         """
         retries = 0
         # After a timeout, attempts only ask for the earlier result. The key may have expired, so publishing again could
@@ -360,16 +371,21 @@ class BatchingProducer:
         until = self._loop.time() + total_s
         # Backpressure extends a close only until its first deadline: a handler may retry forever, and a close must end.
         holds_close_until = inf
-        self._publishing.add(batch)
+        self._publishing[batch] = None
         try:
             while batch.items and self._life.phase is not STOPPED:
-                left_s = until - self._loop.time()
+                sent_at = self._loop.time()
+                left_s = until - sent_at
                 # No time may be left if the process was paused during a backoff. The attempt then gets a full timeout.
                 timeout_s = left_s if 0 < left_s < self._timeout_s else self._timeout_s
+                if batch.outage is not None and self._may_be_outage(batch.last_error):
+                    timeout_s = min(timeout_s, max(ATTEMPT_MIN_S, batch.outage.ends_at - sent_at))
                 try:
                     result = await self._publish_once(batch, timeout_s, only_asks=only_asks)
                 except Exception as error:  # noqa: BLE001 - the handler decides on every error
                     batch.not_published(error)
+                    if batch.outcome is Outcome.MAY_HAVE_RUN:
+                        self._mark_earlier_as_overtaken(batch)
                     pause_s = self._backpressure_s(error, until)
                     if pause_s is not None:
                         only_asks = only_asks or not isinstance(error, TopicOverloadedError)
@@ -377,8 +393,10 @@ class BatchingProducer:
                         if self._loop.time() < holds_close_until:
                             self._life.record_progress()
                         await asyncio.sleep(pause_s)
+                    elif await self._wait_to_resend(batch, error, sent_at):
+                        until = self._loop.time() + total_s
                     else:
-                        pause_s = await self._retry_delay_s(error, retries, batch)
+                        pause_s = await self._retry_delay_s(self._final_error(batch, error), retries, batch)
                         if pause_s is None:
                             return
                         retries += 1
@@ -388,13 +406,14 @@ class BatchingProducer:
                     batch.remove_cancelled()
                 else:
                     batch.published(result)
+                    self._mark_earlier_as_overtaken(batch)
                     self._life.record_progress()
                     return
         except BaseException:
             batch.fail(self._stopped_error(batch))
             raise
         finally:
-            self._publishing.remove(batch)
+            del self._publishing[batch]
         batch.fail(self._stopped_error(batch))
 
     async def _publish_once(self, batch: ProducerBatch, timeout_s: float, *, only_asks: bool) -> PublishResult:
@@ -408,6 +427,13 @@ class BatchingProducer:
         )
         if publisher.propagation is not None:
             content = content.with_contexts([item.context for item in items])
+        search_s = None
+        if batch.outage is not None and batch.outcome is Outcome.MAY_HAVE_RUN:  # resending must not duplicate it
+            age_at_deadline_s = self._loop.time() + timeout_s - batch.created_at
+            if is_key_retained(age_s=age_at_deadline_s + TRAVEL_TIME_MAX_S, keep_s=publisher._keep_s(self.topic)):
+                search_s = age_at_deadline_s
+            else:
+                only_asks = True
         batch.sent()
         result = await publisher.send(
             self.topic,
@@ -417,6 +443,7 @@ class BatchingProducer:
             timeout_s,
             batch.key,
             only_asks=only_asks,
+            search_s=search_s,
         )
         if result.failed:
             first = result.failures[0]
@@ -443,6 +470,44 @@ class BatchingProducer:
         # The next attempt has the same key, so it waits for the same deliveries. It also shows if the topic is down.
         has_timed_out = isinstance(error, RequestTimeoutError) and error.outcome is Outcome.MAY_HAVE_RUN
         return 0.0 if self.config.wait_for == "delivered" and has_timed_out and left_s > RESPONSE_S else None
+
+    def _may_be_outage(self, error: Exception | None) -> bool:
+        return error is not None and may_be_outage(error, waits_for_delivery=self.config.wait_for == "delivered")
+
+    async def _wait_to_resend(self, batch: ProducerBatch, error: Exception, sent_at: float) -> bool:
+        """Back off after an attempt has failed in an outage. Returns False if the batch must not be resent.
+
+        If several batches have failed, the oldest goes first, once the attempts of the others have ended.
+        """
+        if self.config.on_error is not None or not self._may_be_outage(error):
+            return False
+        now, life = self._loop.time, self._life
+        if batch.outage is None:
+            limit_s = self._publisher.accept_timeout_s
+            batch.outage = Outage.starting_with(error, sent_at=sent_at, now=now(), limit_s=limit_s)
+        while life.phase is not STOPPED and not batch.is_overtaken:
+            random = self._system.random.random()
+            if (delay_s := batch.outage.next_backoff_s(now=now(), closes_at=life.deadline, random=random)) is None:
+                break
+            await life.sleep(delay_s)
+            is_oldest = next(iter(self._publishing)) is batch
+            if is_oldest and not any(one.is_in_flight for one in self._publishing):
+                return not batch.is_overtaken
+        return False
+
+    def _mark_earlier_as_overtaken(self, batch: ProducerBatch) -> None:
+        for earlier in self._publishing:
+            if earlier is batch:
+                break
+            earlier.is_overtaken = True
+
+    def _final_error(self, batch: ProducerBatch, last_error: Exception) -> Exception:
+        """The error of a batch that is not resent again. The first error of an outage names its cause, whereas the last
+        attempt may only have timed out, or not have found the key."""
+        is_key_missing = type(last_error) is RequestError and last_error.outcome is Outcome.MAY_HAVE_RUN
+        if batch.outage is not None and (is_key_missing or self._may_be_outage(last_error)):
+            return batch.outage.first_error
+        return last_error
 
     async def _retry_delay_s(self, error: Exception, retries: int, batch: ProducerBatch) -> float | None:
         """Return the delay before a failed batch is retried, or fail its messages and return None.

@@ -16,6 +16,7 @@ from dbgrains.pubsub.rules import batch_length
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
     from dbgrains.pubsub.messages import Payload, PublishResult
+    from dbgrains.pubsub.publishing.outage import Outage
     from dbgrains.util.log_summary import LogSummary
 
 LINE_MAX: Final = 1_000_000
@@ -187,16 +188,24 @@ class ProducerBatch:
     `new_key` generates idempotency keys.
     """
 
-    __slots__ = ("_attempts", "_is_in_flight", "_new_key", "_uncertain", "items", "key", "last_error")
+    __slots__ = (
+        "_attempts", "_new_key", "_uncertain", "created_at", "is_in_flight", "is_overtaken", "items", "key",
+        "last_error", "outage",
+    )  # fmt: skip
 
-    def __init__(self, items: list[Produced], new_key: Callable[[], str]) -> None:
+    def __init__(self, items: list[Produced], new_key: Callable[[], str], now: float) -> None:
+        self.created_at = now
+        self.outage: Outage | None = None
+        """Set once a producer without `on_error` tries to resend it."""
+        self.is_overtaken = False
+        """True if a later batch was or may have been published. That needs a `max_in_flight` above 1."""
         self.items = items
         """Messages that were not cancelled."""
         self.key = new_key()
         self._new_key = new_key
         self._attempts: dict[int, list[Produced]] = {}
         """The messages of each attempt with this key, by their count."""
-        self._is_in_flight = False
+        self.is_in_flight = False
         self._uncertain: DbgrainsError | None = None
         """The error of the first attempt that the topic may have accepted."""
         self.last_error: Exception | None = None
@@ -204,7 +213,7 @@ class ProducerBatch:
     def sent(self) -> None:
         """Record the start of an attempt."""
         self._attempts[len(self.items)] = self.items
-        self._is_in_flight = True
+        self.is_in_flight = True
 
     def published(self, result: PublishResult) -> None:
         """Resolve the messages to their numbers."""
@@ -214,7 +223,7 @@ class ProducerBatch:
 
     def not_published(self, error: Exception) -> None:
         """Record a failed attempt."""
-        self._is_in_flight = False
+        self.is_in_flight = False
         self.last_error = error
         if isinstance(error, DbgrainsError):
             if self._uncertain is None and error.outcome in (Outcome.MAY_HAVE_RUN, Outcome.RAN):
@@ -230,7 +239,7 @@ class ProducerBatch:
     @property
     def outcome(self) -> Outcome:
         """The outcome of the batch so far."""
-        return Outcome.MAY_HAVE_RUN if self._is_in_flight or self._uncertain is not None else Outcome.NOT_STARTED
+        return Outcome.MAY_HAVE_RUN if self.is_in_flight or self._uncertain is not None else Outcome.NOT_STARTED
 
     def fail(self, error: Exception) -> None:
         """Fail the remaining messages. An earlier error with an unknown outcome takes precedence."""

@@ -27,7 +27,7 @@ from dbgrains.errors import (
     TopicOverloadedError,
 )
 from dbgrains.logger import get_logger
-from dbgrains.model.headers import DIGEST_HEADER, ONLY_ASKS_HEADER
+from dbgrains.model.headers import DIGEST_HEADER, ONLY_ASKS_HEADER, UNSURE_HEADER
 from dbgrains.model.identity import check_topic
 from dbgrains.pubsub.messages import (
     CONTROL_MESSAGES,
@@ -136,6 +136,10 @@ class Publisher:
     def accept_timeout_s(self) -> float:
         """The longest time until a topic accepts a message, even if its member has just crashed."""
         return self._runtime.cluster.config.lease.ttl_s + ACCEPT_GRACE_S
+
+    def _keep_s(self, topic: str) -> float | None:
+        """The retention of a topic. None if it is not persistent."""
+        return self._runtime.keep_s(topic)
 
     def publish(
         self,
@@ -351,12 +355,14 @@ class Publisher:
         *,
         directly: bool = False,
         only_asks: bool = False,
+        search_s: float | None = None,
         digest: str | None = None,
     ) -> PublishResult:
         """Send a batch to the topic.
 
         `directly` is False for a producer, which needs the response, and may retry part of the batch with the same key.
-        For `only_asks`, see `ONLY_ASKS_HEADER`.
+        For `only_asks`, see `ONLY_ASKS_HEADER`. `search_s` is the time from an earlier attempt with an unknown outcome
+        to the deadline of this one. A persistent topic searches that part of its log for the key.
         """
         wait_delivered = wait_for == "delivered"
         if timeout is not None:
@@ -375,6 +381,8 @@ class Publisher:
                 headers = with_header(headers, DIGEST_HEADER, digest)
         if only_asks:
             headers = with_header(headers, ONLY_ASKS_HEADER, "1")
+        if search_s is not None:
+            headers = with_header(headers, UNSURE_HEADER, str(search_s))
         try:
             message = Publish(content, wait_delivered)
             reply: Published | None = await request(topic, TOPIC_KIND, message, timeout, headers)

@@ -23,6 +23,7 @@ from dbgrains.errors import (
     Outcome,
     ProducerQueueFullError,
     ProducerStoppedError,
+    RequestError,
     RequestTimeoutError,
     StorageUnavailableError,
     TopicOverloadedError,
@@ -63,6 +64,9 @@ class Publishing:
         self._taken: dict[str, PublishResult] = {}
         self._messages: list[Any] = []
 
+    def _keep_s(self, topic: str) -> None:
+        """The topic is not persistent."""
+
     def within_limits(self, config: BatchingProducerConfig) -> BatchingProducerConfig:
         return config
 
@@ -84,7 +88,7 @@ class Publishing:
         return Content(messages, None)
 
     async def send(
-        self, topic: str, content: Content, refused: Any, wait_for: str, timeout: float, key: str, only_asks: bool
+        self, topic: str, content: Content, refused: Any, wait_for: str, timeout: float, key: str, **options: Any
     ) -> PublishResult:
         self.attempts.append(list(content.messages(None)))
         self.keys.append(key)
@@ -195,9 +199,9 @@ async def test_stop_on_error_fails_everything(publishing: Publishing):
 
 
 async def test_failed_batch_fails_its_messages(publishing: Publishing):
-    publishing.errors = [ConnectionLostError("broken")]
+    publishing.errors = [RequestError("broken")]
     async with producer_to(publishing) as producer:
-        with pytest.raises(ConnectionLostError, match="broken"):
+        with pytest.raises(RequestError, match="broken"):
             await producer.produce(1)
 
 
