@@ -132,10 +132,10 @@ class SubscriptionClient:
             await self.send(requests, topic, change, ticket.left_s)
 
     async def _actor_of(self, requests: Requests, topic: str, handler: TopicHandler, ticket: Ticket) -> PID:
-        """The actor of a handler. If it is stopping, it is unsubscribed and replaced."""
+        """The actor of a handler. If it is stopping or muted, it is unsubscribed and replaced."""
         handlers = self._runtime.handlers
         if (pid := handlers.find(topic, handler)) is not None:
-            if not handlers.is_stopping(pid):
+            if not handlers.is_stopping(pid) and (topic, pid.id) not in self._own.muted:
                 return pid
             await self._unsubscribe_own(requests, topic, pid, ticket)
         return handlers.spawn(topic, handler, requests.context if isinstance(requests, GrainRequests) else None)
@@ -154,6 +154,7 @@ class SubscriptionClient:
         await self._unsubscribe_stopped(topic, local_id, ticket)
         with self._own.edit(topic, local_id) as own:
             own.cell = plain_actor(system, local_id)
+            self._own.muted.discard((topic, local_id))
             if on_gap is not None:
                 own.on_gap = Callback(on_gap, system.event_stream.tasks)
             while True:  # the actor gets a new PID if this process rejoins the cluster during the request
@@ -193,6 +194,9 @@ class SubscriptionClient:
             # A topic that is no longer persistent rejects any position, so subscribe without resuming.
             changed = await self.send(requests, topic, _subscribing(wanted, start), ticket.left_s, headers)
         own.position, own.former_id = changed.position, ""
+        is_persistent = bool(changed.position)
+        if own.on_gap is not None and not is_persistent:
+            self._runtime.failovers.add(topic, wanted.local_id, changed.epoch)
 
     async def _subscribe_starting(
         self, requests: Requests, topic: str, change: ChangeSubscription, ticket: Ticket
@@ -261,8 +265,29 @@ class SubscriptionClient:
                     runtime.delivery.forget(topic, subscription.local_id)
                 return changed.changed
 
+        async def change_or_mute() -> bool:
+            try:
+                return await change_in_order()
+            except DbgrainsError:
+                self._mute_if_function(topic, subscriber)
+                raise
+
         stop_waiting = asyncio.Event()  # nothing here sets it early, so this call waits for the result
-        return bool(await self._shielded(change_in_order(), topic, "unsubscribe failed", stop_waiting))
+        return bool(await self._shielded(change_or_mute(), topic, "unsubscribe failed", stop_waiting))
+
+    def _mute_if_function(self, topic: str, subscriber: Any) -> None:
+        """End the deliveries to a function, given itself or its PID, that the topic has failed to unsubscribe.
+
+        Its actor is not stopped yet: the topic would count later messages as lost, and dead-letter them.
+        """
+        runtime = self._runtime
+        who = runtime.handlers.find(topic, subscriber) if is_handler(subscriber) else subscriber
+        if not isinstance(who, PID) or not runtime.system.registry.is_local(who):
+            return
+        if runtime.handlers.has(who.id) and self._own.has(topic, who.id):
+            self._own.muted.add((topic, who.id))
+            runtime.failovers.remove(topic, who.id)
+            runtime.delivery.forget(topic, who.id)
 
     async def _unsubscribe_own(
         self, requests: Requests, topic: str, pid: PID, ticket: Ticket, *, gone: bool = False
@@ -312,18 +337,29 @@ class SubscriptionClient:
         return is_complete
 
     async def _renew(self, topic: str, subscriptions: Iterable[TopicSubscription]) -> None:
-        """Unsubscribe the actors that have stopped, and resubscribe the live ones that the store lacks."""
+        """Unsubscribe the actors that have stopped or are muted, and resubscribe the others if the store lacks them."""
         runtime = self._runtime
         alive: list[TopicSubscription] = []
         for one in subscriptions:
             if not runtime.slices.has_capacity():  # let other tasks run
                 await runtime.slices.wait_for_capacity()
-            if runtime.system.registry.get(one.local_id) is not None and not self._own.has_stopped(topic, one.local_id):
+            exists = runtime.system.registry.get(one.local_id) is not None
+            if (topic, one.local_id) in self._own.muted:
+                await self._unsubscribe_if_muted(topic, one.local_id)
+            elif exists and not self._own.has_stopped(topic, one.local_id):
                 alive.append(one)
             else:
                 await self._forget_if_stopped(topic, one.local_id)
         for one in await self._find_missing(topic, alive):
             await self._resubscribe_if_wanted(topic, one)
+
+    async def _unsubscribe_if_muted(self, topic: str, local_id: str) -> None:
+        """Complete a failed `unsubscribe`, unless an earlier change has done so, or has subscribed the actor again."""
+        pid = self._runtime.system.pid_of(local_id)
+        with self._ticket(topic, pid) as ticket:
+            await ticket.wait_until_first()
+            if (topic, local_id) in self._own.muted:
+                await self._unsubscribe_own(self._cluster, topic, pid, ticket)
 
     async def _forget_if_stopped(self, topic: str, local_id: str) -> None:
         """Drop a stopped actor's subscription, unless an earlier change has subscribed a new actor under its name."""
@@ -340,7 +376,8 @@ class SubscriptionClient:
         with self._ticket(topic, self._runtime.system.pid_of(missing.local_id)) as ticket:
             await ticket.wait_until_first()
             with self._own.edit(topic, missing.local_id) as own:
-                if own.subscription is not None and own.subscription.guarantee == missing.guarantee:
+                is_wanted = (topic, missing.local_id) not in self._own.muted
+                if is_wanted and own.subscription is not None and own.subscription.guarantee == missing.guarantee:
                     await self._send_own(self._cluster, topic, own, missing, start="", ticket=ticket)
 
     async def check_unsubscribed(self, topic: str, local_id: str) -> None:

@@ -11,7 +11,7 @@ import inspect
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, TypeAlias, TypeGuard
+from typing import TYPE_CHECKING, TypeAlias, TypeGuard, get_origin
 
 from dbgrains.actor.callback import Callback
 from dbgrains.actor.cells.cell import Cell
@@ -23,6 +23,7 @@ from dbgrains.errors import ConfigError, NoMemberForKindError
 from dbgrains.model.identity import ClusterIdentity, check_name, is_system_kind
 from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.util.can_wait import Handling, function_behind, handling_of
+from dbgrains.util.introspection import type_hints
 
 if TYPE_CHECKING:
     from dbgrains.actor.scheduler.budget import Slices
@@ -69,6 +70,9 @@ class OwnSubscriptions:
         self._on_ended = on_ended
         self._actors: dict[str, dict[str, OwnSubscription]] = {}
         """Subscriptions by local id, and then by topic."""
+        self.muted: set[tuple[str, str]] = set()
+        """Topic and local id of the functions whose `unsubscribe` has failed. The topic may still deliver to them, so
+        their inboxes discard the messages, until a refresh has removed the subscription."""
 
     async def by_topic(self, slices: Slices) -> dict[str, list[TopicSubscription]]:
         """All subscriptions by topic, under the current PIDs of their actors."""
@@ -120,6 +124,7 @@ class OwnSubscriptions:
                 del topics[topic]
                 if not topics:
                     del self._actors[local_id]
+                self.muted.discard((topic, local_id))
                 self._on_ended(topic, local_id)
 
     def __len__(self) -> int:
@@ -159,6 +164,10 @@ class HandlerActors:
             return local_id
         (spawned_for, key), _, _ = self._names[local_id]
         return key if spawned_for == topic else local_id
+
+    def has(self, local_id: str) -> bool:
+        """True if this actor was spawned for a handler."""
+        return local_id in self._names
 
     def is_stopping(self, pid: PID) -> bool:
         """True if the actor has stopped, or is about to."""
@@ -217,6 +226,20 @@ def _props_of(handler: TopicHandler) -> Props:
             f"topic handler {name} is not a coroutine function; write it as `async def` with one parameter, the context"
         )
     return replace(Props.from_function(handler, messages_only=True), _always_resumes=True)
+
+
+def annotated_message_type(handler: TopicHandler) -> type | None:
+    """The annotation of a handler's parameter, if it is a class of data. The handler gets a context instead."""
+    try:
+        parameter = next(iter(inspect.signature(handler).parameters))
+        annotation = type_hints(handler, include_extras=False).get(parameter)
+    except Exception:  # noqa: BLE001 - annotations need not be resolvable
+        return None
+    cls = get_origin(annotation) or annotation
+    if not isinstance(cls, type) or "message" in dir(cls) or "message" in getattr(cls, "__dataclass_fields__", ()):
+        return None
+    has_fields = any(hasattr(cls, mark) for mark in ("__dataclass_fields__", "__struct_fields__", "model_fields"))
+    return cls if has_fields or cls in (str, bytes, int, float, list, dict) else None
 
 
 def _label(handler: TopicHandler) -> str:

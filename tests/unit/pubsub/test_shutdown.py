@@ -198,3 +198,28 @@ async def test_deactivation_fails_unsent_messages():
             pass
 
         assert cluster.pubsub.statistics().failed == 1
+
+
+@pytest.mark.parametrize("hangs_s", [0, 7])
+@pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
+def test_hanging_function_raises_nothing_in_the_event_loop(hangs_s: float, guarantee: Guarantee):
+    escaped: list[dict[str, Any]] = []
+
+    async def main() -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, about: escaped.append(about))
+        has_started = asyncio.Event()
+
+        async def hang(context: Any) -> None:
+            has_started.set()
+            await asyncio.Event().wait()
+
+        async with Cluster("editor", config=ClusterConfig(shutdown_timeout_s=5)) as cluster:
+            await cluster.subscribe("room", hang, guarantee=guarantee)
+            await cluster.publisher().publish_batch("room", [1, 2, 3])
+            await has_started.wait()
+            await asyncio.sleep(hangs_s)
+        await asyncio.sleep(30)
+
+    virtual_clock.run(main())
+
+    assert not escaped
