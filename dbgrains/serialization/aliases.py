@@ -97,13 +97,18 @@ def with_aliases(tree: Node, plain: Any, chosen: Container[FieldId]) -> Any:
     return rewritten(tree, plain, move, has_aliases)
 
 
-def rewritten(tree: Node, plain: Any, change: Change, is_wanted: Callable[[Node], bool]) -> Any:
-    """Apply `change` to each dict and list in `plain` whose position `is_wanted`, outermost first."""
+def rewritten(
+    tree: Node, plain: Any, change: Change, is_wanted: Callable[[Node], bool], *, follows_names: bool = False
+) -> Any:
+    """Apply `change` to each dict and list in `plain` whose position `is_wanted`, outermost first.
+
+    Data that `change` leaves under the name of an aliased field is skipped, unless `follows_names` is set.
+    """
     if type(plain) not in (dict, list) or not is_wanted(tree) or (node := _reader_of(tree, plain)) is None:
         return plain
 
     def descend(inner: Node, part: object) -> Any:
-        return rewritten(inner, part, change, is_wanted)
+        return rewritten(inner, part, change, is_wanted, follows_names=follows_names)
 
     plain = change(tree, node, plain)
     if isinstance(node, Model) and node.is_root:
@@ -114,7 +119,8 @@ def rewritten(tree: Node, plain: Any, change: Change, is_wanted: Callable[[Node]
         if not isinstance(node, Model | Record):
             return plain
         parts = {field.keys[0]: field.node for field in node.fields if len(field.keys) == 1}
-        parts |= {field.name: field.node for field in fields_with_only_name(node, plain)}
+        if follows_names:
+            parts |= {field.name: field.node for field in fields_with_only_name(node, plain)}
         return {key: descend(parts[key], part) if key in parts else part for key, part in plain.items()}
     if isinstance(node, Items) and not node.is_fixed:
         return [descend(node.items[0], item) for item in plain]

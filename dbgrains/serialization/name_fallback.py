@@ -43,7 +43,7 @@ class KeyUsage:
         """The fields that at least one object has only by name."""
         self.alias_counts = Counter[FieldId]()
         """The number of objects that have each field under an alias."""
-        rewritten(tree, plain, self._add, has_aliases)
+        rewritten(tree, plain, self._add, has_aliases, follows_names=True)
 
     def _add(self, _: Node, node: Node, plain: Any) -> Any:
         if isinstance(plain, dict):
@@ -56,7 +56,7 @@ class KeyUsage:
 def read_with_fallback(tree: Node, plain: object, validate: Callable[[object], object]) -> Reading:
     """Validate `plain`. Retry with names moved to their aliases if that fails, or ignores a field that has its name.
 
-    If the retry fails, the first value or error stands.
+    If both readings fail, the first error stands.
     """
     usage = KeyUsage(tree, plain)
     named = set(usage.by_name)
@@ -71,10 +71,23 @@ def read_with_fallback(tree: Node, plain: object, validate: Callable[[object], o
             retry = read_with_fallback(tree, with_aliases(tree, plain, moved), validate)
             return retry._replace(moved=moved | set(retry.moved))
         raise
-    if ignored := named - _converted(first.value, convertible, usage):
+    ignored = named - _converted(first.value, convertible, usage)
+
+    def read_by_name(moved: set[FieldId]) -> Reading:
+        return _read_copy(with_aliases(tree, plain, moved), validate)._replace(moved=moved) if moved else first
+
+    # Only a field with a new key may drop an invalid value. Any other must raise, or a save would store its default.
+    rekeyed = [one for one, field in reversed(usage.by_name.items()) if one in ignored and _has_new_key(field)]
+    for moved in (ignored, *(ignored - {one} for one in rekeyed)) if rekeyed else ():
         with suppress(Exception):
-            return _read_copy(with_aliases(tree, plain, ignored), validate)._replace(moved=ignored)
-    return first
+            return read_by_name(moved)
+    return read_by_name(ignored.difference(rekeyed))
+
+
+def _has_new_key(field: Field) -> bool:
+    """False if the alias is only another spelling of the name, as `storeCredit` is of `store_credit`."""
+    name, alias = ("".join(filter(str.isalnum, str(key))).lower() for key in (field.name, field.keys[0]))
+    return name != alias
 
 
 def _read_copy(plain: object, validate: Callable[[object], object]) -> Reading:

@@ -208,6 +208,38 @@ def test_old_value_of_another_type_is_ignored_and_stays_stored():
     assert state(dict).decode(saved)["address"] == "1 High Street"
 
 
+def camel_case(name, **fields):
+    return create_model(name, __config__=ConfigDict(alias_generator=to_camel), **fields)
+
+
+@pytest.mark.parametrize("notes", [{"gift_note": "too long"}, {"all_lines": [{"gift_note": "too long"}]}])
+def test_invalid_value_raises_if_alias_only_respells_its_name(notes):
+    note = (str, Field("", max_length=5))
+    line = camel_case("Line", gift_note=note)
+    cart = camel_case("Cart", bonus_points=(int, 0), gift_note=note, all_lines=(list[line], []))
+
+    with pytest.raises(StorageCorruptError, match="giftNote"):
+        loaded(cart, {"bonus_points": 500, **notes})
+
+
+def test_ignored_value_does_not_affect_other_fields():
+    address = camel_case("Address", zip_code=(str, ...), country=(str, ...))
+    customer = camel_case(
+        "Customer",
+        store_credit=(int, 0),
+        full_name=(str, Field("", alias="name")),
+        address=(address | None, Field(None, alias="address_v2")),
+    )
+    codec = state(customer)
+    stored = state(dict).encode({"store_credit": 500, "full_name": "Ada", "address": {"zip_code": "N1"}})
+
+    read = codec.decode(stored)
+    saved = codec.with_unknown_fields(codec.encode(read), stored)
+
+    assert (read.store_credit, read.full_name, read.address) == (500, "Ada", None)
+    assert state(dict).decode(saved)["address"] == {"zip_code": "N1"}
+
+
 def test_name_is_read_although_after_validator_would_set_field():
     class Page(BaseModel):
         url_slug: str = Field("", alias="urlSlug")
