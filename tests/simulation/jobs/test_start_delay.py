@@ -131,5 +131,23 @@ def test_busy_queues_read_in_batches():
     simulate(scenario, [Sender, Worker], members=1)
 
 
+def test_steady_load_does_not_lengthen_the_delay():
+    async def scenario(sim, client):
+        async def store_steadily():
+            async with asyncio.TaskGroup() as tasks:
+                for number in range(600):
+                    await asyncio.sleep(1 / 2000)
+                    tasks.create_task(from_outside(member.cluster, str(number % 64)))
+                    backlogs.append(number - len(STARTS))
+
+        [member], backlogs = sim.members, []
+        sim.link("member-0").latency_s = (0.00005, 0.0001)
+        await member.process.run(store_steadily())
+
+        assert max(backlogs[300:]) < 2000 * SOON_S / 2
+
+    simulate(scenario, [Sender, Worker], members=1)
+
+
 def reads_of(sim):
     return sum(verb == "due reminders" for _, verb in sim.link("member-0").calls)
