@@ -15,7 +15,7 @@ SUBJECTS: Final = {
     "calls": ("local_request", "many_calls", "remote_request", "transports", "remote_peers", "typed_calls", "overload"),
     "http": ("gateway", "durable_http", "steady_state"),
     "workflows": ("workflows", "long_workflows", "backlog", "heavy_steps", "cluster_limit"),
-    "jobs": ("reminders", "outbox", "cheap_jobs"),
+    "jobs": ("reminders", "outbox", "delays", "cheap_jobs"),
     "state": ("states", "scaling", "find", "list_page", "storage"),
     "topics": ("pubsub", "many_subscribers", "large_topic"),
     "activations": (

@@ -31,7 +31,7 @@ PAGE: Final = ROOT / "docs" / "reference" / "benchmarks.md"
 DETAILS_PAGE: Final = ROOT / "benchmarks" / "README.md"
 
 IN_MANUAL: Final = (
-    "durable_http", "workflows", "outbox", "remote_peers", "lookups", "pubsub", "gossip", "failover",
+    "durable_http", "workflows", "outbox", "delays", "remote_peers", "lookups", "pubsub", "gossip", "failover",
     "memory", "scaling",
 )  # fmt: skip
 """The benchmarks on `PAGE`. The results of any other go to `DETAILS_PAGE`."""
@@ -53,7 +53,7 @@ SELECTION: Final = (
 TIMEOUT_S: Final = 600.0
 """The time limit for each benchmark of the selection."""
 
-TOTAL_S: Final = 1740.0
+TOTAL_S: Final = 1980.0
 """The time limit for the whole selection. A benchmark that it cuts off is listed without results."""
 
 LIBRARIES: Final = ("uvloop", "hiredis", "grpcio", "asyncpg", "fastapi", "uvicorn")

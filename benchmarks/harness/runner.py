@@ -82,6 +82,10 @@ class Result:
         rounds = [sorted(sample.latencies_s) for sample in self.samples if sample.latencies_s]
         return Figure(ordered[min(len(ordered) - 1, int(fraction * len(ordered)))] for ordered in rounds)
 
+    def latency_ms(self, fraction: float) -> Figure:
+        """`latency_s` in milliseconds."""
+        return self.latency_s(fraction).map(lambda seconds: 1e3 * seconds)
+
     def latency_us(self, fraction: float) -> Figure:
         """`latency_s` in microseconds."""
         return self.latency_s(fraction).map(lambda seconds: 1e6 * seconds)

@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections import Counter
 from contextlib import closing, suppress
 from pathlib import Path
 
@@ -16,6 +17,7 @@ import pytest
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.isolated import run_isolated
 from benchmarks.http.durable_http.wrk import Load
+from dbgrains.testing.postgres_server import binaries
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
 
@@ -54,6 +56,18 @@ async def test_one_row_per_budget(name: str, tmp_path: Path):
     assert len(floors) == FLOORS.get(name, len(rows))
     assert all(floor > 0 and ratio > 0 for floor, ratio in floors)
     assert all(row["name"].removeprefix(f"{name}: ")[:20] in done.stdout for row in rows)
+
+
+@pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
+async def test_delays_cover_each_system(tmp_path: Path):
+    done = await benchmarks("delays", "--quick", "--peers", "--json", str(tmp_path / "out.json"))
+
+    assert done.returncode == 0, done.stderr
+    rows = json.loads((tmp_path / "out.json").read_text())
+    systems = Counter(row["name"].rpartition(": ")[2] for row in rows)
+    assert systems == {"dbgrains on Redis": 11, "dbgrains on PostgreSQL": 11, "Celery": 2, "Redis pub/sub": 2}
+    assert all(row["value"] > 0 for row in rows)
+    assert sum(row["floor"] is not None for row in rows) == 8
 
 
 async def test_unknown_benchmark_lists_choices():
