@@ -90,7 +90,8 @@ class StoreOutage:
             turn.extensions = None  # the next attempt reads the state again, so its earlier reads are not stale
             try:
                 async with session.locked():  # settles the failed write, and rolls its values back
-                    return True
+                    # Another attempt would take an unsaved change for a stored one, and might return without a write.
+                    return session.is_transactional or not any(value.has_unsaved_changes for value in session.values)
             except StorageUnavailableError:
                 self.record_failure(session)
             except StateError:  # the activation is fenced, or the database has lost its state

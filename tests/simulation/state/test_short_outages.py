@@ -83,6 +83,14 @@ class Document(Grain, transactional=True):
 
 class Profile(Grain):
     tags = State(list[str], default_factory=list)
+    is_verified = State(bool, default=False)
+
+    @idempotent
+    async def verify(self) -> None:
+        if not self.is_verified.value:
+            self.is_verified.value = True
+            await self.tag("verified")
+            await self.is_verified.save()
 
     @idempotent
     async def tag(self, tag: str) -> list[str]:
@@ -281,6 +289,22 @@ def test_keyed_method_that_has_called_keeps_its_error():
         assert took_s < 0.7
         assert str(duplicate) == str(error)
         assert RUNS == {"send": 1, "edit": 1}
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("outage", [stall, refuse])
+def test_method_that_has_left_a_change_unsaved_keeps_its_error(outage):
+    """A second attempt would see the change, and return without saving it."""
+
+    async def scenario(sim, cluster):
+        profile = cluster.grain(Profile, "ada")
+        await profile.tag("old")
+
+        outage(sim, 1)
+        error, _ = await failure_of(sim, profile.verify())
+
+        assert error.raised is StorageUnavailableError
 
     run(scenario)
 
