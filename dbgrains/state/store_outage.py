@@ -11,14 +11,15 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.cells.queries import has_begun_to_stop
+from dbgrains.core.activation.methods.outage_retry import deadline_of_delayed_calls
 from dbgrains.core.cluster.extensions import Slot, core_cluster
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError, StorageUnavailableError
+from dbgrains.state.session import StateSession
 from dbgrains.util.short_outage import SHORT_OUTAGE_S
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.turns.turn import Turn
-    from dbgrains.state.session import StateSession
 
 CHECK_S: Final = 0.1
 """The interval of the probes during a short outage, and at which a waiting call checks whether it can continue."""
@@ -27,6 +28,10 @@ LONG_OUTAGE_PROBE_S: Final = 1.0
 
 RELAPSE_S: Final = 1.0
 """A failure this soon after a successful probe continues the outage, as with a database that can only be read."""
+
+GIVE_WAY_S: Final = 1.5
+"""The age of an outage from which a retry no longer delays other calls. After a failed write they would wait as long
+anyway, for `session.SETTLE_WAIT_S` less one request. Much later, the lease expires, and they could not run at all."""
 
 _OUTAGE: Final[Slot[StoreOutage]] = Slot("state store outage")
 
@@ -79,7 +84,7 @@ class StoreOutage:
     async def recover(self, session: StateSession, turn: Turn, until: float) -> bool:
         """Wait until the method of `turn` can run again, as in a new turn. Returns False if it cannot by `until`."""
         cell, now = session.context, asyncio.get_running_loop().time
-        while now() + CHECK_S < until:
+        while now() + CHECK_S < until and not self._must_give_way(session, turn):
             await asyncio.sleep(CHECK_S)
             if has_begun_to_stop(cell) or cell.hosted.activator.closed is not None or turn.has_lost_caller:
                 return False
@@ -97,3 +102,10 @@ class StoreOutage:
             except StateError:  # the activation is fenced, or the database has lost its state
                 return False
         return False
+
+    def _must_give_way(self, session: StateSession, turn: Turn) -> bool:
+        """True if a longer wait could fail other calls, which the grain may be able to serve from memory."""
+        if not self._is_ongoing or (deadline := deadline_of_delayed_calls(turn)) is None:
+            return False
+        now = asyncio.get_running_loop().time()
+        return now >= self._began_at + GIVE_WAY_S or (session.in_doubt is None and deadline - now < 3 * CHECK_S)

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from dbgrains import DbgrainsError, Grain, State
+from dbgrains import DbgrainsError, Grain, State, readonly
 
 
 class Account(Grain, transactional=True):
@@ -10,6 +10,10 @@ class Account(Grain, transactional=True):
 
     async def deposit(self, cents: int) -> int:
         self.balance.value += cents
+        return self.balance.value
+
+    @readonly
+    async def read(self) -> int:
         return self.balance.value
 
 

@@ -10,8 +10,10 @@ async def scenario(sim, member):
     async def main():
         cluster = member.cluster
         await deposit(cluster, "ada", "first")
+        await deposit(cluster, "eve", "first")
         stall(sim, 20)
-        print(*await asyncio.gather(deposit(cluster, "ada", "second"), deposit(cluster, "bob", "first")))
+        calls = [deposit(cluster, name, "second") for name in ("ada", "bob", "eve")]
+        print(*await asyncio.gather(*calls, cluster.grain(Account, "eve").read()))  # the read waits behind a deposit
 
         await asyncio.sleep(6)
         began = sim.now

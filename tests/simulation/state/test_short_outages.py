@@ -29,6 +29,8 @@ from tests.support.parameters import thorough_after_first
 from tests.support.simulation import on_memory_database, start_with_client
 
 RUNS = Counter()
+ATTEMPT_S = 0.7
+"""The time in which a call fails if the database refuses connections."""
 
 
 @pytest.fixture(autouse=True)
@@ -53,6 +55,9 @@ class Document(Grain, transactional=True):
     async def edit_and_announce(self, text: str) -> int:
         await self.outbox.call(self.context.grain(Mailer, "one").send)
         return await self.edit(text)
+
+    async def count(self) -> int:
+        return len(self.edits.value)
 
     async def edit_and_call(self, text: str) -> int:
         await self.context.grain(Mailer, "one").send()
@@ -222,13 +227,65 @@ def test_limit_counts_from_the_start_of_the_outage(stage, is_active):
         await asyncio.sleep(12)
         _, late_s = await failure_of(sim, edit("c"))
 
-        assert first_s <= 5.1
-        assert second_s <= 3.1
-        assert late_s < 0.7
+        assert 4.5 < first_s < 5 + ATTEMPT_S
+        assert second_s < 3 + ATTEMPT_S
+        assert late_s < ATTEMPT_S
         assert type(error) is (GrainError if is_active else StorageUnavailableError)
         assert not is_active or error.raised is StorageUnavailableError
 
     run(scenario, stage=stage)
+
+
+@pytest.mark.parametrize("outage", [stall, refuse])
+def test_retry_gives_way_to_a_read_from_memory(outage):
+    async def scenario(sim, cluster):
+        document = cluster.grain(Document, "a")
+        await document.edit("x")
+
+        outage(sim, 100)
+        (error, _), edits = await asyncio.gather(failure_of(sim, document.set_title("Plan")), document.read())
+
+        assert (error.raised, edits) == (StorageUnavailableError, ["x"])
+
+    run(scenario)
+
+
+def test_retried_read_gives_way_to_a_call_with_little_time():
+    async def scenario(sim, cluster):
+        document = cluster.grain(Document, "a")
+        await document.read()
+
+        refuse(sim, 100)
+        hurried = cluster.grain(Document, "a", timeout=0.5)
+        (error, _), count = await asyncio.gather(failure_of(sim, document.title()), hurried.count())
+
+        assert (error.raised, count) == (StorageUnavailableError, 0)
+
+    run(scenario)
+
+
+def test_queued_read_does_not_end_the_retry_in_a_short_stall():
+    async def scenario(sim, cluster):
+        document = cluster.grain(Document, "a")
+        await document.read()
+
+        stall(sim, 1)
+
+        assert await asyncio.gather(document.set_title("Plan"), document.title()) == [None, "Plan"]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("seconds_after_start", range(1, 7))
+def test_first_call_outlasts_an_outage_between_renewals_of_a_long_lease(seconds_after_start):
+    async def scenario(sim, cluster):
+        await asyncio.sleep(seconds_after_start)
+
+        refuse(sim, 3)
+
+        assert await cluster.grain(Document, "a", idempotency_key="1").edit("x") == 1
+
+    run(scenario, stage=LONG_LEASE)
 
 
 def test_caller_with_little_time_gets_the_outage_and_no_timeout():

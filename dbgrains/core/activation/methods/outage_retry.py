@@ -6,18 +6,21 @@ The retry is part of the call's turn. If the caller retried instead, its later c
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.cells.queries import has_begun_to_stop
+from dbgrains.actor.process import Headers
 from dbgrains.core.activation.idempotency.keyed_run import KeyedRun, keyed_run_in
+from dbgrains.core.activation.turns.turn import Turn, deadline_of
+from dbgrains.core.grains.method import CallMessage, GrainMethod
+from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import Outcome, StorageUnavailableError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.util.short_outage import has_own_retries
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.turns.turn import Turn
     from dbgrains.core.grains.context import GrainBase
-    from dbgrains.core.grains.method import GrainMethod
 
 REPLY_S: Final = 0.1
 """The wait ends this long before the call's deadline, so that the caller gets the outage and not a timeout."""
@@ -58,6 +61,25 @@ async def retry_after_outage(
             break
         states.record_outage(grain)
     raise error
+
+
+def deadline_of_delayed_calls(turn: Turn) -> float | None:
+    """The earliest deadline of the calls that wait for `turn`, and might not need the store. None if there are none."""
+    cell, turns = turn.cell, turn.cell._running_turns
+    waiting = list(cell.box or ())
+    if turn is not cell._mailbox_turn:
+        if turns is None or not turns.waiting_count:  # other calls run concurrently with this one
+            return None
+        waiting.append((cell._message, cell._sender, cell._headers, None))
+    deadlines = [deadline_of(sender) or inf for message, sender, headers, _ in waiting if not _writes(message, headers)]
+    return min(deadlines, default=None)
+
+
+def _writes(message: object, headers: Headers | None) -> bool:
+    """True for a call with a key, which includes jobs, and for an `@idempotent` method."""
+    if headers is not None and IDEMPOTENCY_HEADER in headers:
+        return True
+    return isinstance(message, CallMessage) and message.method.repeatable and message.method.mode is not TurnMode.SHARED
 
 
 def _keyed_run_of(turn: Turn) -> KeyedRun | None:
