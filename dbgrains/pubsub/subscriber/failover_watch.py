@@ -36,6 +36,9 @@ CHECK_TIMEOUT_S: Final = 60.0
 
 RETRY_S: Final = 0.5
 
+GOSSIP_S: Final = 2.0
+"""Time in which the departure of a member normally reaches every process."""
+
 REQUESTS_MAX: Final = 50
 """Concurrent requests to topics."""
 
@@ -136,6 +139,9 @@ class FailoverWatch:
         until = runtime.system.now() + CHECK_TIMEOUT_S
         try:
             last = await self._end_of_next_activation(watched, old_epoch, old_host_id, until)
+            if last is not None and last.epoch > watched.epoch:
+                # A member that has left gracefully is unreachable too, until gossip brings the news of its departure.
+                await runtime.wait_while(lambda: old_host_id in runtime.member_ids(), runtime.system.now() + GOSSIP_S)
             if last is not None and last.epoch > watched.epoch:
                 self._set_activation(watched, last.epoch, host_id="")
                 await self._locate(watched)

@@ -130,6 +130,11 @@ def test_each_of_two_crashes_is_reported(seed: int):
     simulate(scenario, seed)
 
 
+def test_graceful_move_reports_nothing_if_its_news_is_late():
+    """With this seed, the client finds the member unreachable before it learns that the member has left."""
+    test_graceful_move_reports_nothing_but_a_later_crash_does(earlier_count=0, seed=4)
+
+
 @pytest.mark.parametrize("earlier_count", [0, 2])
 def test_graceful_move_reports_nothing_but_a_later_crash_does(earlier_count: int, seed: int):
     async def scenario(sim: Simulation) -> None:
