@@ -84,23 +84,15 @@ class StoreOutage:
     async def recover(self, session: StateSession, turn: Turn, until: float) -> bool:
         """Wait until the method of `turn` can run again, as in a new turn. Returns False if it cannot by `until`."""
         cell, now = session.context, asyncio.get_running_loop().time
-        while now() + CHECK_S < until and not self._must_give_way(session, turn):
+        while not (has_begun_to_stop(cell) or cell.hosted.activator.closed is not None or turn.has_lost_caller):
+            if not self._is_ongoing and cell.may_act:
+                try:
+                    return await _prepare_attempt(session, turn)
+                except StorageUnavailableError:
+                    self.record_failure(session)
+            if now() + CHECK_S >= until or self._must_give_way(session, turn):
+                break
             await asyncio.sleep(CHECK_S)
-            if has_begun_to_stop(cell) or cell.hosted.activator.closed is not None or turn.has_lost_caller:
-                return False
-            if self._is_ongoing or not cell.may_act:
-                continue
-            if turn.mode is TurnMode.SHARED:  # it has written nothing
-                return True
-            turn.extensions = None  # the next attempt reads the state again, so its earlier reads are not stale
-            try:
-                async with session.locked():  # settles the failed write, and rolls its values back
-                    # Another attempt would take an unsaved change for a stored one, and might return without a write.
-                    return session.is_transactional or not any(value.has_unsaved_changes for value in session.values)
-            except StorageUnavailableError:
-                self.record_failure(session)
-            except StateError:  # the activation is fenced, or the database has lost its state
-                return False
         return False
 
     def _must_give_way(self, session: StateSession, turn: Turn) -> bool:
@@ -109,3 +101,16 @@ class StoreOutage:
             return False
         now = asyncio.get_running_loop().time()
         return now >= self._began_at + GIVE_WAY_S or (session.in_doubt is None and deadline - now < 3 * CHECK_S)
+
+
+async def _prepare_attempt(session: StateSession, turn: Turn) -> bool:
+    """Settle the failed write, and roll its values back. Returns False if the method cannot run again."""
+    if turn.mode is TurnMode.SHARED:  # it has written nothing
+        return True
+    turn.extensions = None  # the next attempt reads the state again, so its earlier reads are not stale
+    try:
+        async with session.locked():
+            # Another attempt would take an unsaved change for a stored one, and might return without a write.
+            return session.is_transactional or not any(value.has_unsaved_changes for value in session.values)
+    except StateError:  # the activation is fenced, or the database has lost its state
+        return False

@@ -23,6 +23,7 @@ from dbgrains import (
     SyncCluster,
     ValuePage,
     atomic,
+    group_commit,
     transaction,
 )
 from dbgrains.state.search.index import Condition
@@ -149,6 +150,7 @@ class Till(Grain, transactional=True, kind="register"):
 
     total = State(int, default=0)
 
+    @group_commit
     async def sell(self, cents: int) -> int:
         self.total.value += cents
         return self.total.value

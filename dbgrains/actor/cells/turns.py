@@ -383,8 +383,8 @@ class TurnCell(Cell):
             self._end_turn()  # releases the cell; after a turn that waits, `resume` does that
         return waiting
 
-    def _run_message(self, item: Queued) -> Waiting | None:
-        """Run the turn of a queued message, unless its caller has gone. Returns the rest of a turn that waits."""
+    def _admit(self, item: Queued) -> bool:
+        """Prepare the turn of a message that has left the mailbox. Returns False if the message gets no turn."""
         message, sender, headers, deadline = item
         if (
             isinstance(sender, ReplyTo)
@@ -392,21 +392,45 @@ class TurnCell(Cell):
             and not sender.has_response
         ):  # the caller was cancelled or has timed out (`is_abandoned`, inlined)
             self._expired(message, sender)
-            return None
+            return False
         if type(message) is PoisonPill:
             self.stop_cell()
             fail_pill_request(self, sender)
-            return None
+            return False
         if isinstance(sender, ReplyTo):
             if self._system._load.is_shedding and self._try_shed(item):  # rejected because of overload
-                return None
-            if type(sender) is BatchReply:
-                message = self._prepare_batch(message, sender)  # makes its responses check the lease
+                return False
             sender.begins()  # from now on, a timeout reports that the request may have run
         # Update the idle time and timers. That matters only with `_rare` fields, or for a message from the actor to
         # itself, which has `FencedHeaders`.
         if self._rare is not None or type(headers) is FencedHeaders:
             self._track_activity(message, headers)
+        return True
+
+    def _take_queued(self, accepts: Callable[[Queued], bool]) -> Queued | None:
+        """Let the turn that holds the mailbox run the next message too. That turn must respond to its sender.
+
+        Returns None if the turn does not accept the next message, or if `drain` would not start a message now.
+        """
+        while (box := self.box) and accepts(head := next(iter(box))):
+            has_urgent_turns = self._rare is not None and self._rare.urgent
+            if self._status & (SYSTEM | BLOCKED) or has_urgent_turns or self._is_fenced():
+                break
+            if (item := box.pop()) is not head:  # a mailbox that combines messages
+                assert item is not None
+                box.push_front(item)
+                break
+            if self._admit(head):
+                return head
+        return None
+
+    def _run_message(self, item: Queued) -> Waiting | None:
+        """Run the turn of a queued message, unless its caller has gone. Returns the rest of a turn that waits."""
+        if not self._admit(item):
+            return None
+        message, sender, headers, _ = item
+        if type(sender) is BatchReply:
+            message = self._prepare_batch(message, sender)  # makes its responses check the lease
         self._message = message
         self._sender = sender
         self._headers = headers

@@ -33,6 +33,7 @@ from dbgrains.core.activation.one_way import is_accepted_oneway
 from dbgrains.core.activation.turns.call_chain import begin_call
 from dbgrains.core.activation.turns.deadlock import deadlock_error, mailbox_waits_for
 from dbgrains.core.activation.turns.effects import Operation, has_effects, record_effect
+from dbgrains.core.activation.turns.open_transaction import check_direct_effect
 from dbgrains.core.activation.turns.running_turns import RunningTurns
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, responsible_turns
 from dbgrains.core.grains.context import ActivationContext
@@ -228,6 +229,7 @@ class GrainCell(ActorCell):
         If a turn awaits the request, the timeout is limited by that turn's deadline. The headers then also carry the
         *call chain*: the calls that wait for this one, from which a receiver can detect a deadlock.
         """
+        check_direct_effect("send a message directly")
         turn = self.current_turn()
         if turn is None:  # no turn awaits the request, so it only counts as a side effect
             with Operation(responsible_turns(self)):
@@ -239,6 +241,7 @@ class GrainCell(ActorCell):
             return await super()._request(target, message, call.timeout, call.headers)
 
     def send(self, target: PID | ReplyTo, message: object, headers: Headers | None = None) -> None:
+        check_direct_effect("send a message directly")
         super().send(target, message, headers)
         record_effect(responsible_turns(self))
 
@@ -268,20 +271,24 @@ class GrainCell(ActorCell):
         record_effect(responsible_turns(self))
 
     async def _send_wait(self, target: PID, message: object, timeout: float | timedelta | None) -> None:
+        check_direct_effect("send a message directly")
         with Operation(responsible_turns(self)):
             await super()._send_wait(target, message, timeout)
 
     def request(self, target: PID, message: object, headers: Headers | None = None) -> None:
+        check_direct_effect("send a message directly")
         with Operation(responsible_turns(self)):
             super().request(target, message, headers)
 
     def forward(self, target: PID) -> None:
+        check_direct_effect("send a message directly")
         with Operation(responsible_turns(self)):
             super().forward(target)
 
     def request_future(
         self, target: PID, message: object, timeout: float | timedelta | None = None, *, headers: Headers | None = None
     ) -> Future:
+        check_direct_effect("send a message directly")
         with Operation(responsible_turns(self)):
             return super().request_future(target, message, timeout, headers=headers)
 

@@ -32,6 +32,7 @@ from dbgrains.core.activation.methods.streams import stream_message
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
 from dbgrains.core.activation.one_way import OnewayLine, OnewaySender, is_accepted_oneway, post_oneway
 from dbgrains.core.activation.overtaking import STORED_CALL_HEADERS
+from dbgrains.core.activation.turns.open_transaction import check_direct_effect
 from dbgrains.core.activation.turns.queries import has_running_methods, interleaved_turn
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, method_turn
 from dbgrains.core.grains.method import CallMessage
@@ -111,6 +112,7 @@ class TypedCell(GrainCell):
 
     def respond(self, message: object, headers: Headers | None = None) -> None:
         """Respond to the caller of the running code's own turn. Outside a turn, drop the response with a warning."""
+        check_direct_effect("respond before its commit")
         if (turn := interleaved_turn(self)) is not None:
             self._send_response(turn.caller, self._copy_response(message), passed_on(headers))
         elif (self._status & RUNNING or self._sender is not None) and not self._is_background_task:

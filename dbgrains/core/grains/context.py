@@ -142,6 +142,15 @@ class StateLoader(Protocol):
     async def has_stored_key(self, grain: GrainBase, method: GrainMethod | None) -> bool:
         """True if the state has the key of the running call. Raises if it was stored with other arguments."""
 
+    def commits_alone(self, headers: Mapping[str, str]) -> bool:
+        """True if a call with these headers cannot share a write with other calls."""
+
+    def can_start_group(self, grain: GrainBase) -> bool:
+        """True if several calls can share the grain's next write."""
+
+    async def run_group(self, grain: GrainBase, calls: Any) -> None:
+        """Run the calls of a `CallGroup` in one transaction."""
+
     def record_outage(self, grain: GrainBase) -> float:
         """Record that the grain could not reach its store. Returns the time until which calls may wait for that."""
 

@@ -39,6 +39,9 @@ S = TypeVar("S", bound=msgspec.Struct)
 _NO_ROLLBACK: Final = "The method has run. If it is transactional, its transaction has committed"
 """Ends the error for an invalid result, which a caller could mistake for a rollback."""
 
+GROUP_COMMIT: Final = "__dbgrains_group_commit__"
+"""An attribute of a `@group_commit` method. Its value is the class of the method's transaction."""
+
 TRANSACTION_TYPE: Final = "__dbgrains_transaction__"
 """Attribute of a `@transaction` method: the class of its block."""
 

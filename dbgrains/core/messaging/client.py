@@ -150,6 +150,8 @@ class MessagingClient(Requests):
         """
         block = OPEN_TRANSACTION.get() if self._open_transactions else None
         try:
+            if block is not None:
+                block._check_direct_effect("call a grain directly")
             if timeout is not None and not (type(timeout) is float and 0.0 < timeout <= REQUEST_TIMEOUT_S_MAX):
                 timeout = check_timeout(timeout)
             has_key = headers is not None and IDEMPOTENCY_HEADER in headers  # only the general path deduplicates

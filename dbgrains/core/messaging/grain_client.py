@@ -15,7 +15,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Sender
 from dbgrains.core.activation.turns.call_chain import begin_call, end_reading, grace_deadline
 from dbgrains.core.activation.turns.effects import Operation
-from dbgrains.core.activation.turns.open_transaction import record_direct_call
+from dbgrains.core.activation.turns.open_transaction import check_direct_effect, record_direct_call
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.method import CallMessage
@@ -124,6 +124,7 @@ class GrainRequests(Requests, GrainCalls):
 
         Returns None if the receiver is unreachable or full, and the request was buffered (see `store_and_forward`).
         """
+        check_direct_effect("call a grain directly")
         fenced_headers = self._detached_headers(headers)
         with Operation(responsible_turns(self._cell)):  # records the side effect
             local_receiver = self._activator.find(kind, identity)

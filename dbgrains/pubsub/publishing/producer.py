@@ -195,11 +195,12 @@ class BatchingProducer:
 
     def _put(self, produced: Produced) -> None:
         """Queue a message, and start a sender unless one runs."""
+        if (block := OPEN_TRANSACTION.get()) is not None:  # `check_direct_effect` and `record_direct_call`, inlined
+            block._check_direct_effect("publish directly")
+            block._record_call("produce")
         self._queue.put(produced)
         if (cell := self._publisher.grain_context) is not None:
             record_effect(responsible_turns(cell))
-        if (block := OPEN_TRANSACTION.get()) is not None:  # `record_direct_call`, inlined
-            block._record_call("produce")
         if self._sender is None or self._sender.done():
             name = f"dbgrains producer {self.topic}"
             context = self._context.copy()

@@ -14,7 +14,7 @@ from weakref import WeakSet
 from dbgrains.actor.fence import with_header
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX
 from dbgrains.config.timeouts import check_timeout
-from dbgrains.core.activation.turns.open_transaction import record_direct_call
+from dbgrains.core.activation.turns.open_transaction import check_direct_effect, record_direct_call
 from dbgrains.core.grains.idempotency_key import with_key
 from dbgrains.core.messaging.digest import digest_of
 from dbgrains.errors import (
@@ -409,6 +409,7 @@ class Publisher:
         check_topic(topic)
         if wait_for not in ("accepted", "delivered"):
             raise ConfigError(f"wait_for: got {wait_for!r:.80}; expected 'accepted' or 'delivered'")
+        check_direct_effect("publish directly")
         record_direct_call("publish")
 
     def __repr__(self) -> str:

@@ -17,14 +17,14 @@ from contextvars import Token
 from enum import Enum
 from functools import cached_property
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, cast
 
 from dbgrains.config import described_type
 from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, OpenTransaction
 from dbgrains.core.activation.turns.outage import mark_if_outage
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.context import GrainBase
-from dbgrains.errors import ReminderOutdatedError, StateError, StateFencedError
+from dbgrains.errors import ConfigError, ReminderOutdatedError, StateError, StateFencedError
 from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 from dbgrains.reminders.calls import is_acknowledged, mark_acknowledged
 from dbgrains.renamed import moved_to_sibling
@@ -71,6 +71,13 @@ class Block:
 
     _deadlock: str | None = None
     """Set in a callback, which runs without the write lock and can only read. It is the error message for a write."""
+
+    _is_outbox_only: ClassVar[bool] = False
+    """True for the block of a `@group_commit` method, which may have no direct effect."""
+    _new_keys: Collection[str] = ()
+    """Idempotency keys that the block's group has found not to be stored."""
+    _stored_jobs: Collection[object] = ()
+    """Jobs that the block's group has found to be stored."""
 
     # Set on entry:
     _direct_call: str
@@ -152,6 +159,23 @@ class Block:
             return  # another grain has inherited the context variable
         for block in self._open_blocks():
             block._direct_call = block._direct_call or name
+
+    def _check_direct_effect(self, effect: str) -> None:
+        turn = CURRENT_TURN.get()
+        if turn is not None and turn.cell is not self._session.context:
+            return  # another grain has inherited the context variable
+        if any(block._is_outbox_only for block in self._open_blocks()):
+            raise ConfigError(
+                f"{self._session.what}: a @group_commit method cannot {effect}, because the state that it sees may not "
+                "be stored yet. Nothing was sent. Use the outbox, as in `self.outbox.call` or `self.outbox.publish`, "
+                "or remove the decorator"
+            )
+
+    def _method_started(self) -> None:
+        """Called before the body of a `@group_commit` method."""
+
+    def _method_returned(self, result: object) -> None:
+        """Called with the result of a `@group_commit` method."""
 
     @property
     def forgets(self) -> bool:
@@ -274,6 +298,7 @@ class Block:
             raise RuntimeError(f"state of {self._session.what}: the {self.noun} is not open")
         if self._deadlock is not None:
             raise StateError(self._deadlock)
+        self._check_direct_effect("run its own SQL")
         if self._outer is not None:
             return await self._outer._sql_transaction()
         async with self._connecting:  # or two tasks of the block could each start one
@@ -295,12 +320,12 @@ class Block:
         outer = session.block
         if outer is not None:
             outer._check_not_failed()
-            if not isinstance(outer, type(self)):
+            if outer.is_isolated != self.is_isolated:
                 raise StateError(
                     f"state of {session.what}: `{self.keyword}` cannot be nested in `{outer.keyword}`. Use "
                     "`transaction` for both"
                 )
-        self._outer = outer
+        self._outer = cast("Self | None", outer)
         await self._begin()  # this may wait for the write lock and fail, so nothing is registered before it
 
         # The same object may be entered again after it has exited, so each entry resets it.

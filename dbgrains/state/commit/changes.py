@@ -145,6 +145,29 @@ class Changes:
         self._callbacks += later._callbacks
         self.size += later.size
 
+    def copy(self) -> Changes:
+        """A copy that later changes do not affect."""
+        copied = Changes(
+            values=self.values, reminders=self.reminders, index=self.index, saves=self.saves, is_commit=self.is_commit
+        )
+        for name, map_change in self.maps.items():
+            copied.maps[name] = MapChange(MapWrite(map_change.entries, map_change.drops_before, map_change.clears))
+        for name, change in self.lists.items():
+            copied.lists[name] = ListChange(change.of, change.items.copy(), change.payloads.copy(), change.clears)
+        copied.forgets, copied.done_calls, copied.included = self.forgets, self.done_calls, self.included
+        copied.handled, copied.external = self.handled.copy(), self.external.copy()
+        copied._callbacks, copied.size = self._callbacks.copy(), self.size
+        return copied
+
+    def added_bytes(self) -> int:
+        """The size of the map entries, list items, reminders and jobs."""
+        size = sum(len(change.plan) for change in self.reminders.values()) if self.reminders else 0
+        for map_change in self.maps.values():
+            size += sum(map(len, filter(None, map_change.entries.values())))
+        for list_change in self.lists.values():
+            size += sum(map(len, list_change.payloads))
+        return size
+
     def include(self, pending: Changes) -> None:
         """Add the pending values of `save_later`. They stay pending if the write fails, and are not rolled back."""
         self.included = pending.values.keys()

@@ -32,6 +32,17 @@ class _Cleared(NamedTuple):
     snapshot: bytes | None
 
 
+class CheckedDraft(NamedTuple, Generic[T]):
+    """A draft's value that can be stored, and what it takes to return to it."""
+
+    value: T
+    packed: bytes | None
+    """Reveals a later mutation. None for an immutable value."""
+    encoded: Encoded
+    is_assigned: bool
+    cleared: _Cleared | None
+
+
 class Draft(Generic[T]):
     """One state value as an open transaction sees it. `value` starts as the live object, `memory.current`, which the
     transaction mutates directly. A *snapshot* is an object's encoded form: it reveals mutations, and can undo them.
@@ -168,6 +179,41 @@ class Draft(Generic[T]):
             memory.current = self.value
         elif self._differs(self._original) or memory.is_held_by_other_state(self._original):
             self.detach()
+
+    # --- savepoints, for a transaction that several calls share -------------------------------------------
+
+    def check(self, earlier: CheckedDraft[T] | None) -> CheckedDraft[T] | None:
+        """Check the value as a commit would. Returns None if it is unchanged since `earlier`, or since the start."""
+        memory, is_value_mutable = self._memory, is_mutable(self.value)
+        packed = memory.pack(self.value) if is_value_mutable else None
+        if earlier is not None:
+            is_same = self.value is earlier.value and packed == earlier.packed and self._cleared is earlier.cleared
+        else:
+            is_still_snapshot = packed is not None and packed == self._snapshot
+            is_same = not self._is_assigned and (is_still_snapshot or not self._differs(self.value))
+        if is_same:
+            return None
+        if self._cleared is None:
+            encoded = memory.encode(self.value, packed=packed)
+        else:
+            encoded = self._encode_after_clear(self._cleared)
+        if is_value_mutable and self._shares_objects_with_other_state():
+            self.value = memory.copy_of(encoded)
+        return CheckedDraft(self.value, packed, encoded, self._is_assigned, self._cleared)
+
+    def return_to(self, checked: CheckedDraft[T]) -> CheckedDraft[T]:
+        """Undo the changes since `check`. Returns what to use in place of `checked` from now on."""
+        if is_mutable(checked.value) and self._memory.pack(checked.value) != checked.packed:
+            self.detach()  # the mutated object may be the live one
+            checked = checked._replace(value=self._memory.copy_of(checked.encoded))
+        self.value, self._is_assigned, self._cleared = checked.value, checked.is_assigned, checked.cleared
+        return checked
+
+    def start_over(self) -> None:
+        """Undo all changes, and continue as a new draft."""
+        self._roll_back()
+        self.value = self._original = self._memory.current
+        self._is_assigned, self._cleared = False, None
 
     def _roll_back(self) -> None:
         """Undo the transaction's mutations of the live object. An object that it has assigned is simply dropped."""

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 
 from dbgrains.core.activation.lifecycle.due_ticks import deactivate_deleted
+from dbgrains.core.activation.turns.open_transaction import check_direct_effect
 from dbgrains.errors import ConfigError, StateFencedError
 from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_index import IndexWrite
@@ -48,6 +49,7 @@ if TYPE_CHECKING:
 
 async def forget(grain: GrainBase) -> None:
     """Delete an active grain: see `Grain.forget`."""
+    check_direct_effect("delete its grain")  # that would delete the receipts of the other calls in its group
     context = cast("GrainCell", grain.context)
     session = session_of(grain) or await _open_session(context, type(grain))
     await _Deletion(context, type(grain), grain).run(session)

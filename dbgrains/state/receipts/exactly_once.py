@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from dbgrains.actor.scheduler.load import yield_to_other_writes
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
-from dbgrains.core.grains.method import TRANSACTION_TYPE
+from dbgrains.core.grains.method import GROUP_COMMIT, TRANSACTION_TYPE
 from dbgrains.model.headers import TOPIC_HEADER
 from dbgrains.reminders.calls import SKIPS_DUPLICATES, is_acknowledged, is_called_by_queue, is_method, is_queue_call
 from dbgrains.reminders.slot import REMINDERS
@@ -32,6 +32,9 @@ def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]
     If the call may be delivered twice, the block also commits a *receipt*: a record that this call was applied. A
     duplicate finds that record, and skips `function`.
     """
+    if block_type.is_isolated and hasattr(function, GROUP_COMMIT):
+        block_type = getattr(function, GROUP_COMMIT)
+    is_marked = block_type._is_outbox_only
 
     @wraps(function)
     async def method(self: GrainBase, *args: object, **kwargs: object) -> object:
@@ -40,19 +43,23 @@ def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]
         try:
             async with block:
                 # Yielding saves CPU time on a busy member. An `atomic` block has no lock, so it could be overtaken.
-                if block.is_isolated and block._session.writes_overlap:
+                if block.is_isolated and block._session.writes_overlap and not (is_marked and block._outer):
                     await yield_to_other_writes()
-                if receipt is None or block._deadlock or not receipt.is_current:  # there is nothing to deduplicate
-                    return await function(self, *args, **kwargs)
+                deduplicates = receipt is not None and not block._deadlock and receipt.is_current
+                if receipt is not None and deduplicates:
+                    block._attach(receipt)
+                    duplicate = await receipt.find()
+                    # `find` may have added changes. Count them, so that the commit can tell if `function` made any.
+                    receipt.size = block._changes.size
+                    if duplicate is not None:
+                        return duplicate.result
 
-                block._attach(receipt)
-                duplicate = await receipt.find()
-                # `find` may have added changes. Count them, so that the commit can tell whether `function` made any.
-                receipt.size = block._changes.size
-                if duplicate is not None:
-                    return duplicate.result
+                if is_marked:
+                    block._method_started()
                 result = await function(self, *args, **kwargs)
-                if not block._changes.forgets:  # a grain that deletes itself stores no result
+                if is_marked:
+                    block._method_returned(result)
+                if receipt is not None and deduplicates and not block._changes.forgets:  # a deletion stores no result
                     receipt.record(result)
                 return result
         except BaseException as error:

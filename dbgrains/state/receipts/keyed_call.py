@@ -9,7 +9,7 @@ reply. `activation.idempotency.decorated_transaction` keeps duplicates out of th
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
@@ -38,7 +38,7 @@ from dbgrains.errors import (
     StateFencedError,
     StorageUnavailableError,
 )
-from dbgrains.model.headers import IDEMPOTENCY_HEADER
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER
 from dbgrains.reminders.calls import is_acknowledged, is_queue_call, mark_acknowledged
 from dbgrains.serialization.references import in_name_of
 from dbgrains.state.receipts.receipt import Duplicate, Receipt
@@ -83,7 +83,7 @@ class KeyReceipt(Receipt):
         self._requested_retention_s = requested_retention_s(headers)
         self._run = keyed_run_in(session.context, key)
         self._digests = _shortened(None if self._run is None else self._run.digest)
-        self._key = f"{'on_receive' if method is None else method.name} {key}"
+        self._key = _stored_key(method, key)
 
     @classmethod
     def of(cls, session: StateSession, turn: Turn, grain: object, function: Callable[..., object]) -> KeyReceipt | None:
@@ -121,7 +121,8 @@ class KeyReceipt(Receipt):
         try:
             # A read is no side effect. If it fails, that is recorded, to decide whether the call is safe to retry.
             with Operation(responsible_turns(context), is_repeatable=True):
-                stored = await self._session.keys.find(self._key, age_s)
+                is_new = (block := self._session.block) is not None and self._key in block._new_keys
+                stored = None if is_new else await self._session.keys.find(self._key, age_s)
         finally:
             system._load.store_pending -= 1
         system._load.store_served += 1
@@ -267,6 +268,17 @@ async def has_stored_key(session: StateSession, method: GrainMethod | None) -> b
     if record is not None:
         receipt.check_arguments(record)
     return record is not None
+
+
+def stored_key_of(method: GrainMethod, headers: Mapping[str, str] | None) -> str | None:
+    """The key under which a call is stored. None if it has no idempotency key, or is a job."""
+    if headers is None or IDEMPOTENCY_HEADER not in headers or OUTBOX_HEADER in headers:
+        return None
+    return _stored_key(method, headers[IDEMPOTENCY_HEADER])
+
+
+def _stored_key(method: GrainMethod | None, key: str) -> str:
+    return f"{'on_receive' if method is None else method.name} {key}"
 
 
 def handler_of(grain: object, method: GrainMethod | None) -> Any:

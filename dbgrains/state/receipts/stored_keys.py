@@ -124,6 +124,17 @@ class StoredKeys:
         await session.confirm_replicated()  # the caller will report success without a write of its own
         return newest[_TIME_BYTES:]
 
+    async def absent_among(self, keys: Sequence[str]) -> set[str]:
+        """The keys that are certainly not stored. It reads the entries of all of them together."""
+        session, absent = self._session, set(keys)
+        hashes = {key: _hashed(key) for key in keys}
+        unread = [(key, _packed(one) + hashed) for key, hashed in hashes.items() for one in self._buckets_of(hashed)]
+        while unread:
+            page = await session.store.read(session.context, KEYS, [name for _, name in unread[:LOAD_PAGE]])
+            absent -= {key for (key, _), entry in zip(unread, page, strict=False) if entry}
+            unread = unread[len(page) :]
+        return absent
+
     def _buckets_of(self, key_hash: bytes) -> Sequence[int]:
         """The buckets that may contain this key."""
         return self._filter.buckets_of(key_hash) if self._unloaded_from is None else self._buckets

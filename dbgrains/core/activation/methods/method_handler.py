@@ -57,6 +57,8 @@ class MethodHandler:
         replies_with_result = not (method.is_stream or method.oneway or responds_later)
         self.is_simple = method.mode is TurnMode.EXCLUSIVE and replies_with_result
         """True if calls may take the fast path that skips the reentrancy rules."""
+        self.shares_commit = False
+        """True if queued calls can form a group: see `call_group`."""
 
         self.invoke = invoke
         """`invoke(grain, call)` calls the method. It raises `InvalidValue` for invalid arguments."""

@@ -37,7 +37,8 @@ async def retry_after_outage(
     cell, states = turn.cell, grain.__dbgrains_states__
     if states is None or not error._is_store_failure:
         raise error
-    outage_limit = states.record_outage(grain)  # for every call, so that the outage's age is known
+    # For every call, so that the outage's age is known. A group has recorded the failure of its shared write already.
+    outage_limit = error._retry_until or states.record_outage(grain)
     deadline, run = turn.waits_until, _keyed_run_of(turn)
     if deadline is None or method.oneway or has_own_retries(turn.headers) or not cell.may_act:
         raise error
@@ -67,7 +68,7 @@ def deadline_of_delayed_calls(turn: Turn) -> float | None:
     """The earliest deadline of the calls that wait for `turn`, and might not need the store. None if there are none."""
     cell, turns = turn.cell, turn.cell._running_turns
     waiting = list(cell.box or ())
-    if turn is not cell._mailbox_turn:
+    if turn is not cell._mailbox_turn and turn.mode is not TurnMode.EXCLUSIVE:
         if turns is None or not turns.waiting_count:  # other calls run concurrently with this one
             return None
         waiting.append((cell._message, cell._sender, cell._headers, None))

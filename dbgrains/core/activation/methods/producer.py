@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.propagation import Propagation, Propagator
 from dbgrains.core.activation.idempotency.decorated_transaction import add_cached_replies
+from dbgrains.core.activation.methods.call_group import enable_group_commit
 from dbgrains.core.activation.methods.cancellation import add_cancellation
 from dbgrains.core.activation.methods.interceptor import Interceptor, intercepted, set_invoke
 from dbgrains.core.activation.methods.invoker import GrainActor, InlineGrainActor
@@ -119,14 +120,16 @@ class GrainProducer:
         handlers = handlers_of(methods, cls)
         add_cached_replies(handlers, cls)
         add_cancellation(handlers, self.kind.turn_timeout_s)
-        return intercepted(handlers, self._interceptors)
+        handlers = intercepted(handlers, self._interceptors)
+        enable_group_commit(handlers, cls, self.kind)
+        return handlers
 
     def _rebind(self, cls: type[GrainBase], method: GrainMethod) -> None:
         """Update the handlers of a replaced method. They are mutated, because the active grains share them."""
         handlers, _ = self._handlers[cls]
         for call_class, new in self._build_handlers(cls, [method]).items():
             handler = handlers[call_class]
-            handler.waits = new.waits
+            handler.waits, handler.shares_commit = new.waits, new.shares_commit
             set_invoke(handler, new.invoke)
             handler.watch(cls, handler.rebind)
 

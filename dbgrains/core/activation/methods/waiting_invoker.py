@@ -4,6 +4,7 @@ A call takes these steps. A plain call to an otherwise idle grain skips to the l
 
     _admit, _admit_later          apply the reentrancy rules, and wait for conflicting turns
     _dispatch                     open a stream, or choose whether the method holds the mailbox
+    _run_group                    for `@group_commit`, run queued calls with this one
     _run, _run_without_waiting    call the method
 """
 
@@ -21,6 +22,7 @@ from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
 from dbgrains.actor.process import Headers, ReplyTo, is_abandoned, turn_not_reached
 from dbgrains.actor.scheduler.load import SAMPLE_PERIOD
 from dbgrains.actor.scheduler.workers import WAITS
+from dbgrains.core.activation.methods.call_group import CallGroup, warn_of_lone_commits
 from dbgrains.core.activation.methods.cancellation import limited
 from dbgrains.core.activation.methods.deferred_reply import DeferredReply
 from dbgrains.core.activation.methods.failures import (
@@ -94,6 +96,8 @@ class WaitingGrainActor(GrainActor):
             return self._admit(context, handler, message)
 
         # Fast path: a plain call to an otherwise idle grain conflicts with nothing, so skip the reentrancy rules.
+        if handler.shares_commit and context.box:
+            return self._run_group(context, handler, message)
         # A job (a durable call from an outbox) waits for the database even if its method never does.
         if handler.waits or OUTBOX_HEADER in (context._headers or ()):
             return self._run(context, handler, message)
@@ -191,6 +195,28 @@ class WaitingGrainActor(GrainActor):
                 if context._running_turns is not None:
                     context._running_turns.notify()
 
+    async def _run_group(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> object:
+        """Run the current call of a `@group_commit` method together with the queued ones, or else alone."""
+        grain = self._grain
+        assert grain is not None
+        states = grain.__dbgrains_states__
+        assert states is not None
+        calls = CallGroup(self, context, self._handlers, states.commits_alone)
+        if len(calls.expected) < 2 or not states.can_start_group(grain) or context.system.workers.is_closed:
+            return await self._run(context, handler, message)
+        if context._actor is not self:
+            cls: type = type(grain)
+            warn_of_lone_commits(cls, handler.method.attribute, "its kind has receive middleware")
+            return await self._run(context, handler, message)
+        calls.hold_mailbox()
+        try:
+            await states.run_group(grain, calls)
+            await calls.finish()
+        except BaseException:
+            calls.cancel()
+            raise
+        return None
+
     async def _start_deferred(
         self, context: TypedCell, handler: MethodHandler, message: CallMessage, turn: Turn
     ) -> None:
@@ -255,6 +281,8 @@ class WaitingGrainActor(GrainActor):
         can_suspend = handler.waits or is_job or (turns is not None and (turns.pending_commit or turns.replacement))
         if not can_suspend:
             return self._run_without_waiting(context, handler, message)
+        if holds_mailbox and handler.shares_commit and context.box:
+            return self._run_group(context, handler, message)
         if holds_mailbox or handler.responds_later:  # the latter returns early, and replies through a callback
             return self._run(context, handler, message)
         if context.system.workers.is_closed:  # at shutdown, no worker task could finish an interleaved method

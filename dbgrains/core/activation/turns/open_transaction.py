@@ -22,6 +22,9 @@ class OpenTransaction(Protocol):
     acknowledges: bool
     """True if the block also records the completion of the reminder or job that is running."""
 
+    _stored_jobs: Collection[object]
+    """Jobs that are known to be stored, because the block shares its write with calls that have looked them up."""
+
     @property
     def reminders(self) -> Mapping[str, ReminderWrite]:
         """The block's reminder changes so far."""
@@ -46,6 +49,9 @@ class OpenTransaction(Protocol):
     def _record_call(self, name: str) -> None:
         """Record a call or a publish that has taken effect, for the warning after a rollback."""
 
+    def _check_direct_effect(self, effect: str) -> None:
+        """Raise ConfigError in a `@group_commit` method. `effect` completes the sentence "it cannot ..."."""
+
     def _require_write(self) -> None:
         """Make the commit write to the database, even if the block changes nothing."""
 
@@ -63,3 +69,9 @@ def record_direct_call(name: str) -> None:
     """Record a call or publish in the running code's block, if any, because a rollback cannot undo it."""
     if (block := OPEN_TRANSACTION.get()) is not None:
         block._record_call(name)
+
+
+def check_direct_effect(effect: str) -> None:
+    """Call this before an effect that would not commit with the running code's block. See `_check_direct_effect`."""
+    if (block := OPEN_TRANSACTION.get()) is not None:
+        block._check_direct_effect(effect)

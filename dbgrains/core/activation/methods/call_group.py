@@ -1,0 +1,125 @@
+"""CallGroup: runs the queued calls of `@group_commit` methods inside the turn that holds the mailbox.
+
+Each call gets an interleaved turn, so it has its own caller, headers and context variables. The turns do not really
+overlap: `state/group_commit` starts the next one only when the last waits for their shared write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import lru_cache
+from itertools import chain, islice, takewhile
+from typing import TYPE_CHECKING, Final, cast
+
+from dbgrains.actor.process import Headers, ReplyTo, Sender
+from dbgrains.core.activation.idempotency.decorated_transaction import is_decorated_transaction
+from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
+from dbgrains.core.grains.method import GROUP_COMMIT, CallMessage, GrainMethod
+from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.errors import Outcome, RequestCancelledError
+from dbgrains.logger import get_logger
+
+if TYPE_CHECKING:
+    from dbgrains.actor.mailbox import Queued
+    from dbgrains.core.activation.methods.method_handler import MethodHandler
+    from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
+    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.grains.kind import GrainKind
+
+CALLS_MAX: Final = 128
+
+log = get_logger(__name__)
+
+
+class CallGroup:
+    """The call that holds the mailbox, and the queued calls behind it that can share its write."""
+
+    def __init__(
+        self,
+        actor: WaitingGrainActor,
+        cell: TypedCell,
+        handlers: Mapping[type, MethodHandler],
+        commits_alone: Callable[[Headers], bool],
+    ) -> None:
+        self._actor, self._cell, self._handlers, self._commits_alone = actor, cell, handlers, commits_alone
+        first: Queued = cell._message, cell._sender, cell._headers, None
+        items = takewhile(self._may_join, chain([first], islice(cell.box or (), CALLS_MAX - 1)))
+        self.expected = [(cast("CallMessage", message).method, headers) for message, _, headers, _ in items]
+        """The calls that can join. Some may time out before their turn."""
+        self._messages: dict[Turn, CallMessage] = {}
+
+    def _may_join(self, item: Queued) -> bool:
+        message, sender, headers, _ = item
+        handler = self._handlers.get(message.__class__)
+        if handler is None or not handler.shares_commit or handler.look_up() is not handler.function:
+            return False
+        if headers is not None and self._commits_alone(headers):
+            return False
+        return isinstance(sender, ReplyTo)
+
+    def hold_mailbox(self) -> None:
+        """Start the group's own turn, which the cell ends."""
+        cell = self._cell
+        cell._close_mailbox_turn()
+        cell._mailbox_turn = Turn(cell, self.expected[0][0].name, TurnMode.EXCLUSIVE, headers=None)
+        CURRENT_TURN.set(cell._mailbox_turn)
+
+    def __iter__(self) -> Iterator[tuple[Turn, GrainMethod]]:
+        """Take one call after the other from the mailbox. Pass each turn to `start` before taking the next."""
+        cell = self._cell
+        yield self._begin(cell._message, cell.kept_sender, cell._headers)
+        while len(self._messages) < len(self.expected) and (item := cell._take_queued(self._may_join)) is not None:
+            message, sender, headers, _ = item
+            yield self._begin(message, cell._fenced_sender(sender), headers)
+
+    def _begin(self, message: object, caller: Sender, headers: Headers | None) -> tuple[Turn, GrainMethod]:
+        call, turns = cast("CallMessage", message), self._cell.running_turns
+        turn = turns.begin_interleaved(call.method, headers, TurnMode.EXCLUSIVE, caller)
+        turns.add_method(turn)
+        self._messages[turn] = call
+        return turn, call.method
+
+    def start(self, turn: Turn) -> None:
+        """Run a call until it first waits. It sends its own reply."""
+        self._actor.run_interleaved(self._cell, turn, self._messages[turn])
+
+    async def wait_for(self, turn: Turn) -> None:
+        while not turn.is_over:
+            await self._cell.running_turns.wait_for_change()
+
+    async def finish(self) -> None:
+        """Hold the mailbox until every call has replied."""
+        for turn in reversed(self._messages):  # they end in order, so one wait is usually enough
+            if not turn.is_over:
+                await self.wait_for(turn)
+
+    def cancel(self) -> None:
+        """Cancel the calls that have not replied, because the group's own turn was interrupted."""
+        for turn in self._messages:
+            if not turn.is_over:
+                text = f"{turn.method} of {self._cell.describe()} was cancelled while it ran"
+                turn.cancel(RequestCancelledError(text, outcome=Outcome.MAY_HAVE_RUN))
+
+
+def enable_group_commit(handlers: Mapping[type, MethodHandler], cls: type, kind: GrainKind) -> None:
+    """Let the calls of each `@group_commit` method form groups, or log why they cannot."""
+    for handler in handlers.values():
+        function = getattr(cls, handler.method.attribute)
+        if not hasattr(function, GROUP_COMMIT):
+            continue
+        if kind.turn_timeout_s is not None:
+            reason = "its kind has a turn_timeout_s, which must cover only the call's own commit"
+        elif not handler.is_simple:
+            reason = "it is @oneway or @reentrant"
+        elif is_decorated_transaction(function):
+            reason = "another decorator is above its @transaction, and would see uncommitted state"
+        else:
+            handler.shares_commit = True
+            continue
+        warn_of_lone_commits(cls, handler.method.attribute, reason)
+
+
+@lru_cache(maxsize=1024)
+def warn_of_lone_commits(cls: type, attribute: str, reason: str) -> None:
+    """Cached, so that each method is logged once."""
+    log.warning("a @group_commit method always commits alone", method=f"{cls.__qualname__}.{attribute}", reason=reason)

@@ -1,0 +1,79 @@
+"""The decorator `@group_commit`, and the check of the classes that use it."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from dbgrains.core.activation.methods.call_group import warn_of_lone_commits
+from dbgrains.core.grains.class_errors import reject
+from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
+from dbgrains.core.grains.ignored_decorators import decorators_of
+from dbgrains.core.grains.method import GROUP_COMMIT, TRANSACTION_TYPE
+from dbgrains.state.group_commit.transactions import CallTransaction
+from dbgrains.state.receipts.exactly_once import in_block
+from dbgrains.state.transaction import Transaction
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def group_commit(method: F) -> F:
+    """Let the queued calls of a transactional method share one write, so that a contended grain serves more of them.
+
+    ```python
+    class Poll(Grain, transactional=True):
+        votes = State(int, default=0)
+
+        @group_commit
+        async def vote(self) -> int:
+            self.votes.value += 1
+            return self.votes.value
+    ```
+
+    The calls run in order, and each sees the changes of those before it. No result or error leaves before the write is
+    confirmed. A call that raises rolls back only itself. If the write fails, all of its calls get that error. A call
+    that arrives alone commits immediately.
+
+    The decorator declares that the method acts only through its state, `self.outbox` and its result, because the state
+    that it sees may not be stored yet. A direct call, message or publish, `connection()` and `forget()` raise
+    ConfigError. dbgrains cannot see other effects, such as an HTTP request or a change of a plain attribute.
+
+    A group ends at a queued call of any other method, and after 128 calls, 1,000 changes, 1 MB or 10 ms. Topic
+    messages and reminders commit alone. So does a job with a key, a timeout or its own `attempts`, and one that may
+    have run before, such as a retry or the backlog of a queue that has just started.
+
+    The method must be transactional, and not `@cancellable`. Callers need not know of the decorator, so it can be added
+    in a rolling deployment.
+    """
+    if not inspect.isfunction(method):
+        raise TypeError(f"@group_commit: got {method!r:.80}; expected an `async def` of a grain class")
+    function: Any = method
+    if hasattr(function, TRANSACTION_TYPE) and getattr(function, PASSES_ARGUMENTS_ON) is function:
+        function.__wrapped__.__dbgrains__ = decorators_of(function)  # it is above `@transaction`, so swap the two
+        function = in_block(group_commit(function.__wrapped__), Transaction)
+    setattr(function, GROUP_COMMIT, CallTransaction)
+    marked: F = function
+    return marked
+
+
+def check_group_commits(cls: type) -> None:
+    """Raise ConfigError if a new grain class has the decorator on a method that cannot have it."""
+    for name in {name for base in cls.__mro__ for name, one in vars(base).items() if _is_marked(one)}:
+        method = inspect.getattr_static(cls, name)
+        if not _is_marked(method) or getattr(method, "__isabstractmethod__", False):
+            continue
+        if not hasattr(method, TRANSACTION_TYPE):
+            reason = (
+                "@group_commit needs a transactional method: a public `async def` of a class with transactional=True, "
+                "which is not @readonly, @reentrant, a stream or a hook"
+            )
+            reject(cls, name, method, reason)
+        if "cancellable" in decorators_of(method):
+            reject(cls, name, method, "it is @group_commit and @cancellable; a shared write cannot be cancelled")
+        if name == "on_receive":
+            warn_of_lone_commits(cls, name, "only methods share a write; a batch in one message has the same effect")
+
+
+def _is_marked(attribute: object) -> bool:
+    return inspect.isfunction(attribute) and hasattr(attribute, GROUP_COMMIT)
