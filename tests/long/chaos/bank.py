@@ -18,6 +18,7 @@ from random import Random
 
 from pydantic import BaseModel
 
+import dbgrains
 from dbgrains import Cluster, Grain, GrainError, RequestError, State, StateMap, Topics, readonly
 from tests.long.chaos.bank_audit import Audit, Entry
 from tests.long.chaos.judge import Call
@@ -31,6 +32,10 @@ RETENTION = timedelta(days=1)
 TIMEOUT_S = 10.0
 PLAY_MONEY = 10**9
 """More than any real request moves."""
+GIFTS = 6
+"""The calls that one request sends to the fund together."""
+
+group_commit = getattr(dbgrains, "group_commit", lambda method: method)  # 0.8.0 lacks it
 
 
 class Summary(BaseModel):
@@ -82,8 +87,18 @@ class Account(Book, workflow_orders.Account):
             raise GrainError("the transfer is not allowed", code="declined")
 
 
+class Fund(Book):
+    """The hot account. Every customer sends it several gifts at once, which share their writes."""
+
+    @group_commit
+    async def give(self, gift: int) -> None:
+        await self._append(Entry(self.context.identity, gift))
+        if gift % GIFTS == 1:
+            raise GrainError("the gift is not allowed", code="declined")
+
+
 def kinds():
-    return [Account.kind(keep_keys=RETENTION), Ledger, Sale]
+    return [Account.kind(keep_keys=RETENTION), Fund.kind(keep_keys=RETENTION), Ledger, Sale]
 
 
 def topics(**others: timedelta) -> Topics:
@@ -153,6 +168,8 @@ class Customers(Sales):
                 balances[account_of(number)] = await self._retried(self._account(number).get)
                 ledger += await self._retried(self._ledger(number).read)
             violations = self._audit.violations(balances, entries, ledger=ledger)
+            fund = self._client.grain(Fund, "one", timeout=TIMEOUT_S)
+            violations += self._audit.wrong_gifts(await self._retried(fund.read))
             if len(violations) < fewest:
                 fewest, deadline = len(violations), clock() + timeout_s
             if not violations or clock() > deadline:
@@ -167,7 +184,8 @@ class Customers(Sales):
 
     async def _make_requests(self, first: int) -> None:
         for number in itertools.takewhile(lambda _: self._is_open, itertools.count(first, ACCOUNTS)):
-            for request in self._draw.choice([[self._deposit], [self._transfer], [self._place, self._decide]]):
+            choices = [self._deposit], [self._transfer], [self._give], [self._place, self._decide]
+            for request in self._draw.choice(choices):
                 self._requests[first].append((request, number))
                 await self._retried(partial(self._logged, request, number))
                 if request != self._place or "early" not in decision_of(number):
@@ -197,6 +215,20 @@ class Customers(Sales):
             self._audit.transfers[cents] = []
         else:
             self._audit.transfers[cents] = _payment(number)
+
+    async def _give(self, number: int) -> None:
+        async def give(gift: int) -> None:
+            try:
+                await self._client.grain(Fund, "one", timeout=TIMEOUT_S, idempotency_key=str(gift)).give(gift)
+            except GrainError as error:
+                if error.code != "declined":
+                    raise
+            else:
+                self._audit.gifts.add(gift)
+
+        gifts = range(number * GIFTS, (number + 1) * GIFTS)
+        for error in filter(None, await asyncio.gather(*map(give, gifts), return_exceptions=True)):
+            raise error
 
     async def _place(self, number: int) -> None:
         await super()._place(number)

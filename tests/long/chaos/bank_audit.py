@@ -47,6 +47,7 @@ class Audit:
         self.transfers: dict[int, list[Entry]] = {}
         """The debit and the credit, or nothing for a transfer that was declined."""
         self.sales: dict[int, Saga] = {}
+        self.gifts: set[int] = set()
         self._final_errors: list[str] = []
         self._allows_lost_runs = False
 
@@ -86,6 +87,12 @@ class Audit:
         found += [f"fault reported as final: {error}" for error in self._final_errors]
         return found
 
+    def wrong_gifts(self, fund: list[Entry]) -> list[str]:
+        """The fund must have each acknowledged gift once, and no declined one."""
+        applied, expected = Counter(entry.cents for entry in fund), Counter(self.gifts)
+        found = [f"gift lost: {gift}" for gift in expected - applied]
+        return found + [f"gift declined or applied twice: {gift}" for gift in applied - expected]
+
     def _wrong_requests(self, entries: list[Entry]) -> Iterator[str]:
         applied = defaultdict[int, list[Entry]](list)
         for entry in sorted(entries, key=lambda entry: entry.cents):
@@ -101,4 +108,5 @@ class Audit:
                 yield f"saga neither completed nor compensated: {sale} left {applied[cents]}"
 
     def __str__(self) -> str:
-        return f"{len(self.deposits):,} deposits, {len(self.transfers):,} transfers and {len(self.sales):,} sagas"
+        counts = f"{len(self.deposits):,} deposits, {len(self.transfers):,} transfers, {len(self.gifts):,} gifts"
+        return f"{counts} and {len(self.sales):,} sagas"

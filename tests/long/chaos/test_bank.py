@@ -10,6 +10,7 @@ import pytest
 from dbgrains import Reminders, StorageUnavailableError, WorkflowRun
 from dbgrains.pubsub.message_log import MemoryMessageLog
 from dbgrains.pubsub.publishing.stored_publish import StoredPublisher
+from dbgrains.state.group_commit.transactions import GroupTransaction
 from dbgrains.state.receipts.keyed_call import KeyReceipt
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
@@ -19,7 +20,13 @@ STAGE = Stage(kinds=lambda _: bank.kinds(), extensions=lambda _: [Reminders(), b
 
 
 async def scenario(sim):
-    """A member crashes before it has recorded which jobs and messages it delivered."""
+    """A member crashes before it has recorded which jobs and messages it delivered, and before a group's write."""
+    stuck_groups = []
+
+    async def never_commit(group):
+        stuck_groups.append(group)
+        await asyncio.Event().wait()
+
     sim.add_member = partial(sim.add_member, offset_s=0)  # `outbox.publish` needs clocks that agree
     await sim.open_database()
     member, client = await sim.add_member("one"), await sim.add_client("client")
@@ -28,8 +35,11 @@ async def scenario(sim):
     await sim.sleep(1)
     sim.link("one").losing = {"change reminders"}
     with patch.object(MemoryMessageLog, "move", lambda *_: asyncio.Event().wait()):
-        await sim.sleep(0.5)
-        member.crash()
+        await sim.sleep(1)
+        with patch.object(GroupTransaction, "_commit", never_commit):
+            await sim.until(lambda: stuck_groups)
+            await sim.sleep(0.1)
+            member.crash()
     sim.link("one").heal()
     customers.close()
     await sim.add_member("two")
@@ -72,6 +82,11 @@ ABLATIONS = {
         "state.receipts.exactly_once.is_called_by_queue",
         lambda *_: False,
         {"transfer not applied once"},
+    ),
+    "holding replies until a shared write": (
+        "state.group_commit.transactions.CallTransaction._wait_for_write",
+        do_nothing,
+        {"gift lost"},
     ),
     "compensation": ("WorkflowRun.cancel", WorkflowRun.terminate, {"saga neither completed nor compensated"}),
     "signals": ("WorkflowRun.signal", do_nothing, {"saga not finished"}),
