@@ -9,9 +9,10 @@ the database, because the systems differ in how much of their work runs on a sec
 
 An *order* request also validates and stores a pydantic order of 25 lines, or 3 KB. A *change* alters one of its lines
 in Python, so asyncpg reads the order and then updates it optimistically. *90% reads* mixes such changes with reads of
-one field, which is a `@readonly` method or one column. A *hot key* sends all requests to one counter, and *batched* is
-the manual's recipe for a hot grain, which also stores the ID of each request. With a *delay*, a relay adds 2 ms to each
-database reply, and asyncpg gets a connection for each request. Restate has no separate database to delay.
+one field, which is a `@readonly` method or one column. A *hot key* sends all requests to one counter. With
+`@group_commit`, only dbgrains differs. *Batched* is the manual's recipe for calls that read a map, which also stores
+the ID of each request. With a *delay*, a relay adds 2 ms to each database reply, and asyncpg gets a connection for each
+request. Restate has no separate database to delay.
 
 - **dbgrains:** a transactional method behind the gateway, with default settings and keys retained for a day. The
   gateway is a mounted ASGI app, so it skips FastAPI's parameter handling.
@@ -57,6 +58,7 @@ SCENARIOS: Final = (
     Scenario("64 connections", 64, ratio_target=1.1),
     Scenario("64 connections, keyed", 64, keyed=True, ratio_target=0.7),
     Scenario("64 connections, hot key", 64, is_hot=True),
+    Scenario("64 connections, hot key, `@group_commit`", 64, request="group", is_hot=True, ratio_target=1.5),
     # These come last, because orders make some systems' counters larger.
     Scenario("64 connections, order", 64, request="place"),
     Scenario("64 connections, change", 64, request="change", ratio_target=1.5),
@@ -66,6 +68,9 @@ SCENARIOS: Final = (
 DELAYED: Final = (
     Scenario("64 connections, 2 ms delay", 64),
     Scenario("64 connections, 2 ms delay, hot key", 64, is_hot=True),
+    Scenario(
+        "64 connections, 2 ms delay, hot key, `@group_commit`", 64, request="group", is_hot=True, ratio_target=1.5
+    ),
     Scenario("64 connections, 2 ms delay, hot key, batched", 64, request="batch", is_hot=True),
 )
 
@@ -116,7 +121,7 @@ async def _reach_every_counter(load: Load) -> None:
 
 def _load_of(service: Service, scenario: Scenario) -> Load | None:
     """None if the system does not serve the scenario's requests."""
-    if (path := {"increment": service.path, **service.paths}.get(scenario.request)) is None:
+    if (path := {"increment": service.path, "group": service.path, **service.paths}.get(scenario.request)) is None:
         return None
     return Load(
         service.port,

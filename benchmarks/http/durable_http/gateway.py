@@ -28,7 +28,7 @@ from benchmarks.http.durable_http.service import (
     post,
     serve,
 )
-from dbgrains import Cluster, ClusterConfig, Grain, workflow
+from dbgrains import Cluster, ClusterConfig, Grain, State, group_commit, readonly, workflow
 from dbgrains.asgi import cluster_lifespan, gateway
 from dbgrains.core.grains.idempotency_key import TRAVEL_TIME_MAX_S
 from dbgrains.state.receipts.stored_keys import BUCKETS_PER_RETENTION
@@ -63,10 +63,25 @@ class Approval(Grain):
         return value
 
 
+class GroupedCounter(Grain, transactional=True, kind="grouped"):
+    """A counter whose queued calls share a write."""
+
+    count = State(int, default=0)
+
+    @group_commit
+    async def increment(self) -> int:
+        self.count.value += 1
+        return self.count.value
+
+    @readonly
+    async def get(self) -> int:
+        return self.count.value
+
+
 def new_cluster(url: str, *, expiring: bool = False) -> Cluster:
     counters = SavingCounter.kind(keep_keys=None if expiring else timedelta(days=1))
     config = ClusterConfig(idempotency_ttl_s=RETENTION_S) if expiring else ClusterConfig()
-    kinds = (counters, Cart, Sale, Chain, ExpiringChain, Approval)
+    kinds = (counters, GroupedCounter, Cart, Sale, Chain, ExpiringChain, Approval)
     if url.startswith("redis"):
         return Cluster("on-redis", kinds=kinds, redis=url, config=config)
     return Cluster("on-postgres", kinds=kinds, postgres=url, config=config)
@@ -91,6 +106,8 @@ async def _start(url: str, flags: list[str]) -> AsyncIterator[Service]:
                 carts = [cluster.grain(Cart, str(number), timeout=READY_S) for number in range(COUNTERS)]
                 total = sum(await asyncio.gather(*(counter.get() for counter in counters)))
                 total += await cluster.grain(Sale, "one", timeout=READY_S).get()
+                grouped = [cluster.grain(GroupedCounter, str(number), timeout=READY_S) for number in range(COUNTERS)]
+                total += sum(await asyncio.gather(*(counter.get() for counter in grouped)))
                 return total + sum(await asyncio.gather(*(cart.get() for cart in carts)))
 
         port = process.announcement["port"]
@@ -106,6 +123,7 @@ async def _start(url: str, flags: list[str]) -> AsyncIterator[Service]:
                 "change": "/grains/cart/%d/change",
                 "read": "/grains/cart/%d/customer",
                 "batch": "/sales/%%d",
+                "group": "/grains/grouped/%d/increment",
             },
         )
 
@@ -128,7 +146,10 @@ def main() -> None:
     expiring = EXPIRING in sys.argv
     cluster = new_cluster(sys.argv[1], expiring=expiring)
     app = FastAPI(lifespan=cluster_lifespan(cluster))
-    app.mount("/grains", gateway(kinds=[SavingCounter, Cart], timeout=EXPIRING_TIMEOUT_S if expiring else None))
+    app.mount(
+        "/grains",
+        gateway(kinds=[SavingCounter, GroupedCounter, Cart], timeout=EXPIRING_TIMEOUT_S if expiring else None),
+    )
 
     @app.post(WORKFLOW_PATH)
     async def run() -> int:

@@ -35,9 +35,9 @@ EXPIRING: Final = "--expiring"
 _NO_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-RequestName: TypeAlias = Literal["increment", "place", "change", "read", "batch"]
+RequestName: TypeAlias = Literal["increment", "place", "change", "read", "batch", "group"]
 """`place` stores the `PlaceOrder` in its body, and `change` one line of it. `batch` increments one counter through the
-recipe for a hot grain. All but `read` add one to `stored_total`.
+recipe for a hot grain, and `group` through `@group_commit`. All but `read` add one to `stored_total`.
 """
 
 
