@@ -197,8 +197,9 @@ class BatchingProducer:
         """Queue a message, and start a sender unless one runs."""
         if (block := OPEN_TRANSACTION.get()) is not None:  # `check_direct_effect` and `record_direct_call`, inlined
             block._check_direct_effect("publish directly")
-            block._record_call("produce")
         self._queue.put(produced)
+        if block is not None:
+            block._record_call("produce")
         if (cell := self._publisher.grain_context) is not None:
             record_effect(responsible_turns(cell))
         if self._sender is None or self._sender.done():
