@@ -20,7 +20,7 @@ PANELS: Final = (
     ("HTTP: place an order of 3 KB", "durable_http", "64 connections, order"),
     ("HTTP: change one line of an order", "durable_http", "64 connections, change"),
     ("HTTP: 90% reads, 10% changes", "durable_http", "64 connections, 90% reads"),
-    ("HTTP: one hot key", "durable_http", "64 connections, hot key"),
+    ("HTTP: one hot key, with @group_commit", "durable_http", "64 connections, hot key, `@group_commit`"),
     ("Workflows of three steps", "workflows", "64 connections"),
     ("Remote calls between actors", "remote_peers", "256 callers"),
     ("Background jobs", "outbox", "jobs completed"),
