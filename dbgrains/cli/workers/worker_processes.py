@@ -154,7 +154,6 @@ class WorkerProcesses:
             os.close(reports)
             os.close(their_end)
         self._running.discard(process)
-        self._ready.discard(process)
         return process, code
 
     def _read_report(self, process: Process, reports: int) -> None:
@@ -171,6 +170,8 @@ class WorkerProcesses:
         while not self._stopping.is_set():
             began_at = asyncio.get_running_loop().time()
             process, code = await self._run_once(number, pipe)
+            has_joined = process in self._ready
+            self._ready.discard(process)
             self.query_ports[number] = None
             self._changed.clear()
             if code not in (EXIT_LEFT, EXIT_DRAINED, EXIT_WORK_LOST):
@@ -179,7 +180,9 @@ class WorkerProcesses:
             # A broken program ends the command, unless that would stop workers that have been running all along.
             may_end_command = not (is_replacement and self._running)
             if self._stopping.is_set():
-                self._exit_code = self._exit_code or _code_of_command(code)
+                # A worker that is still importing has no signal handler yet, but also no work to lose.
+                if has_joined or code != -signal.SIGTERM:
+                    self._exit_code = self._exit_code or _code_of_command(code)
             elif process in self._reloading:
                 self._reloading.discard(process)
             elif reloads:

@@ -9,6 +9,7 @@ import pytest
 
 from dbgrains import Cluster, ClusterConfig, Grain
 from dbgrains.testing import EmbeddedRedis
+from dbgrains.testing.redis_server import free_port
 from tests.multiprocess.cli.run_process import running
 
 pytestmark = pytest.mark.multiprocess
@@ -39,3 +40,28 @@ async def test_exit_code_shows_a_lost_hook(tmp_path, workers, stop_s, expected):
             code, output = command.ended()
 
     assert code == expected, output
+
+
+SLOW_REPLACEMENT = """
+import pathlib, threading
+from shop import alone
+
+if pathlib.Path("hang").exists():
+    print("still importing", flush=True)
+    threading.Event().wait()
+"""
+
+
+def test_stop_during_the_start_of_a_replacement_is_graceful(tmp_path):
+    (tmp_path / "slow.py").write_text(SLOW_REPLACEMENT)
+    with running(tmp_path, "slow:alone", f"--health-port={free_port()}") as command:
+        command.wait_for("joined cluster='alone'")
+        (tmp_path / "hang").touch()
+        [worker] = command.members()
+        worker.kill()
+        command.wait_for("still importing")
+
+        command.process.send_signal(signal.SIGTERM)
+        code, output = command.ended()
+
+    assert code == 0, output
