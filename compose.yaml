@@ -78,8 +78,8 @@ services:
         condition: service_healthy
       member:
         condition: service_healthy
-    # It finishes the calls in flight and then reads every counter.
-    stop_grace_period: 60s
+    # It finishes the calls in flight and then reads every counter, with up to a minute of retries.
+    stop_grace_period: 120s
 
 volumes:
   process-locks:

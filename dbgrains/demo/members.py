@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import timedelta
 from typing import Final, Literal
 
@@ -19,7 +19,7 @@ from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig
 from dbgrains.core.membership.heartbeat import GossipKeys
 from dbgrains.demo.counter import Counter, TokenCounter, TokenStates
 from dbgrains.demo.databases import Databases
-from dbgrains.errors import ConfigError, DbgrainsError
+from dbgrains.errors import ConfigError, DbgrainsError, RequestError
 from dbgrains.interfaces.plugins import IdentityLookup
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.db.lookup import DbIdentityLookup
@@ -49,6 +49,11 @@ READERS: Final = 64
 
 READ_TIMEOUT_S: Final = 30.0
 """Long enough for a failover, and for the quarantine after a Redis restart."""
+
+READ_RETRY_S: Final = 60.0
+"""Time for which failed reads are retried. On an overloaded machine, members lose their leases and must rejoin."""
+
+READ_BACKOFF_S: Final = 0.5
 
 
 def member_cluster(
@@ -187,11 +192,20 @@ async def read_counters(cluster: Cluster, counters: Sequence[str]) -> dict[str, 
     """Read all `counters`, activating them if necessary."""
     values: dict[str, int] = {}
     remaining = iter(counters)
+    now = asyncio.get_running_loop().time
+    retry_until = now() + READ_RETRY_S
+
+    async def read(counter: str) -> int:
+        grain = cluster.grain(Counter, counter, timeout=READ_TIMEOUT_S)
+        while now() < retry_until:
+            with suppress(RequestError):
+                return (await grain.read()).value
+            await asyncio.sleep(READ_BACKOFF_S)
+        return (await grain.read()).value
 
     async def reader() -> None:
         for counter in remaining:
-            reply = await cluster.grain(Counter, counter, timeout=READ_TIMEOUT_S).read()
-            values[counter] = reply.value
+            values[counter] = await read(counter)
 
     try:
         async with asyncio.TaskGroup() as group:
