@@ -1,4 +1,4 @@
-"""ServerWatch: signals possible data loss when PostgreSQL has restarted, or another server has replaced it."""
+"""ServerWatch: signals possible data loss when PostgreSQL has restarted, or was replaced or restored from a backup."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.backends.postgres.tables import STATE_TABLES
 from dbgrains.core.cluster.data_loss import POSSIBLE_DATA_LOSS
 from dbgrains.core.cluster.health import MemberNotice
 from dbgrains.core.cluster.internals import internals
@@ -19,11 +20,23 @@ if TYPE_CHECKING:
 
 POLL_S: Final = 1.0
 
+_FINGERPRINT: Final = f"""
+SELECT pg_postmaster_start_time(), (SELECT oid FROM pg_database WHERE datname = current_database()), ARRAY(
+    SELECT oid::bigint FROM pg_constraint
+    WHERE contype = 'p' AND conrelid IN ({", ".join(f"to_regclass('{name}')" for name in STATE_TABLES)}) ORDER BY oid
+)::text
+"""
+"""Changes if the server restarts, or if the database or its tables are recreated. It waits for no lock.
+
+The primary keys stand for their tables, because a restore creates them only after it has loaded the rows. Their OIDs
+survive VACUUM FULL, REINDEX and pg_repack, which replace only files and indexes.
+"""
+
 log = get_logger(__name__)
 
 
 class ServerWatch:
-    """Polls the server's start time. Checking new connections is not enough: those to a pooler outlive a failover."""
+    """Polls a fingerprint. Checking new connections is not enough: those to a pooler outlive a failover."""
 
     def __init__(self, pool: PostgresPool, cluster: CoreCluster) -> None:
         self._pool = pool
@@ -32,18 +45,18 @@ class ServerWatch:
     async def start(self) -> None:
         """Watch until the cluster shuts down."""
         tasks = TaskSet(log, "failed to watch the PostgreSQL server")
-        tasks.spawn(self._watch(await self._start_time()), "dbgrains postgres server")
+        tasks.spawn(self._watch(await self._fingerprint()), "dbgrains postgres server")
         internals(self._cluster).hooks.on_close.append(tasks.close)
 
     async def _watch(self, known: object) -> None:
         while True:
             await asyncio.sleep(POLL_S)
             with suppress(DbgrainsError):  # the stores report outages
-                if (found := await self._start_time()) != known:
+                if (found := await self._fingerprint()) != known:
                     known = found
-                    text = "PostgreSQL has restarted or was replaced; checking for lost writes"
+                    text = "PostgreSQL has restarted or was replaced or restored; checking for lost writes"
                     self._cluster.system.event_stream.publish(MemberNotice(POSSIBLE_DATA_LOSS, text))
 
-    async def _start_time(self) -> object:
+    async def _fingerprint(self) -> object:
         async with self._pool.connection() as connection:
-            return await connection.fetchval("SELECT pg_postmaster_start_time()")
+            return await connection.fetchrow(_FINGERPRINT)
