@@ -1,8 +1,9 @@
-"""Storage: the bytes that a run, an idempotency key, a job and a grain take in each database.
+"""Storage: the bytes that a run, an idempotency key, a job, a message and a grain take in each database.
 
 A member stores one item of each sort, with a UUID as its identity and values of up to 30 bytes. The result is the
-growth of the database per copy, over 10,000 copies. The keys of a busy grain come from 2,500 real calls. Redis reports
-`used_memory`, and PostgreSQL the size of its tables and indexes. Copies leave no dead rows, unlike real traffic.
+growth of the database per copy, over 10,000 copies. The keys of a busy grain, and the messages of a topic, come from
+2,500 real calls each. Redis reports `used_memory`, and PostgreSQL the size of its tables and indexes. Copies leave no
+dead rows, unlike real traffic.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ from uuid import uuid4
 from benchmarks.fixtures.seeding import STORES, TEMPLATE, Database, a_database, identity_of, installed_stores
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target
-from dbgrains import Cluster, ClusterConfig, Grain, GrainError, State, workflow
+from dbgrains import Cluster, ClusterConfig, Grain, GrainError, State, Topics, workflow
 
 CLUSTER: Final = "shop"
+TOPIC: Final = "orders"
 COPIES: Final = 10_000
 KEYS: Final = 2_500
 
@@ -95,12 +97,17 @@ async def rows(effort: Effort) -> list[Row]:
 
 async def _measure(database: Database, copies: int, keys: int) -> dict[str, float]:
     kinds = [Counter.kind(), Account.kind(keep_keys=timedelta(days=1)), Mailer.kind(), Order.kind()]
-    async with Cluster(CLUSTER, kinds=kinds, config=ClusterConfig(request_timeout_s=60), **database.options) as cluster:
+    config, topics = ClusterConfig(request_timeout_s=60), Topics(keep={TOPIC: timedelta(days=1)})
+    async with Cluster(CLUSTER, kinds=kinds, config=config, extensions=[topics], **database.options) as cluster:
         await _store_templates(cluster)
         before = await database.size_bytes()
         for _ in range(keys):
             await cluster.grain(Account, identity_of(copies), idempotency_key=str(uuid4())).add(1)
         sizes = {"further key of a busy grain": (await database.size_bytes() - before) / keys}
+        before = await database.size_bytes()
+        for number in range(keys):
+            await cluster.publisher().publish(TOPIC, f"shipped-{number:020}")
+        sizes["message of a persistent topic"] = (await database.size_bytes() - before) / keys
     for kind, item in ITEMS.items():
         before = await database.size_bytes()
         await database.copy(kind, copies)
@@ -112,6 +119,7 @@ async def _store_templates(cluster: Cluster) -> None:
     await cluster.grain(Counter, TEMPLATE).add(1)
     await cluster.grain(Account, TEMPLATE, idempotency_key=str(uuid4())).add(1)
     await cluster.outbox.call_later(timedelta(days=30), cluster.grain(Mailer, TEMPLATE).send, "ada@example.com")
+    await cluster.publisher().publish(TOPIC, "opened")
     order = cluster.grain(Order, TEMPLATE)
     await order.open()
     await order.fulfil()
