@@ -212,8 +212,8 @@ METRICS: Final = (
     Metric(
         "dbgrains_database_available",
         Type.GAUGE,
-        "0 if `redis` or `postgres` is unreachable, is read-only or has too few replicas, otherwise 1. Each scrape "
-        "reports the previous check",
+        "0 if `redis` or `postgres` is unreachable, is read-only, has a full disk or has too few replicas, otherwise "
+        "1. Each scrape reports the previous check",
         readers.read_databases,
         labels="database",
         alert="0 for longer than a failover takes",

@@ -7,13 +7,30 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
-from dbgrains.errors import ActorFailedError, RequestError, StorageUnavailableError
+from dbgrains.errors import ActorFailedError, Outcome, RequestError, RequestTimeoutError, StorageUnavailableError
 from dbgrains.util.failure_text import text_of
 
 MEMORY_IS_FULL: Final = "its memory is full (OOM; raise maxmemory or free some)"
 """Marks the error's message, which survives wrapping and the trip between members."""
 
+DISK_IS_FULL: Final = "its disk is full (enlarge it, or raise the plan's quota)"
+"""Marks the message of PostgreSQL's error."""
+
+_MARKS: Final = (MEMORY_IS_FULL, DISK_IS_FULL, ": DiskFullError: ")
+"""Members of 0.8.0 report a full disk only by the name of asyncpg's class."""
+
 FREES_MEMORY: Final = ContextVar("dbgrains_frees_memory", default=False)
+
+
+class StillFullError(StorageUnavailableError, RequestTimeoutError):
+    """A publish has waited for space in the database until its timeout. Handlers of either base class catch it."""
+
+    outcome = Outcome.NOT_STARTED
+    was_sent = False
+
+
+# Callers and job queues recognize a storage error by the name of its class.
+StillFullError.__name__ = StorageUnavailableError.__name__
 
 
 def is_database_full(error: BaseException) -> bool:
@@ -21,11 +38,16 @@ def is_database_full(error: BaseException) -> bool:
 
     The type matters too, because an application's error or a grain's identity may quote the message.
     """
-    raised, text = (
-        (error.raised, text_of(error.text)) if isinstance(error, ActorFailedError) else (type(error), text_of(error))
-    )
+    if isinstance(error, RequestTimeoutError):  # of a publish; the caller may have wrapped the topic's error
+        return error.outcome is Outcome.NOT_STARTED and _has_mark(error.__cause__ or error)
+    raised, text = (error.raised, error.text) if isinstance(error, ActorFailedError) else (type(error), error)
     # `jobs/attempts` reports a failure of its own write as a plain RequestError.
-    return raised in (StorageUnavailableError, RequestError) and MEMORY_IS_FULL in text
+    return raised in (StorageUnavailableError, RequestError) and _has_mark(text)
+
+
+def _has_mark(message: object) -> bool:
+    text = text_of(message)
+    return any(mark in text for mark in _MARKS)
 
 
 @contextmanager

@@ -1,11 +1,11 @@
-"""Check a PostgreSQL server: its version, latency, durability, free connections and tables. Changes nothing."""
+"""Check a PostgreSQL server: its version, latency, durability, disk, free connections and tables. Changes nothing."""
 
 from __future__ import annotations
 
 from typing import Any, Final
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.backends.postgres.pool import PostgresPool
+from dbgrains.backends.postgres.pool import PostgresPool, is_disk_full
 from dbgrains.backends.postgres.schema import (
     GUARD_ADVICE,
     RESTORE_ADVICE,
@@ -30,6 +30,9 @@ _VERSION: Final = "SELECT current_setting('server_version_num')::int / 10000"
 _DISABLED: Final = """
 SELECT name FROM pg_settings WHERE name IN ('fsync', 'synchronous_commit') AND setting = 'off' ORDER BY name
 """
+
+_WRITE_TEMPORARY_FILE: Final = "SET LOCAL work_mem = '64kB'; SELECT count(*) FROM generate_series(1, 75000)"
+"""The server does not report its free space. These rows spill into a file of 1 MB, which needs no permission."""
 
 _TIGHTEST_LIMIT: Final = """
 WITH others AS (SELECT * FROM pg_stat_activity WHERE datid IS NOT NULL AND pid <> pg_backend_pid())
@@ -75,9 +78,23 @@ async def _examine_server(connection: Any) -> list[Finding]:
         _version(await connection.fetchval(_VERSION)),
         await examine_latency("PostgreSQL latency", lambda: connection.execute("SELECT"), "PostgreSQL"),
         _persistence([name for (name,) in await connection.fetch(_DISABLED)]),
+        await _examine_disk(connection),
         _connections(*await connection.fetchrow(_TIGHTEST_LIMIT)),
         *await _examine_tables(connection),
     ]
+
+
+async def _examine_disk(connection: Any) -> Finding:
+    from asyncpg import PostgresError
+
+    check = "PostgreSQL disk"
+    try:
+        await connection.execute(_WRITE_TEMPORARY_FILE)
+    except PostgresError as error:
+        if is_disk_full(error):
+            return Finding(check, "problem", f"full: {error}", "enlarge it: writes are rejected")
+        return Finding(check, "warning", f"not checked: {error}", "check its free space on the server")
+    return Finding(check, "ok", "accepts a temporary file")
 
 
 async def _examine_tables(connection: Any) -> list[Finding]:

@@ -24,6 +24,7 @@ from dbgrains.errors import (
     MessageTooLargeError,
     Outcome,
     OverloadedError,
+    RequestTimeoutError,
     TopicOverloadedError,
 )
 from dbgrains.logger import get_logger
@@ -45,6 +46,7 @@ from dbgrains.pubsub.rules import longest_s
 from dbgrains.remote.serializer import UnreadableMessageError
 from dbgrains.serialization.message_copy import SCALAR_TYPES, copied, copied_and_shared, is_immutable
 from dbgrains.util.failure_text import text_of
+from dbgrains.util.full_database import StillFullError, is_database_full
 
 if TYPE_CHECKING:
     from dbgrains.config import BatchingProducerConfig
@@ -390,6 +392,10 @@ class Publisher:
             raise
         except OverloadedError as error:
             raise TopicOverloadedError(str(error), retry_after_s=error.retry_after_s) from error
+        except RequestTimeoutError as error:
+            if is_database_full(error):
+                raise StillFullError(str(error.__cause__ or error)) from None
+            raise
         if reply is None:  # a grain's publish was buffered, and the topic has not accepted it yet
             return PublishResult(topic=topic, epoch=0, sequence=0, accepted=0, subscribers=0, refused=refused)
         if wait_delivered and reply.is_only_accepted:

@@ -12,11 +12,12 @@ from dbgrains.util.full_database import MEMORY_IS_FULL
     ("identity", "error", "status"),
     [
         ("ada", StorageUnavailableError(MEMORY_IS_FULL), "pending"),
+        ("ada", StorageUnavailableError("postgres: state (db/shop): DiskFullError: could not extend file"), "pending"),
         ("ada", ValueError(f"invalid title: {MEMORY_IS_FULL}"), "failed"),
         ("ada", GrainError(MEMORY_IS_FULL), "failed"),
         (MEMORY_IS_FULL, ValueError("invalid title"), "failed"),
     ],
-    ids=["database", "exception", "grain error", "identity"],
+    ids=["database", "full disk on 0.8.0", "exception", "grain error", "identity"],
 )
 async def test_quoted_error_counts_as_attempt(identity, error, status):
     class Ticket(Grain):

@@ -1,6 +1,7 @@
 -- Add and remove subscribers of a topic, each as a field of its own.
 -- KEYS[1] the list; ARGV: epoch, number of removed, removed fields..., then field and value of each added one.
 -- Returns 'done', 'fenced' (opened again since) or 'lost' (there is no list, or one that was not restored to its end).
+-- @include ../identity/_full_memory.lua
 local epoch = redis.call('HGET', KEYS[1], '@e')
 if not epoch then
   return 'lost'

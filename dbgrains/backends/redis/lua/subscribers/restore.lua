@@ -3,6 +3,7 @@
 -- Returns 'done', or 'fenced' when it was opened since.
 --
 -- The list stays marked as lost until the last call, so an interrupted restore is repeated in full.
+-- @include ../identity/_full_memory.lua
 local epoch = redis.call('HGET', KEYS[1], '@e')
 if epoch and epoch ~= ARGV[1] then
   return 'fenced'
