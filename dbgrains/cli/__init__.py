@@ -55,7 +55,7 @@ def main() -> None:
 
 def _exit_without_memory() -> None:
     """In the container of a full member, the kernel would make space for a command by killing the member."""
-    available = process_memory.available_bytes()
+    available = process_memory.available_bytes(until_killed=True)
     if available is not None and available < _IMPORTS_BYTES and not process_memory.has_swap():
         sys.exit(
             f"Only {max(0, available) // 2**20} MB of memory are left here, so this command could get another process "

@@ -37,7 +37,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory: set idle_timeout_s, or add members"
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory: if its grains grow in number, set idle_timeout_s, or add members"
       - alert: DbgrainsGrainsEvicted
         expr: sum by (cluster, namespace, kind) (increase(dbgrains_activations_evicted_total[1h])) > 0
         labels: {severity: warning}

@@ -30,7 +30,7 @@ from dbgrains.cli.output import (
     table,
 )  # fmt: skip
 from dbgrains.errors import DbgrainsError
-from dbgrains.extensions.eviction.rules import NEAR_FRACTION
+from dbgrains.extensions.eviction.usage import NEAR_FRACTION
 from dbgrains.management.client.bottlenecks import Bottleneck
 from dbgrains.management.client.explanation import duration
 from dbgrains.management.client.lost_members import LostMember

@@ -6,14 +6,16 @@ Keeping activations in order of use would slow every call. Instead, one scan fin
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Sequence
 from heapq import heappush, heappushpop
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from dbgrains.actor.cells.queries import has_dependents, has_timers
+from dbgrains.actor.cells.queries import has_timers
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.lifecycle.pending_work import has_unsaved_state
+from dbgrains.core.activation.lifecycle.reasons_to_stay import reason_to_stay
 from dbgrains.util.time_slice import SCANS_PER_STEP, paced
 
 if TYPE_CHECKING:
@@ -50,6 +52,13 @@ class Candidates:
         self._pinned = pinned
         self._ranks: list[Rank] = []
         self._next_scan_at = -inf
+        self._staying: Counter[str] = Counter()
+
+    @property
+    def reasons_to_stay(self) -> str:
+        """Why the last scan passed over grains, with their numbers."""
+        reasons = ", ".join(f"{count:,} {reason}" for reason, count in self._staying.most_common())
+        return reasons or "the idle ones have just been used again"
 
     async def refill(self) -> None:
         if self.first() is None and self._hosted.activator.system.clock.now() >= self._next_scan_at:
@@ -59,7 +68,7 @@ class Candidates:
         """The next grain to evict, valid until the next `await`. Skips those that were used since the scan."""
         while self._ranks:
             cell = self._hosted.active.get(self._ranks[-1].identity)
-            if cell is not None and rank_of(cell) == self._ranks[-1] and self._may_evict(cell):
+            if cell is not None and rank_of(cell) == self._ranks[-1] and self._reason_to_stay(cell) is None:
                 return cell
             self._ranks.pop()
         return None
@@ -71,27 +80,31 @@ class Candidates:
         cells = list(self._hosted.active.values())
         wanted = 1 + len(cells) // SCANNED_PER_CANDIDATE
         best: list[Rank] = []
+        self._staying.clear()
         async for cell in paced(cells, SCANS_PER_STEP):
             rank = rank_of(cell)
-            if len(best) < wanted:
-                if self._may_evict(cell):
-                    heappush(best, rank)
-            elif rank > best[0] and self._may_evict(cell):
+            if len(best) == wanted and rank <= best[0]:
+                continue
+            if (reason := self._reason_to_stay(cell)) is not None:
+                self._staying[reason] += 1
+            elif len(best) < wanted:
+                heappush(best, rank)
+            else:
                 heappushpop(best, rank)
         self._ranks = sorted(best)
         if len(best) < wanted:
             self._next_scan_at = self._hosted.activator.system.clock.now() + BACKOFF_PER_GRAIN_S * len(cells)
 
-    def _may_evict(self, cell: GrainCell) -> bool:
+    def _reason_to_stay(self, cell: GrainCell) -> str | None:
         hosted = self._hosted
-        return (
-            cell.is_idle
-            and cell.may_act  # without a valid lease, it could not save in `on_stopping`
-            and cell.identity not in hosted.kind.always
-            and hosted.kind.may_move(grain_in(cell))
-            and not has_dependents(cell)
-            and (hosted.kind.stays is False or not _has_running_task(grain_in(cell)))
-            and not has_unsaved_state(cell)
-            and hosted.idempotency_caches.get(cell.identity) is None  # a retry would run twice
-            and not any(pins(cell.id) for pins in self._pinned)
-        )
+        if (reason := reason_to_stay(cell, self._pinned)) is not None:
+            return reason
+        if cell.identity in hosted.kind.always:
+            return "are listed in always="
+        if hosted.kind.stays is not False and _has_running_task(grain_in(cell)):
+            return "have a running task"
+        if has_unsaved_state(cell):
+            return "have a pending save_later"
+        if hosted.idempotency_caches.get(cell.identity) is not None:  # a retry would run twice
+            return "have idempotency keys only in memory"
+        return None

@@ -1,151 +1,149 @@
-"""Decides when a member warns of a limit, and how many grains of each kind it evicts. There is no I/O here.
+"""Decides how many grains a member evicts. There is no I/O here.
 
-Python keeps the memory that it frees, and a pause is known only after the next full collection. A member that evicted
-until those measures fell would therefore evict everything. `Ceiling` stops the growth of a kind instead. The number of
-activations is exact, so `ActivationSlots` can wait until a call has been rejected, which its caller retries.
+Only a *new* grain causes evictions: one that takes its kind to a higher number than before. `Pace` says how many.
+
+1. A member starts to evict when it is full, and its usage has risen by another step.
+2. Each new grain then evicts one old grain, whose memory it can reuse. That stops the growth.
+3. It evicts a second one while the usage moves. If that rises, replacing was not enough. If it falls, evicting helps.
+4. A member that has had to evict a tenth of its grains goes on below the threshold, until the usage reaches its goal,
+   or stops moving.
+
+Rule 3 keeps a member from evicting everything for a usage that cannot fall: Python returns the memory of small objects
+only in whole megabytes, and something else may hold most of it.
+
+The number of activations is exact, so `ActivationSlots` needs none of this. It waits for a rejected call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from math import ceil
-from typing import Final
+from typing import Final, NamedTuple
 
-from dbgrains.core.cluster.garbage_collection.rules import WARN_FRACTION
+from dbgrains.extensions.eviction.usage import Limit, Usage
 
 KEPT_PER_KIND: Final = 1_000
 """Eviction leaves a kind this many grains on each member, to spare singletons and small applications."""
 
 KEPT_AT_LAST: Final = 100
-"""A growing kind keeps only this many once half of the memory reserve is used. Large grains would kill the member."""
+"""What it leaves once memory has been about to run out. Otherwise a thousand large grains would kill the member."""
 
-NEAR_FRACTION: Final = 0.8
-"""A member warns at this fraction of its memory limit or of `activations_max`."""
+STEP: Final = 0.1
+"""Of the room that a full member has left. A smaller change of the usage is noise."""
 
-FAR_FRACTION: Final = 0.25
-FAR_CHECK_DELAY_S: Final = 2.0
+URGENT_RISE: Final = 0.5
+"""Memory is about to run out once this much of that room is gone."""
 
-RESERVE_FRACTION: Final = 0.05
-"""The part of those limits that eviction keeps free, for calls in flight and for the growth between two checks."""
+ROOM_MIN: Final = 0.005
+"""Of the limit. A member can be beyond a limit that only throttles it."""
 
-RESERVE_MIN_BYTES: Final = 20 * 2**20
-RESERVE_MAX_BYTES: Final = 512 * 2**20
-RESERVE_MAX_ACTIVATIONS: Final = 5_000
+SHRINK_PER_STEP: Final = 0.05
+"""The fraction of its grains that a member gives up on trial, and again for each step that the usage moves."""
 
-PAUSE_FULL_FRACTION: Final = 0.5
-"""Of the tolerated pause. The heap grows by a quarter between two full collections, and fragmentation slows them."""
-
-SHRINK_MAX: Final = 0.5
-"""A ceiling has fallen by this fraction when the whole reserve is used."""
-
-EVICTIONS_PER_NEW_GRAIN: Final = 2
-"""The pace at which a kind shrinks to its ceiling."""
-
-OWN_KIND_FROM_RESERVE: Final = 0.5
-"""Reserve usage from which a new grain replaces one of its own kind, because others may be much smaller."""
+GOAL_FROM_EVICTED: Final = 0.1
+"""Of the grains. A member that needs fewer evictions has only had a spike."""
 
 UNFREED_FRACTION: Final = 0.02
-"""Evicted grains that are still in memory are worth a full collection once they are this fraction of their kind."""
+"""Evicted grains that are still in memory are worth a full collection once they are this fraction of the grains."""
 
 
-@dataclass(frozen=True, slots=True)
-class Pressure:
-    """How much of one limit is used. All numbers are fractions of that limit."""
-
-    limit: str
-    used: float
-    near_at: float
-    full_at: float
-
-    @property
-    def is_near(self) -> bool:
-        return self.used >= self.near_at
-
-    @property
-    def reserve_used(self) -> float:
-        """0 where eviction starts, and 1 at the limit. Negative while there is room."""
-        return min(1.0, (self.used - self.full_at) / (1 - self.full_at))
-
-
-def memory_pressure(used_bytes: int, limit_bytes: int) -> Pressure:
-    """`used_bytes` includes all processes under the limit, so workers that share it stop growing together."""
-    reserve_bytes = min(max(RESERVE_FRACTION * limit_bytes, RESERVE_MIN_BYTES), RESERVE_MAX_BYTES)
-    full_at = max(1 - reserve_bytes / limit_bytes, (1 + NEAR_FRACTION) / 2)  # even a tiny container warns first
-    return Pressure("memory", used_bytes / limit_bytes, NEAR_FRACTION, full_at)
-
-
-def pause_pressure(pause_s: float, tolerated_s: float) -> Pressure:
-    return Pressure("garbage collection pause", pause_s / tolerated_s, WARN_FRACTION, PAUSE_FULL_FRACTION)
-
-
-def activation_pressure(count: int, count_max: int) -> Pressure:
-    reserve = min(RESERVE_FRACTION, RESERVE_MAX_ACTIVATIONS / count_max)
-    return Pressure("activations_max", count / count_max, NEAR_FRACTION, 1 - reserve)
-
-
-def check_delay_s(pressures: Iterable[Pressure]) -> float:
-    """A check reads several files, so a member that is far from all its limits checks less often."""
-    return FAR_CHECK_DELAY_S if all(pressure.used < FAR_FRACTION for pressure in pressures) else 0.0
-
-
-@dataclass(frozen=True, slots=True)
-class KindSize:
-    """The grains of one kind on one member."""
+class Grains(NamedTuple):
+    """The grains of the kinds that have grown on the full member, at one check."""
 
     active: int
-    evicted: int = 0
-
-    @property
-    def demand(self) -> int:
-        """A kind is *growing* while this rises. Evictions leave it unchanged, and other deactivations lower it."""
-        return self.active + self.evicted
-
-    @property
-    def evictable(self) -> int:
-        return max(0, self.active - KEPT_PER_KIND)
-
-    def evictable_while_growing(self, pressure: Pressure) -> int:
-        is_last_chance = pressure.limit == "memory" and pressure.reserve_used >= OWN_KIND_FROM_RESERVE
-        return max(self.evictable, self.active - KEPT_AT_LAST) if is_last_chance else self.evictable
+    new: int
+    """Since the last check, like `evicted`."""
+    evicted: int
 
 
-class Ceiling:
-    """Holds one kind at the size that it had when the member became full. New grains reuse the memory of evicted ones.
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """How to evict for one limit, until the next check."""
 
-    If usage rises regardless, as with fragmentation or larger states, the ceiling falls in proportion.
-    """
+    usage: Usage
+    per_new_grain: int = 1
+    is_needed: bool = True
+    """False if the member is out of danger, and only makes room for bursts."""
+    is_urgent: bool = False
+    """Memory is about to run out. A growing kind then keeps `KEPT_AT_LAST` grains, and its own are evicted first,
+    because those of other kinds may be much smaller."""
+
+
+@dataclass(slots=True)
+class _Round:
+    """The checks from the first eviction until the usage is down to its goal."""
+
+    lowest: float
+    highest: float
+    shrunk: int = 0
+    """The evicted grains that no new grain has replaced."""
+
+    def record(self, usage: Usage, grains: Grains) -> None:
+        self.lowest, self.highest = min(self.lowest, usage.used), max(self.highest, usage.used)
+        self.shrunk = max(0, self.shrunk + grains.evicted - grains.new)
+
+    def may_shrink(self, usage: Usage, grains: Grains) -> bool:
+        steps = (self.highest - self.lowest) / (STEP * (1 - usage.full_at))
+        kept_fraction: float = (1 - SHRINK_PER_STEP) ** (1 + steps)
+        return grains.active > kept_fraction * (grains.active + self.shrunk)
+
+
+class Pace:
+    """Applies the four rules to one limit."""
 
     def __init__(self) -> None:
-        self._active_when_full: int | None = None
-        self._peak_demand = 0
-        self.has_grown = False
-        """True if the kind has grown since the member became full. Its grains may then be evicted for other kinds."""
+        self._used_when_full: float | None = None
+        self._round: _Round | None = None
+        self._evictions = 0
 
-    def update(self, size: KindSize, reserve_used: float) -> int:
-        """Record a check, and return the number of grains to evict. That is 0 unless the kind has grown while full."""
-        if reserve_used < 0:
-            self._active_when_full = None
-            self.has_grown &= reserve_used > -1  # usage wavers around the threshold, so that alone ends nothing
-            return 0
-        if self._active_when_full is None:
-            self._active_when_full, self._peak_demand = size.active, size.demand
-        growth = max(0, size.demand - self._peak_demand)
-        self._peak_demand += growth
-        self.has_grown |= growth > 0
-        ceiling = ceil(self._active_when_full * (1 - SHRINK_MAX * reserve_used))
-        return max(0, min(size.active - ceiling, EVICTIONS_PER_NEW_GRAIN * growth))
+    def update(self, usage: Usage, grains: Grains) -> Plan | None:
+        """Record a check. Returns None if the member need not evict."""
+        if not usage.is_near:
+            self._evictions = 0
+        if usage.used <= usage.goal:
+            self._round = None
+        elif self._round is not None:
+            self._round.record(usage, grains)
 
-    def cede_to(self, other: Ceiling) -> None:
-        """Record that a grain of this kind was evicted for one of the `other` kind, which now uses its memory."""
-        if self._active_when_full and other._active_when_full is not None:
-            self._active_when_full -= 1
-            other._active_when_full += 1
+        rise = self._record_rise(usage, grains)
+        # A pause is known only after a full collection, and the next one would come too late.
+        is_needed = usage.is_full and (usage.limit is Limit.PAUSE or rise > STEP)
+        seeks_goal = usage.used > usage.goal and self._evictions > GOAL_FROM_EVICTED * grains.active
+        if not (is_needed or seeks_goal):
+            return None
+
+        self._round = self._round or _Round(usage.used, usage.used)
+        may_shrink = self._round.may_shrink(usage, grains)
+        if not (is_needed or may_shrink):
+            self._evictions = 0
+            return None
+
+        per_new_grain = 2 if may_shrink else 1
+        self._evictions += per_new_grain * grains.new
+        return Plan(usage, per_new_grain, is_needed=is_needed, is_urgent=rise >= URGENT_RISE)
+
+    def _record_rise(self, usage: Usage, grains: Grains) -> float:
+        """How much of its room the member has used since the first new grain found its memory full."""
+        if usage.limit is not Limit.MEMORY or not usage.is_full:
+            self._used_when_full = None
+        elif self._used_when_full is not None:
+            self._used_when_full = min(self._used_when_full, usage.used)
+            return (usage.used - self._used_when_full) / max(1 - self._used_when_full, ROOM_MIN)
+        elif grains.new:
+            self._used_when_full = usage.used
+        return 0.0
 
     def needs_collection(self, active: int, unfreed: int) -> bool:
-        """True if the kind keeps growing in memory, because `unfreed` evicted grains are part of reference cycles."""
-        is_over = self._active_when_full is not None and active + unfreed > self._active_when_full
-        return is_over and unfreed >= UNFREED_FRACTION * max(active, KEPT_PER_KIND)
+        """True if the `unfreed` evicted grains, which are part of reference cycles, undo what shrinking has gained."""
+        shrunk = 0 if self._round is None else self._round.shrunk
+        return unfreed >= max(shrunk, UNFREED_FRACTION * max(active, KEPT_PER_KIND))
+
+
+class KindSize(NamedTuple):
+    active: int
+    growth: int
+    """Since the member last had room."""
 
 
 class ActivationSlots:
@@ -153,24 +151,18 @@ class ActivationSlots:
 
     def __init__(self) -> None:
         self._has_overflowed = False
-        self._demand_with_room: dict[str, int] = {}
-        """By kind, at the last check that was not near the limit."""
 
     def update(
-        self, sizes: Mapping[str, KindSize], count: int, count_max: int, *, has_rejected: bool
+        self, usage: Usage, count_max: int, kinds: Mapping[str, KindSize], *, has_rejected: bool
     ) -> dict[str, int]:
         """Record a check, and return the evictions by kind. Kinds contribute in proportion to their growth."""
-        pressure = activation_pressure(count, count_max)
-        self._has_overflowed = pressure.is_near and (self._has_overflowed or has_rejected)
-        if not pressure.is_near:
-            self._demand_with_room = {kind: size.demand for kind, size in sizes.items()}
-        surplus = count - round(pressure.full_at * count_max)
+        self._has_overflowed = usage.is_near and (self._has_overflowed or has_rejected)
+        surplus = round(usage.used * count_max) - round(usage.goal * count_max)
         if not self._has_overflowed or surplus <= 0:
             return {}
-        growths = {
-            kind: growth
-            for kind, size in sizes.items()
-            if size.evictable and (growth := size.demand - self._demand_with_room.get(kind, 0)) > 0
+        growing = {name: kind for name, kind in kinds.items() if kind.growth > 0 and kind.active > KEPT_PER_KIND}
+        total = sum(kind.growth for kind in growing.values())
+        return {
+            name: min(ceil(surplus * kind.growth / total), kind.active - KEPT_PER_KIND)
+            for name, kind in growing.items()
         }
-        total = sum(growths.values())
-        return {kind: min(ceil(surplus * growth / total), sizes[kind].evictable) for kind, growth in growths.items()}

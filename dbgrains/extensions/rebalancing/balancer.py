@@ -16,9 +16,9 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.actor.cells.queries import has_dependents, has_timers
+from dbgrains.actor.cells.queries import has_timers
 from dbgrains.config.cluster import ADAPTIVE_RATE
-from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.core.activation.lifecycle.reasons_to_stay import reason_to_stay
 from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.membership.heartbeat import MemberState
@@ -262,17 +262,13 @@ class Balancer(NodePlugin):
         # pause for at least `JOINED_S` after a membership change. Using half of that time leaves a safety margin.
         predates_migrations = cell.created_at < self._stability.changed_at + JOINED_S / 2
         is_settled = predates_migrations or cell.created_at < now - config.pid_cache_ttl_s
-        if not (is_settled and cell.is_idle and cell.may_act):
+        if not is_settled:
             return False
         if cell.identity in kind.always:  # an always-running grain, which is reactivated without a call
-            return True
-        may_restart_timers = kind.stays is False  # explicitly declared as movable, unlike with the default, None
-        return (
-            not has_dependents(cell)
-            and (may_restart_timers or not has_timers(cell))
-            and kind.may_move(grain_in(cell))
-            and not any(pins(cell.id) for pins in internals(self._node.cluster).hooks.pinned)
-        )
+            return cell.is_idle and cell.may_act
+        if has_timers(cell) and kind.stays is not False:  # only a kind that is declared movable may restart them
+            return False
+        return reason_to_stay(cell, internals(self._node.cluster).hooks.pinned) is None
 
     def _report_balanced(self, hosted: HostedKind, uneven: UnevenKind, counts: Mapping[str, int]) -> None:
         if migrated := uneven.migrated - uneven.reported:

@@ -49,7 +49,7 @@ spec:
         readinessProbe: {httpGet: {path: /health/readyz, port: http}, periodSeconds: 1, failureThreshold: 2}
         livenessProbe: {httpGet: {path: /health/livez, port: http}, periodSeconds: 5, timeoutSeconds: 3}
         resources:
-          requests: {cpu: 500m, memory: 256Mi}
+          requests: {cpu: 500m, memory: 512Mi} # as the limit: a node that is short of memory first stops pods above their request
           limits: {memory: 512Mi} # no CPU limit: a throttled member looks dead
         securityContext:
           allowPrivilegeEscalation: false

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gc
+import sys
 import time
 from collections import deque
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.cluster.garbage_collection import rules
@@ -20,6 +22,9 @@ if TYPE_CHECKING:
     from dbgrains.core.cluster.node import Node
 
 WARNING_INTERVAL_S: Final = 600.0
+
+HEAP_COUNT_INTERVAL_S: Final = 1.0
+"""Counting the blocks of a large heap takes milliseconds."""
 
 SLOWDOWN_MAX: Final = 4.0
 """A pause counts as at most this many times its CPU time. Beyond that, the process was probably suspended."""
@@ -52,6 +57,8 @@ class GcManager:
         self._full_count = _full_collection_count()
         self._full_pauses_s = deque([0.0], maxlen=3)
         self._activations_at_full = 0
+        self._blocks_at_join = self._blocks = sys.getallocatedblocks()
+        self._blocks_counted_at = -inf
 
     def start(self) -> None:
         throttle.add(self)
@@ -61,12 +68,25 @@ class GcManager:
 
     @property
     def recurring_pause_s(self) -> float:
-        """The longest of the latest full collections. 0 if freezing keeps them short, or if no lease is at stake."""
-        return max(self._full_pauses_s) if self._pauses_limit_growth() else 0.0
+        """The longest of the latest full collections, if it threatens the lease and fewer grains would shorten it.
+
+        Otherwise 0, as where freezing keeps collections short.
+        """
+        pause_s = max(self._full_pauses_s)
+        return (
+            pause_s if rules.threatens_lease(pause_s, self._node.config.lease) and self._pauses_limit_growth() else 0.0
+        )
 
     def _pauses_limit_growth(self) -> bool:
         is_freezing = self._freezer is not None and self._freezer.is_in_charge
-        return not is_freezing and not self._node.config.lease.tight and self._lease_left_s() is not None
+        is_lease_at_stake = not self._node.config.lease.tight and self._lease_left_s() is not None
+        return not is_freezing and is_lease_at_stake and self._has_heap_grown()
+
+    def _has_heap_grown(self) -> bool:
+        """Until then, Python itself runs no full collection, and the pause is that of data such as a catalog."""
+        if (now := time.monotonic()) >= self._blocks_counted_at + HEAP_COUNT_INTERVAL_S:
+            self._blocks, self._blocks_counted_at = sys.getallocatedblocks(), now
+        return self._blocks >= rules.GROWTH_BETWEEN_MEASUREMENTS * self._blocks_at_join
 
     def collect_soon(self) -> None:
         """Collect everything, including frozen objects, after the next renewal of the lease."""

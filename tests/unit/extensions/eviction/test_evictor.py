@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import re
+import sys
 import time
 import weakref
 
@@ -25,13 +26,38 @@ FULL = 40
 @pytest.fixture(autouse=True)
 def small_kinds(monkeypatch):
     monkeypatch.setattr("dbgrains.extensions.eviction.rules.KEPT_PER_KIND", 10)
-    monkeypatch.setattr("dbgrains.extensions.eviction.evictor.WATCHED_MIN", 5)
+    monkeypatch.setattr("dbgrains.extensions.eviction.notices.NAMED_FROM", 5)
+    monkeypatch.setattr("dbgrains.extensions.eviction.evictor.IDLE_CHECK_INTERVAL_S", 0.05)
+
+
+class Container:
+    """A limit of 512 MB, whose usage the test sets."""
+
+    used_mb = 100
+    freed_mb = 0
+    """Counts as used until the member returns it."""
+    readings = 0
+
+    def limit(self):
+        self.readings += 1
+        return MemoryLimit(512 * 2**20, (self.used_mb + self.freed_mb) * 2**20, "memory.max")
+
+    def trim(self):
+        self.freed_mb = 0
+
+    async def use(self, used_mb):
+        """Returns once the member has acted on this usage."""
+        self.used_mb, readings = used_mb, self.readings
+        await until(lambda: self.readings > readings + 2)
 
 
 @pytest.fixture
-def full_container(monkeypatch):
-    for module in ("extensions.eviction.evictor", "management.member.activity", "telemetry.readers"):
-        monkeypatch.setattr(f"dbgrains.{module}.tightest_limit", lambda: MemoryLimit(512 * 2**20, 487 * 2**20))
+def container(monkeypatch):
+    container = Container()
+    for module in ("extensions.eviction.gauge", "management.member.activity", "telemetry.readers"):
+        monkeypatch.setattr(f"dbgrains.{module}.tightest_limit", container.limit)
+    monkeypatch.setattr("dbgrains.extensions.eviction.gauge.return_freed_memory", container.trim)
+    return container
 
 
 class Order(Grain):
@@ -89,6 +115,10 @@ def warnings_in(logs):
     return [line["event"] for line in logs if "limit" in line]
 
 
+def warning(logs, event):
+    return next(line for line in logs if line["event"] == event)
+
+
 def test_least_recently_used_grains_are_evicted_after_warning():
     async def main():
         async with shop() as cluster:
@@ -137,8 +167,11 @@ def test_grains_with_timers_from_start_are_last_resort():
     assert warnings_in(logs) == ["member is near a limit", "evicting grains with timers"]
 
 
-@pytest.mark.parametrize(("cls", "options"), [(Order, {"stays": True}), (Draft, {})])
-def test_kind_that_must_stay_is_reported(cls, options):
+@pytest.mark.parametrize(
+    ("cls", "options", "reason"),
+    [(Order, {"stays": True}, "have stays=True"), (Draft, {}, "may hold data only in memory")],
+)
+def test_kind_that_must_stay_is_reported(cls, options, reason):
     async def main():
         async with shop(cls.kind(**options)) as cluster:
             with pytest.raises(OverloadedError):
@@ -148,50 +181,118 @@ def test_kind_that_must_stay_is_reported(cls, options):
         virtual_clock.run(main())
 
     assert warnings_in(logs) == ["member is near a limit", "cannot evict grains"]
+    assert re.search(rf"none can be evicted: \d+ {reason}\.", warning(logs, "cannot evict grains")["help"])
 
 
-async def outgrow(cluster, cls=Order):
-    """Add 10 grains to a member that has found itself full with 20."""
+async def outgrow(cluster, container, cls=Order):
+    """Add 10 grains to a member that has found itself full with 20, and whose usage has risen since."""
+    await container.use(487)
+    await place(cluster, range(20), cls, pause_s=0)
+    await container.use(487)
+    await container.use(490)
+    await place(cluster, range(20, 30), cls, pause_s=0)
+    await until(lambda: len(active(cluster)) <= 20)
+
+
+async def test_limit_is_logged_at_the_start(container):
     with capture_logs() as logs:
-        await asyncio.gather(*(cluster.grain(cls, str(number)).place() for number in range(20)))
-        await until(lambda: warnings_in(logs))
-        await place(cluster, range(20, 30), cls, pause_s=0)
-        await until(lambda: len(active(cluster)) <= 20)
+        async with Cluster("shop", kinds=[Order]):
+            pass
+
+    line = warning(logs, "memory limit")
+    assert (line["source"], line["limit_mb"], line["used_mb"]) == ("memory.max", 512, 100)
 
 
-@pytest.mark.usefixtures("full_container")
-async def test_operators_see_memory_and_evictions():
+async def test_growth_without_new_grains_gets_only_a_warning_that_names_no_kind(container):
     async with Cluster("shop", kinds=[Order]) as cluster:
-        await outgrow(cluster)
+        await place(cluster, range(30), pause_s=0)
+        await container.use(100)
+
+        with capture_logs() as logs:
+            for used_mb in (420, 490, 510):
+                await container.use(used_mb)
+
+        assert len(active(cluster)) == 30
+    assert warnings_in(logs) == ["member is near a limit"]
+    line = warning(logs, "member is near a limit")
+    assert (line["amount"], line.get("kind")) == ("420 of 512 MB", None)
+    assert re.match(r"3\d grains are active", line["help"])
+
+
+async def test_grains_beside_a_constant_model_get_only_a_warning(container):
+    async with Cluster("shop", kinds=[Order]) as cluster:
+        await container.use(505)
+
+        with capture_logs() as logs:
+            for first in range(0, 40, 10):
+                await place(cluster, range(first, first + 10), pause_s=0)
+                await container.use(505)
+
+        assert len(active(cluster)) == 40
+    assert warnings_in(logs) == ["member is near a limit"]
+    assert warning(logs, "member is near a limit")["kind"] == "order"
+
+
+async def test_freed_memory_is_returned_before_the_member_warns(container):
+    async with Cluster("shop", kinds=[Order]):
+        with capture_logs() as logs:
+            container.freed_mb = 400
+            await container.use(100)
+
+    assert (container.freed_mb, warnings_in(logs)) == (0, [])
+
+
+async def test_operators_see_memory_and_evictions(container):
+    async with Cluster("shop", kinds=[Order]) as cluster:
+        await outgrow(cluster, container)
+        await container.use(490)
 
         evicted = 30 - len(active(cluster))
         view = await Survey(Inspector(cluster, timeout_s=30)).look()
         metrics = dict(re.findall(r"^(\w+)\{(?!.*dbgrains).*\} (.+)", page(cluster).decode(), re.MULTILINE))
 
-    assert trouble_of(view.members[0]) == f"memory at 95% of 512 MB, {evicted} grains evicted"
+    assert trouble_of(view.members[0]) == f"memory at 96% of 512 MB, {evicted} grains evicted"
     assert "evicting idle grains" in {event.what for event in view.events}
     assert float(metrics["dbgrains_activations_evicted_total"]) == evicted
-    assert float(metrics["dbgrains_memory_used_bytes"]) == 487 * 2**20
+    assert float(metrics["dbgrains_memory_used_bytes"]) == 490 * 2**20
     assert float(metrics["dbgrains_memory_limit_bytes"]) == 512 * 2**20
 
 
-@pytest.mark.usefixtures("full_container")
-async def test_small_kind_replaces_the_grains_that_filled_the_member():
+async def test_small_kind_replaces_the_grains_that_filled_the_member(container, monkeypatch):
     class Invoice(Order): ...
 
-    invoices = set("abcdefghij")
+    monkeypatch.setattr("dbgrains.extensions.eviction.rules.KEPT_PER_KIND", 5)
     async with Cluster("shop", kinds=[Order, Invoice]) as cluster:
-        await outgrow(cluster)
+        await outgrow(cluster, container)
+        await container.use(490)
+        before = len(active(cluster))
 
-        await place(cluster, invoices, Invoice, pause_s=0)
+        await place(cluster, "abc", Invoice, pause_s=0)
 
-        await until(lambda: len(active(cluster)) <= 20)
-        assert active(cluster) == {*invoices, *map(str, range(20, 30))}
+        await until(lambda: len(active(cluster)) <= before)
+        assert active(cluster) >= {*"abc", "29"}
+
+
+async def test_kind_that_has_not_grown_keeps_its_grains(container):
+    class Device(Order): ...
+
+    devices = {f"device{number}" for number in range(20)}
+    async with Cluster("shop", kinds=[Order, Device]) as cluster:
+        await place(cluster, devices, Device, pause_s=0)
+        await container.use(100)
+        await container.use(487)
+        await place(cluster, range(20), pause_s=0)
+        await container.use(487)
+        await container.use(490)
+
+        await place(cluster, range(20, 30), pause_s=0)
+
+        await until(lambda: len(active(cluster)) <= 40)
+        assert active(cluster) >= devices
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("full_container")
-async def test_evicted_grains_with_cycles_are_freed():
+async def test_evicted_grains_with_cycles_are_freed(container):
     grains = weakref.WeakValueDictionary()
 
     class Cyclic(Order):
@@ -200,10 +301,8 @@ async def test_evicted_grains_with_cycles_are_freed():
             gc.collect(1)  # moves the grain to the oldest generation
 
     async with Cluster("shop", kinds=[Cyclic]) as cluster:
-        await outgrow(cluster, Cyclic)
-        evicted = set(grains) - active(cluster)
-
-        await cluster.grain(Cyclic, "next").place()
+        await outgrow(cluster, container, Cyclic)
+        evicted = set(map(str, range(30))) - active(cluster)
 
         assert evicted
         await until(lambda: evicted.isdisjoint(grains))
@@ -220,32 +319,39 @@ class SlowGarbage:
 
 
 @pytest.mark.slow
-async def test_long_collection_stops_growth():
+@pytest.mark.parametrize("has_heap_grown", [True, False])
+async def test_long_collection_stops_growth_only_in_a_heap_that_has_grown(container, monkeypatch, has_heap_grown):
+    monkeypatch.setattr("dbgrains.core.cluster.garbage_collection.manager.HEAP_COUNT_INTERVAL_S", 0)
     lease = LeaseConfig(ttl_s=60, renew_interval_s=1, gap_s=2, margin_s=57.8, quarantine_s=60)  # tolerates 1.2 s
+    gc.collect()
     async with cluster_of(1, kinds=[Order], config=ClusterConfig(lease=lease)) as fixture:
+        member = fixture.members[0]
+        await place(member, range(20), pause_s=0)
+        _growth = [object() for _ in range(sys.getallocatedblocks() // 2 if has_heap_grown else 0)]
         garbage = [SlowGarbage(), SlowGarbage()]
         garbage.clear()
         gc.collect()
+        await container.use(100)
 
-        await outgrow(fixture.members[0])
+        await place(member, range(20, 30), pause_s=0)
+        await container.use(100)
 
-        assert len(active(fixture.members[0])) <= 20
+        assert (len(active(member)) <= 20) == has_heap_grown
 
 
-@pytest.mark.parametrize(("used_mb", "evicts"), [(490, False), (505, True)])
-async def test_few_large_grains_are_evicted_only_as_a_last_resort(monkeypatch, used_mb, evicts):
+@pytest.mark.parametrize(("used_mb", "evicts"), [(495, False), (505, True)])
+async def test_few_large_grains_are_evicted_only_as_a_last_resort(container, monkeypatch, used_mb, evicts):
     monkeypatch.setattr("dbgrains.extensions.eviction.rules.KEPT_PER_KIND", 1000)
     monkeypatch.setattr("dbgrains.extensions.eviction.rules.KEPT_AT_LAST", 5)
-    limit = MemoryLimit(512 * 2**20, used_mb * 2**20)
-    monkeypatch.setattr("dbgrains.extensions.eviction.evictor.tightest_limit", lambda: limit)
-    outcomes = {"evicting idle grains", "cannot evict grains"}
 
     async with Cluster("shop", kinds=[Order]) as cluster:
+        await container.use(487)
+        await place(cluster, range(20), pause_s=0)
+        await container.use(487)
+        await container.use(used_mb)
         with capture_logs() as logs:
-            for number in range(1000):
-                await place(cluster, [number], pause_s=0.01)
-                if outcomes.intersection(warnings_in(logs)):
-                    break
+            await place(cluster, range(20, 25), pause_s=0)
+            await container.use(used_mb)
 
-    assert ("evicting idle grains" in warnings_in(logs)) == evicts
-    assert outcomes.intersection(warnings_in(logs))
+    assert warnings_in(logs) == ["evicting idle grains" if evicts else "cannot evict grains"]
+    assert evicts or "keeps 1,000 until memory is about to run out" in logs[-1]["help"]
