@@ -72,7 +72,7 @@ class Block:
     _deadlock: str | None = None
     """Set in a callback, which runs without the write lock and can only read. It is the error message for a write."""
 
-    _is_outbox_only: ClassVar[bool] = False
+    _has_group_commit: ClassVar[bool] = False
     """True for the block of a `@group_commit` method, which may have no direct effect."""
     _new_keys: Collection[str] = ()
     """Idempotency keys that the block's group has found not to be stored."""
@@ -160,15 +160,19 @@ class Block:
         for block in self._open_blocks():
             block._direct_call = block._direct_call or name
 
+    @property
+    def _is_in_group_commit(self) -> bool:
+        return any(block._has_group_commit for block in self._open_blocks())
+
     def _check_direct_effect(self, effect: str) -> None:
         turn = CURRENT_TURN.get()
         if turn is not None and turn.cell is not self._session.context:
             return  # another grain has inherited the context variable
-        if any(block._is_outbox_only for block in self._open_blocks()):
+        if self._is_in_group_commit:
             raise ConfigError(
                 f"{self._session.what}: a @group_commit method cannot {effect}, because the state that it sees may not "
-                "be stored yet. Nothing was sent. Use the outbox, as in `self.outbox.call` or `self.outbox.publish`, "
-                "or remove the decorator"
+                "be stored yet. That was not done. Use the outbox, as in `self.outbox.call` or `self.outbox.publish`, "
+                "or do it in a method without the decorator"
             )
 
     def _method_started(self) -> None:

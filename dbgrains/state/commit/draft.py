@@ -57,6 +57,8 @@ class Draft(Generic[T]):
         self._is_assigned = False
         """True after an assignment or a `save()`. The commit then stores the value even if it equals the default."""
         self._cleared: _Cleared | None = None
+        self._checked: CheckedDraft[T] | None = None
+        """The last result of `check`."""
         # Suppose that another call has appended to this list, and its `save()` is still waiting. Our commit includes
         # that item, so the save stays valid. Any other waiting save was computed without our changes, and would undo
         # the commit. Record the valid ones now, so that `_committed` can reject the others.
@@ -109,11 +111,7 @@ class Draft(Generic[T]):
             is_changed = self._differs(self.value)
         if not (is_changed or self._is_assigned):
             return None
-        if self._cleared is None:
-            # The stored value may have fields that a newer version of the class wrote, which must survive.
-            encoded = memory.encode(self.value, keeps_unknown_fields=True, packed=packed)
-        else:
-            encoded = self._encode_after_clear(self._cleared)
+        encoded = self._encode(packed)
         # Assigning an equal value still needs a write if that value is not stored yet, as with a default.
         if not is_changed and memory.is_stored(encoded.payload):
             return None
@@ -124,6 +122,20 @@ class Draft(Generic[T]):
         changes = memory.changes(self._commit_save, encoded)
         changes.on_saved(self._committed)
         return changes
+
+    def _encode(self, packed: bytes | None) -> Encoded:
+        """Check and encode the value. `packed` is its `pack`, if the caller has that."""
+        if self._cleared is not None:
+            return self._encode_after_clear(self._cleared)
+        if (
+            (last := self._checked) is not None
+            and last.cleared is None
+            and packed is not None
+            and packed == last.packed
+        ):
+            return last.encoded
+        # The stored value may have fields that a newer version of the class wrote, which must survive.
+        return self._memory.encode(self.value, keeps_unknown_fields=True, packed=packed)
 
     def _encode_after_clear(self, cleared: _Cleared) -> Encoded:
         """Encode the value of a transaction that has called `clear()`, and may have changed the value since."""
@@ -193,13 +205,11 @@ class Draft(Generic[T]):
             is_same = not self._is_assigned and (is_still_snapshot or not self._differs(self.value))
         if is_same:
             return None
-        if self._cleared is None:
-            encoded = memory.encode(self.value, packed=packed)
-        else:
-            encoded = self._encode_after_clear(self._cleared)
+        encoded = self._encode(packed)
         if is_value_mutable and self._shares_objects_with_other_state():
             self.value = memory.copy_of(encoded)
-        return CheckedDraft(self.value, packed, encoded, self._is_assigned, self._cleared)
+        self._checked = CheckedDraft(self.value, packed, encoded, self._is_assigned, self._cleared)
+        return self._checked
 
     def return_to(self, checked: CheckedDraft[T]) -> CheckedDraft[T]:
         """Undo the changes since `check`. Returns what to use in place of `checked` from now on."""

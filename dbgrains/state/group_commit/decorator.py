@@ -31,7 +31,7 @@ def group_commit(method: F) -> F:
             return self.votes.value
     ```
 
-    The calls run in order, and each sees the changes of those before it. No result or error leaves before the write is
+    The calls run in order, and each sees the changes of those before it. No reply is sent before the write is
     confirmed. A call that raises rolls back only itself. If the write fails, all of its calls get that error. A call
     that arrives alone commits immediately.
 
@@ -39,9 +39,12 @@ def group_commit(method: F) -> F:
     that it sees may not be stored yet. A direct call, message or publish, `connection()` and `forget()` raise
     ConfigError. dbgrains cannot see other effects, such as an HTTP request or a change of a plain attribute.
 
-    A group ends at a queued call of any other method, and after 128 calls, 1,000 changes, 1 MB or 10 ms. Topic
-    messages and reminders commit alone. So does a job with a key, a timeout or its own `attempts`, and one that may
-    have run before, such as a retry or the backlog of a queue that has just started.
+    The calls that share a write are a *group*. It ends at a queued call of a method without the decorator, and takes no
+    further call after 128 calls, 1,000 changes, 1 MB or 10 ms. A call that waits delays the replies of the earlier ones.
+
+    Topic messages and reminders commit alone. So does a job with a key, a timeout or its own `attempts`, and one that
+    may have run before, such as a retry or the backlog of a queue that has just started. With `turn_timeout_s` or
+    middleware, all calls commit alone.
 
     The method must be transactional, and not `@cancellable`. Callers need not know of the decorator, so it can be added
     in a rolling deployment.

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Hashable
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
@@ -35,7 +37,7 @@ T = TypeVar("T")
 CHANGES_MAX: Final = 1_000
 BYTES_MAX: Final = 1_000_000
 OPEN_S: Final = 0.01
-"""A group takes no further call after any of these. The time limits the delay of its first reply, and of the loop."""
+"""A group takes no further call after any of these. It does not interrupt a call that is running."""
 
 _JOBS_THAT_COMMIT_ALONE: Final = frozenset({TIMEOUT_HEADER, TRACKED_HEADER, UNSURE_HEADER})
 """A job's timeout must cover only its own commit. The others record their start, which needs the grain's write lock."""
@@ -103,7 +105,7 @@ class GroupTransaction(Transaction):
         """Run one call after the other, each until it waits for the write."""
         cell = self._session.context
         until = cell.system.stopwatch() + OPEN_S
-        for turn, method in calls:
+        for turn, method in calls.take(self._is_changed_job):
             membership = _Membership(self, method)
             turn.extensions = {_MEMBERSHIP: membership}
             calls.start(turn)
@@ -113,6 +115,10 @@ class GroupTransaction(Transaction):
                 waiting[turn] = membership.write_ended
             if self._is_full or cell.system.stopwatch() > until:
                 break
+
+    def _is_changed_job(self, headers: Headers | None) -> bool:
+        """True for a job that an earlier call has cancelled or finished. Only the write shows whether it must run."""
+        return (job := job_of(headers)) is not None and job.name in self._changes.reminders
 
     async def _fail_calls(
         self, calls: CallGroup, waiting: dict[Turn, asyncio.Future[Exception | None]], error: Exception
@@ -177,7 +183,7 @@ class GroupTransaction(Transaction):
 class CallTransaction(Transaction):
     """The transaction of a `@group_commit` method. Outside a group, it only rejects direct effects."""
 
-    _is_outbox_only = True
+    _has_group_commit = True
 
     _membership: _Membership | None = None
     _has_run = False
@@ -254,7 +260,9 @@ class CallTransaction(Transaction):
 
 
 def _detached_from_state(error: Exception) -> Exception:
-    """Copy an error whose details may be a part of the state, which later calls mutate."""
+    """Copy what an error may share with the state, which later calls mutate."""
+    with suppress(Exception):  # an argument that cannot be copied is no part of the state
+        error.args = tuple(one if isinstance(one, Hashable) else deepcopy(one) for one in error.args)
     if isinstance(error, GrainError) and (error.details or error._keeps_class):
         return error.again().with_traceback(error.__traceback__)
     return error

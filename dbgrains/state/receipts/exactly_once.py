@@ -34,7 +34,7 @@ def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]
     """
     if block_type.is_isolated and hasattr(function, GROUP_COMMIT):
         block_type = getattr(function, GROUP_COMMIT)
-    is_marked = block_type._is_outbox_only
+    has_group_commit = block_type._has_group_commit
 
     @wraps(function)
     async def method(self: GrainBase, *args: object, **kwargs: object) -> object:
@@ -43,7 +43,7 @@ def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]
         try:
             async with block:
                 # Yielding saves CPU time on a busy member. An `atomic` block has no lock, so it could be overtaken.
-                if block.is_isolated and block._session.writes_overlap and not (is_marked and block._outer):
+                if block.is_isolated and block._session.writes_overlap and not (has_group_commit and block._outer):
                     await yield_to_other_writes()
                 deduplicates = receipt is not None and not block._deadlock and receipt.is_current
                 if receipt is not None and deduplicates:
@@ -54,10 +54,10 @@ def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]
                     if duplicate is not None:
                         return duplicate.result
 
-                if is_marked:
+                if has_group_commit:
                     block._method_started()
                 result = await function(self, *args, **kwargs)
-                if is_marked:
+                if has_group_commit:
                     block._method_returned(result)
                 if receipt is not None and deduplicates and not block._changes.forgets:  # a deletion stores no result
                     receipt.record(result)

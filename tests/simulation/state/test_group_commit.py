@@ -1,4 +1,4 @@
-"""Queued calls of a `@group_commit` method share a write, and each ends as it would have alone."""
+"""Queued calls of a `@group_commit` method share a write, and each has the result that it would have alone."""
 
 import asyncio
 from collections import Counter
@@ -115,6 +115,27 @@ class Shop(Grain, transactional=True):
 
     async def _spoil(self, number):
         self.basket.value.items.append("not a number")
+
+    @group_commit
+    async def add_later(self, seconds: float) -> str:
+        await self.reminders.set("restock", self.refuse, after=3600)
+        self.last_job = await self.outbox.options().call_later(seconds, self.add)
+        return self.last_job
+
+    @group_commit
+    async def cancel_last_job(self) -> bool:
+        return await self.outbox.cancel(self.last_job)
+
+    @group_commit
+    async def scheduled(self) -> tuple[str | None, list[str]]:
+        return await self.outbox.status(self.last_job), [one.name for one in await self.reminders.list()]
+
+    @group_commit
+    async def complain(self) -> None:
+        raise ValueError(self.basket.value.items)
+
+    async def pause(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
 
     async def add_as_jobs(self, count: int) -> None:
         for _ in range(count):
@@ -291,6 +312,53 @@ def test_jobs_share_writes_and_are_applied_once():
 
         assert await shop.read() == 201
         assert writes < 200 / 8
+
+    run(scenario)
+
+
+@pytest.mark.parametrize(("cancel_after_s", "is_cancelled"), [(0.1, True), (1.5, False)])
+def test_job_in_a_group_either_runs_or_is_cancelled(cancel_after_s, is_cancelled):
+    async def scenario(sim, cluster):
+        shop = cluster.grain(Shop, "a")
+        await shop.add_as_jobs(1)  # starts the queue
+        await asyncio.sleep(1)
+        await shop.add_later(1)
+
+        paused = asyncio.create_task(shop.pause(2))  # the job and the cancellation queue up behind it
+        await asyncio.sleep(cancel_after_s)
+        assert await shop.cancel_last_job() == is_cancelled
+
+        await paused
+        await asyncio.sleep(30)
+        assert await shop.read() == 1 + (not is_cancelled)
+
+    run(scenario)
+
+
+def test_call_sees_the_jobs_and_reminders_of_earlier_calls():
+    async def scenario(sim, cluster):
+        shop = cluster.grain(Shop, "a")
+        await shop.add()
+        calls = [shop.pause(1), shop.add_later(60), shop.scheduled(), shop.cancel_last_job(), shop.scheduled()]
+
+        before = writes_of(sim)
+        _, _, pending, _, cancelled = await asyncio.gather(*calls)
+
+        assert (pending, cancelled) == (("pending", ["restock"]), (None, ["restock"]))
+        assert writes_of(sim) == before + 1
+
+    run(scenario)
+
+
+def test_error_shows_no_state_of_later_calls():
+    async def scenario(sim, cluster):
+        shop = cluster.grain(Shop, "a")
+        await shop.add()
+        calls = [shop.pause(1), shop.edit([("mutate", 1)]), shop.complain(), shop.edit([("mutate", 2)])]
+
+        _, _, error, _ = await asyncio.gather(*calls, return_exceptions=True)
+
+        assert error.text == "[1]"
 
     run(scenario)
 

@@ -64,11 +64,19 @@ class CallGroup:
         cell._mailbox_turn = Turn(cell, self.expected[0][0].name, TurnMode.EXCLUSIVE, headers=None)
         CURRENT_TURN.set(cell._mailbox_turn)
 
-    def __iter__(self) -> Iterator[tuple[Turn, GrainMethod]]:
-        """Take one call after the other from the mailbox. Pass each turn to `start` before taking the next."""
+    def take(self, must_wait: Callable[[Headers | None], bool]) -> Iterator[tuple[Turn, GrainMethod]]:
+        """Take one call after the other from the mailbox, until one `must_wait` for the write of the earlier ones.
+
+        Pass each turn to `start` before taking the next.
+        """
+
+        def may_join(item: Queued) -> bool:
+            _, _, headers, _ = item
+            return self._may_join(item) and not must_wait(headers)
+
         cell = self._cell
         yield self._begin(cell._message, cell.kept_sender, cell._headers)
-        while len(self._messages) < len(self.expected) and (item := cell._take_queued(self._may_join)) is not None:
+        while len(self._messages) < len(self.expected) and (item := cell._take_queued(may_join)) is not None:
             message, sender, headers, _ = item
             yield self._begin(message, cell._fenced_sender(sender), headers)
 

@@ -26,6 +26,10 @@ class OpenTransaction(Protocol):
     """Jobs that are known to be stored, because the block shares its write with calls that have looked them up."""
 
     @property
+    def _is_in_group_commit(self) -> bool:
+        """True in a `@group_commit` method, and in the blocks inside it."""
+
+    @property
     def reminders(self) -> Mapping[str, ReminderWrite]:
         """The block's reminder changes so far."""
 
@@ -63,6 +67,12 @@ def transaction_of(context: object) -> OpenTransaction | None:
     """The block of this activation that the running code is in, if any."""
     block = OPEN_TRANSACTION.get()
     return block if block is not None and block.belongs_to(context) else None
+
+
+def reminder_changes_of_group(context: object) -> Mapping[str, ReminderWrite]:
+    """In a `@group_commit` method, the changes that a read must add to the store's, to see those of earlier calls."""
+    block = transaction_of(context)
+    return block.reminders if block is not None and block._is_in_group_commit else {}
 
 
 def record_direct_call(name: str) -> None:

@@ -45,6 +45,10 @@ async def run_sql(poll):
         await tx.connection()
 
 
+async def cancel_outside(poll):
+    await poll.outside.outbox.cancel(await poll.outbox.options().call_later(60, poll.vote))
+
+
 async def sync(effect):
     effect()
 
@@ -59,6 +63,7 @@ EFFECTS = {
     "message": lambda poll: sync(lambda: poll.context.send(poll.context.self, 1)),
     "early response": lambda poll: sync(lambda: poll.context.respond(1)),
     "job outside the commit": lambda poll: poll.outside.outbox.call(poll.outside.grain(Listener, "a").hear),
+    "cancellation outside the commit": cancel_outside,
     "call in a helper": lambda poll: poll.announce(),
     "SQL": run_sql,
     "forget": lambda poll: poll.forget(),
