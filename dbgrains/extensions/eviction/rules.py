@@ -5,6 +5,7 @@ Only a *new* grain causes evictions: one that takes its kind to a higher number 
 1. A member starts to evict when it is full, and its usage has risen by another step.
 2. Each new grain then evicts one old grain, whose memory it can reuse. That stops the growth.
 3. It evicts a second one while the usage moves. If that rises, replacing was not enough. If it falls, evicting helps.
+   New grains may be much larger than the old ones, so close to the limit it evicts as many as the goal takes.
 4. A member that has had to evict a tenth of its grains goes on below the threshold, until the usage reaches its goal,
    or stops moving.
 
@@ -83,10 +84,11 @@ class _Round:
         self.lowest, self.highest = min(self.lowest, usage.used), max(self.highest, usage.used)
         self.shrunk = max(0, self.shrunk + grains.evicted - grains.new)
 
-    def may_shrink(self, usage: Usage, grains: Grains) -> bool:
+    def allowance(self, usage: Usage, grains: Grains) -> int:
+        """How many more grains may be evicted without a replacement."""
         steps = (self.highest - self.lowest) / (STEP * (1 - usage.full_at))
         kept_fraction: float = (1 - SHRINK_PER_STEP) ** (1 + steps)
-        return grains.active > kept_fraction * (grains.active + self.shrunk)
+        return max(0, ceil(grains.active - kept_fraction * (grains.active + self.shrunk)))
 
 
 class Pace:
@@ -114,14 +116,17 @@ class Pace:
             return None
 
         self._round = self._round or _Round(usage.used, usage.used)
-        may_shrink = self._round.may_shrink(usage, grains)
-        if not (is_needed or may_shrink):
+        allowance = self._round.allowance(usage, grains)
+        if not (is_needed or allowance):
             self._evictions = 0
             return None
 
-        per_new_grain = 2 if may_shrink else 1
+        is_urgent, wanted = rise >= URGENT_RISE, float(grains.new)
+        if usage.limit is Limit.MEMORY and usage.is_full and (is_urgent or seeks_goal):
+            wanted = max(wanted, (usage.used - usage.goal) * grains.active)
+        per_new_grain = 1 + ceil(min(wanted, allowance) / max(grains.new, 1))
         self._evictions += per_new_grain * grains.new
-        return Plan(usage, per_new_grain, is_needed=is_needed, is_urgent=rise >= URGENT_RISE)
+        return Plan(usage, per_new_grain, is_needed=is_needed, is_urgent=is_urgent)
 
     def _record_rise(self, usage: Usage, grains: Grains) -> float:
         """How much of its room the member has used since the first new grain found its memory full."""

@@ -115,6 +115,18 @@ def test_number_falls_while_states_grow(returns_memory):
     assert member.peak_bytes < 512 * MB
 
 
+@pytest.mark.parametrize(("small_checks", "large_per_check"), [(0, 1), (1_000, 1), (1_000, 8)])
+def test_new_grains_that_are_much_larger_than_the_old_ones(small_checks, large_per_check):
+    member = Member(200 * KB, active=2_000)
+    member.run(small_checks, new=10)
+
+    for _ in range(128 // large_per_check):
+        member.other_bytes += large_per_check * 2 * MB  # the excess of the large grains, which are evicted last
+        member.check(new=large_per_check)
+
+    assert member.peak_bytes < 512 * MB
+
+
 def test_constant_model_evicts_nothing_for_small_grains():
     member = Member(2 * KB, other_bytes=500 * MB)
 
