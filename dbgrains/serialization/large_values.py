@@ -20,6 +20,7 @@ import msgspec
 
 from dbgrains.serialization.annotations import field_types
 from dbgrains.serialization.msgpack_parts import PART_BYTES, first_item, header_of, split, with_header
+from dbgrains.serialization.stored_names import stored_names
 
 DecoderOf: TypeAlias = Callable[[Any], Callable[[bytes | memoryview], Any]]
 """Returns the function that decodes a whole value of a type. It should cache its results."""
@@ -159,7 +160,8 @@ def _collections_of(cls: type) -> Mapping[str, tuple[str, Any]]:
             hints = field_types(cls)
         except NameError:  # a local class, whose annotations only msgspec can resolve
             return {}
-        fields = [(field.name, field.name, hints[field.name]) for field in dataclasses.fields(cls) if field.init]
+        names = [field.name for field in dataclasses.fields(cls) if field.init]
+        fields = [(stored_names(cls).get(name, name), name, hints[name]) for name in names]
     if any(_has_setter(cls, attribute) for _, attribute, _ in fields):
         return {}
     collections = {}

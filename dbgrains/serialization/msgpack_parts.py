@@ -6,8 +6,8 @@ container when it gets a header. msgspec can find the end of a container without
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterator
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -77,6 +77,35 @@ def first_item(array: bytes) -> memoryview:
 def with_header(entries: memoryview, count: int, *, is_map: bool) -> bytes:
     """Build a container from encoded entries."""
     return b"".join((_MAP_32 if is_map else _ARRAY_32, _number(count), entries))
+
+
+def decode_with_object_keys(decode: Callable[[Any], Any], payload: bytes | msgspec.Raw) -> Any:
+    """Call the untyped `decode`, or take the value apart if a map has maps as keys, which are not hashable."""
+    try:
+        return decode(payload)
+    except (msgspec.DecodeError, TypeError):  # which of them depends on msgspec's version
+        view = memoryview(payload)
+        header = header_of(view) if view else None
+        if header is None:
+            raise
+    count = 2 * header.entries if header.is_map else header.entries  # a map's keys and values alternate
+    items = msgspec.msgpack.decode(with_header(view[header.size_bytes :], count, is_map=False), type=list[msgspec.Raw])
+    parts = [decode_with_object_keys(decode, item) for item in items]
+    return dict(zip(map(as_key, parts[::2]), parts[1::2], strict=True)) if header.is_map else parts
+
+
+class _ObjectKey(dict[Any, Any]):
+    """The fields of an object that is a dict key."""
+
+    def __hash__(self) -> int:  # type: ignore[override]
+        return id(self)
+
+
+def as_key(plain: object) -> object:
+    """A hashable form of `plain` with the same encoding."""
+    if isinstance(plain, (list, tuple)):
+        return tuple(map(as_key, plain))
+    return _ObjectKey(plain) if isinstance(plain, dict) else plain
 
 
 def _number(count: int) -> bytes:

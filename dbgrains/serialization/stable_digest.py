@@ -29,6 +29,7 @@ from dbgrains.serialization.message_copy import SCALAR_TYPES, is_row
 from dbgrains.serialization.plain import packed
 from dbgrains.serialization.pydantic_api import EXTRA, FIELDS_SET, decorated, is_field_info, is_model, is_secret
 from dbgrains.serialization.references import CheckedReference
+from dbgrains.serialization.stored_names import stored_names
 from dbgrains.serialization.tree import dump
 from dbgrains.util.introspection import uses_only_literals
 
@@ -153,11 +154,11 @@ class _RecordClass:
             raise TypeError("a serializer may send data that is in no field")
         self._reports_generated = self._is_model and not is_row(cls)  # a loaded row's ID is unset too
         declared = {field.name: _with_constant_default(field) for field in _declared_fields(cls)}
-        fields = (declared.get(name, _Field(name)) for name in sorted(names))
-        self._fields = [(field.name, type(field.default), field.factory, field) for field in fields]
+        by_key = {stored_names(cls).get(name, name): declared.get(name, _Field(name)) for name in names}
+        self._fields = [(key, one.name, type(one.default), one.factory, one) for key, one in sorted(by_key.items())]
 
     def content_of(self, form: _CanonicalForm, record: object) -> list[tuple[str, bytes]]:
-        """The sorted names and values of the fields that the caller has chosen.
+        """The sorted stored names and values of the fields that the caller has chosen.
 
         Fields at their default are omitted, so that a new field with a default leaves the digest unchanged. With
         `ignores_generated`, so are scalars from a `default_factory` such as `uuid4`, which differ in each retry.
@@ -167,7 +168,7 @@ class _RecordClass:
         omits_generated = form.ignores_generated and self._reports_generated
         encode = form.encode
         given = []
-        for name, default_class, factory, field in self._fields:
+        for key, name, default_class, factory, field in self._fields:
             value = getattr(record, name)
             cls = type(value)
             may_be_default = cls is default_class or cls is factory
@@ -175,7 +176,7 @@ class _RecordClass:
                 continue
             if omits_generated and factory is not None and name not in explicit and isinstance(value, _SCALARS):
                 continue
-            given.append((name, encode(value if cls in _PRIMITIVES else form.of(value))))
+            given.append((key, encode(value if cls in _PRIMITIVES else form.of(value))))
         if self._is_model and (extra := getattr(record, EXTRA)):
             return sorted(({name: form.encoded(value) for name, value in extra.items()} | dict(given)).items())
         return given

@@ -38,9 +38,10 @@ from dbgrains.serialization.annotations import name_of
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import SCALARS
 from dbgrains.serialization.pydantic_api import is_model
+from dbgrains.serialization.records import renamed_records
 from dbgrains.serialization.references import NO_CALLER, in_name_of
 from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_digest
-from dbgrains.serialization.tree import dump
+from dbgrains.serialization.tree import dump, node_of
 from dbgrains.util.failure_text import summary_of
 from dbgrains.util.introspection import positional_count, type_hints
 
@@ -364,12 +365,28 @@ _ORDERED: Final = msgspec.msgpack.Encoder(enc_hook=dump, order="deterministic")
 
 
 def shape_of(annotation: object) -> Shape:
-    """The JSON schema of `annotation`, without titles, descriptions and defaults."""
+    """The JSON schema of `annotation`, with stored names, and without titles, descriptions and defaults."""
     try:
         schema = msgspec.json.schema(annotation, schema_hook=_schema_of_class)
+        _apply_stored_names(schema, annotation)
     except (TypeError, ValueError, RecursionError):  # serializable, but without a JSON schema
         return json.dumps({"type": name_of(annotation)})
     return json.dumps(_without_prose(schema), sort_keys=True, separators=(",", ":"))
+
+
+def _apply_stored_names(schema: dict[str, Any], annotation: object) -> None:
+    """Rename the properties of the dataclasses in the schema of `annotation`, for which msgspec uses the attributes."""
+    records = renamed_records(node_of(annotation))
+    if not records:
+        return
+    # The name of a class's definition depends on the other classes in the schema, so let msgspec choose it again.
+    annotations = [annotation, *(record.annotation for record in records)]
+    references, _ = msgspec.json.schema_components(annotations, schema_hook=_schema_of_class, ref_template="{name}")
+    renames = {one["$ref"]: record.stored_names for one, record in zip(references[1:], records, strict=True)}
+    for name, definition in schema.get("$defs", {}).items():
+        if renamed := renames.get(name):
+            definition["properties"] = {renamed.get(key, key): one for key, one in definition["properties"].items()}
+            definition["required"] = [renamed.get(key, key) for key in definition["required"]]
 
 
 def _without_prose(schema: object) -> object:

@@ -25,6 +25,7 @@ from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.message_copy import SCALAR_TYPES
 from dbgrains.serialization.plain import exact
 from dbgrains.serialization.pydantic_api import is_model
+from dbgrains.serialization.stored_names import stored_names
 from dbgrains.serialization.tree import dump
 
 log = get_logger(__name__)
@@ -112,7 +113,8 @@ def _comparable(
     elif hasattr(value, "SerializeToString"):
         content = [value.DESCRIPTOR.full_name, value.SerializeToString(deterministic=True)]
     elif not is_model(cls) and (names := field_names(cls)):
-        content = [[name, part(getattr(value, name))] for name in names]
+        renamed = stored_names(cls)
+        content = [[renamed.get(name, name), part(getattr(value, name))] for name in names]
         if _has_other_attributes(value, names):
             opaque.append(value)
     else:

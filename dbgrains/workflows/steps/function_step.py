@@ -24,6 +24,7 @@ from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.extensions.django.hooks import STEP_TASK
 from dbgrains.jobs.step_function import SCALARS, StepFunction
 from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_digest
+from dbgrains.serialization.stand_ins import with_stand_ins
 from dbgrains.state.encoding.codec import StateCodec
 from dbgrains.util.failure import is_exit_by_signal
 from dbgrains.util.failure_text import Placeholder
@@ -219,7 +220,7 @@ def _encoded(arguments: list[object]) -> tuple[bytes, list[int]]:
     def encode(value: object) -> bytes:
         for order in ("deterministic", None):  # only string keys can be sorted
             with suppress(Exception):  # the application's serializers may raise anything
-                return msgspec.msgpack.encode(value, enc_hook=as_data, order=order)
+                return msgspec.msgpack.encode(with_stand_ins(value), enc_hook=as_data, order=order)
         opaque.append(id(value))
         return b""
 

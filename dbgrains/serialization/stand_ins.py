@@ -1,0 +1,92 @@
+"""Applies `stored_names` to a value that is encoded without an annotation, such as a signal or a step's argument.
+
+msgspec would write the attributes' names. So each dataclass with stored names is replaced by a *stand-in*: a Struct
+that encodes to the bytes from before the rename. A dict would not, because the encoder of a digest sorts its keys.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Collection
+from copy import copy
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+
+from dbgrains.serialization.after_decode import with_field
+from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.nodes import COLLECTIONS
+from dbgrains.serialization.pydantic_api import is_model
+from dbgrains.serialization.records import renamed_records
+from dbgrains.serialization.stored_names import stored_names
+from dbgrains.serialization.tree import node_of
+
+
+def with_stand_ins(value: Any) -> Any:
+    """Return `value` with stand-ins, for an encoder only. Copies only the containers and objects that change."""
+    cls: type = type(value)
+    if not _may_need_stand_ins(cls):
+        return value
+    try:
+        return _replaced(value)
+    except RecursionError:  # a cycle, which the encoder reports
+        return value
+
+
+def _replaced(value: Any) -> Any:
+    if isinstance(value, dict):
+        keys, items = value.keys(), value.values()
+        new_keys, new_items = _replaced_items(keys), _replaced_items(items)
+        return value if new_keys is keys and new_items is items else dict(zip(new_keys, new_items, strict=True))
+    if isinstance(value, set | frozenset):
+        new_items = _replaced_items(value)
+        return value if new_items is value else frozenset(new_items)
+    if isinstance(value, COLLECTIONS):
+        return _replaced_items(value)
+    return _replaced_object(value)
+
+
+def _replaced_items(items: Collection[Any]) -> Collection[Any]:
+    """Returns `items` itself if none of them changes."""
+    classes = set(filter(_may_need_stand_ins, set(map(type, items))))
+    if not classes:
+        return items
+    replaced = tuple([_replaced(item) if type(item) in classes else item for item in items])
+    return items if all(map(operator.is_, replaced, items)) else replaced
+
+
+def _replaced_object(value: object) -> object:
+    cls: type = type(value)
+    names = field_names(cls) or []
+    parts = [getattr(value, name, msgspec.UNSET) for name in names]
+    new_parts = _replaced_items(parts)
+    if stored_names(cls):
+        return _stand_in_class(cls)(*new_parts)
+    if new_parts is parts:
+        return value
+    result = copy(value)
+    for name, part in zip(names, new_parts, strict=True):
+        result = with_field(result, name, part)
+    return result
+
+
+@lru_cache(maxsize=4096)
+def _may_need_stand_ins(cls: type) -> bool:
+    """False if the class and its annotations rule out stored names, so that its instances need no visit."""
+    if issubclass(cls, (dict, *COLLECTIONS)):
+        return True
+    if is_model(cls) or field_names(cls) is None:  # the encoder's hook writes a model by its annotations
+        return False
+    try:
+        tree = node_of(cls)
+        return tree.has_untyped or bool(renamed_records(tree))
+    except Exception:  # noqa: BLE001 - its annotations are not supported, so its fields may hold anything
+        return True
+
+
+@lru_cache(maxsize=1024)
+def _stand_in_class(cls: Any) -> type[msgspec.Struct]:
+    """Like its dataclass, a stand-in can be a dict key, or an item of a set that the encoder sorts."""
+    names, is_ordered = field_names(cls) or [], cls.__dataclass_params__.order
+    return msgspec.defstruct(cls.__name__, names, rename=stored_names(cls), frozen=True, order=is_ordered)
