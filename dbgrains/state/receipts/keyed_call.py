@@ -41,6 +41,7 @@ from dbgrains.errors import (
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER
 from dbgrains.reminders.calls import is_acknowledged, is_queue_call, mark_acknowledged
 from dbgrains.serialization.references import in_name_of
+from dbgrains.state.encoding.renamed_fields import renamed_fields
 from dbgrains.state.receipts.receipt import Duplicate, Receipt
 from dbgrains.util.failure_text import text_of
 
@@ -236,12 +237,32 @@ class KeyReceipt(Receipt):
     def _decoded(self, reply: bytes) -> object:
         if self._method is None:
             wire_type, payload = msgspec.msgpack.decode(reply, type=tuple[str, bytes])
-            return internals(core_cluster(self._turn.cell.system)).serializers.decoder(wire_type)(payload)
+            serializers = internals(core_cluster(self._turn.cell.system)).serializers
+            message = serializers.decoder(wire_type)(payload)
+            if not serializers.has_own_codec(type(message)):  # its keys need not be the names of fields
+                self._warn_if_renamed(payload, message)
+            return message
         if (codec := self._method.result) is None:
             return None
         result = codec.unpack(reply)
+        self._warn_if_renamed(reply, result)
         self._turn.replayed_reply = partial(self._method.replayed_reply, reencoded=codec.pack(result), original=reply)
         return result
+
+    def _warn_if_renamed(self, stored: bytes, result: object) -> None:
+        """The duplicate still gets its `result`, because a removal and an addition look the same as a rename."""
+        if renamed := renamed_fields(stored, result):
+            cell = self._turn.cell
+            cell.system.summary.warning_once(
+                "a field of a stored result seems to have been renamed, so a retry gets its default",
+                {
+                    "stored": ", ".join(renamed.stored),
+                    "declared": ", ".join(renamed.declared),
+                    "help": 'keep the stored name, with `field(metadata={"stored_as": ...})` or a pydantic alias',
+                },
+                kind=cell.hosted.kind.name,
+                method="on_receive" if self._method is None else self._method.name,
+            )
 
     def _retention_s(self) -> float:
         """The time for which new calls match the key. Warns if it is only the default."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import field, make_dataclass
 from datetime import timedelta
 from typing import Any
 
@@ -195,6 +196,66 @@ async def test_unserializable_result_is_applied_once():
         with pytest.raises(GrainError, match=r"was applied earlier.*could not be encoded"):
             await keyed.receipt()
         assert await shop.grain(Careless, "main").leave() == 1
+
+
+def shop_with(store, *fields):
+    """A cluster, its grain class, and the class with these fields that the grain returns."""
+    receipt = make_dataclass("Receipt", [("buyer", str, ""), *fields])
+
+    class Shop(Grain, transactional=True):
+        total = State(int, default=0)
+
+        async def pay(self, cents: int) -> receipt:
+            self.total.value += cents
+            return receipt("ada", cents)
+
+        async def on_receive(self, cents: int) -> receipt:
+            self.total.value += cents
+            return receipt("ada", cents)
+
+    cluster = Cluster("shop", kinds=[Shop], messages=[receipt])
+    cluster.states = store
+    return cluster, Shop, receipt
+
+
+def renames_in(logs):
+    return [(line["method"], line["stored"], line["declared"]) for line in logs if "renamed" in line["event"]]
+
+
+@pytest.mark.parametrize(
+    ("fields", "cents", "renames"),
+    [
+        ([("cents", int, 0)], 0, [("pay", "amount", "cents")]),
+        ([("cents", int, field(default=0, metadata={"stored_as": "amount"}))], 500, []),
+        ([("amount", int, 0), ("tax", int, 0)], 500, []),
+    ],
+    ids=["renamed", "stored_as", "added"],
+)
+async def test_retries_warn_once_of_a_renamed_field_in_their_result(fields, cents, renames):
+    store = MemoryStateStore()
+    old, shop, _ = shop_with(store, ("amount", int, 0))
+    async with old:
+        for identity in "ab":
+            await old.grain(shop, identity, idempotency_key="k").pay(500)
+
+    new, shop, receipt = shop_with(store, *fields)
+    async with new:
+        with capture_logs() as logs:
+            results = [await new.grain(shop, identity, idempotency_key="k").pay(500) for identity in "aba"]
+
+    assert results == [receipt("ada", cents)] * 3
+    assert renames_in(logs) == renames
+
+
+async def test_retried_message_warns_of_a_renamed_field_in_its_reply():
+    store = MemoryStateStore()
+    for name in ("amount", "cents"):
+        cluster, _, _ = shop_with(store, (name, int, 0))
+        async with cluster:
+            with capture_logs() as logs:
+                await cluster.request("a", "shop", 500, idempotency_key="k")
+
+    assert renames_in(logs) == [("on_receive", "amount", "cents")]
 
 
 async def test_changed_result_type_is_applied_once():
