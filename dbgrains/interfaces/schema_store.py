@@ -18,6 +18,9 @@ class SchemaStore(Protocol):
     async def write(self, changes: Mapping[str, bytes | None]) -> None:
         """Set entries, and then remove those that are None. This needs no lease."""
 
+    async def has_grains(self, kind: str) -> bool:
+        """True if any grain of this kind has stored state. Finding out that none has may take long."""
+
 
 class _StoresSchemas(Protocol):
     def _schema_store(self) -> SchemaStore | None: ...

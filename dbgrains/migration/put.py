@@ -14,7 +14,7 @@ import msgspec
 from dbgrains.core.grains.context import EditState
 from dbgrains.logger import get_logger
 from dbgrains.management.member.operator import NAME_LENGTH_MAX
-from dbgrains.migration.editing import check_fingerprint, locked_state
+from dbgrains.state.access.locked import locked_state
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
@@ -40,15 +40,15 @@ class PutState(EditState, frozen=True, tag=True):
     asked_by: str
 
     async def apply(self, cell: GrainCell, cls: type, grain: GrainBase | None) -> bool | str:
-        from dbgrains.migration.repair import Repair  # members start without the JSON modules
+        from dbgrains.migration.json_state.states import states_of  # members start without the JSON modules
+        from dbgrains.migration.repair import Repair
 
-        check_fingerprint(cell, cls, self.fingerprint)
-        async with locked_state(cell, cls, grain) as locked:
-            repair = Repair(locked)
+        async with locked_state(cell, cls, grain, self.fingerprint) as locked:
+            repair = Repair(locked, states_of(cls, cell))
             reply = await repair.apply(_decode_states(self.states), self.removed, self.version)
         if reply is True:
             grain_log = log.bind(kind=self.kind, identity=self.identity, asked_by=self.asked_by[:NAME_LENGTH_MAX])
-            grain_log.info("state changed for an operator", states=repair.changed, version=locked.session.version)
+            grain_log.info("state changed for an operator", states=repair.changed, version=locked.version)
         return reply
 
 

@@ -16,7 +16,16 @@ from dbgrains.core.cluster.client_guard import EDIT_MESSAGE_PREFIX
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.service import TaskService
 from dbgrains.core.grains.context import EditState
-from dbgrains.errors import ClusterStateError, ConfigError, DbgrainsError, GrainError, IdentityRefusedError
+from dbgrains.errors import (
+    ClusterStateError,
+    ConfigError,
+    DbgrainsError,
+    FencedError,
+    GrainError,
+    IdentityRefusedError,
+    StateError,
+    StorageUnavailableError,
+)
 from dbgrains.interfaces.schema_store import SchemaStore, schema_store_of
 from dbgrains.logger import get_logger
 from dbgrains.management.member.operator import NAME_LENGTH_MAX
@@ -34,8 +43,8 @@ REQUESTS_MAX: Final = 8
 
 EDIT_TIMEOUT_S: Final = 10.0
 
-_OUTAGES: Final = ("State", "StorageUnavailable", "Fenced")
-"""The names of the errors of a write that another attempt may avoid."""
+_OUTAGES: Final = (StateError, StorageUnavailableError, FencedError)
+"""The errors of a write that another attempt may avoid."""
 
 log = get_logger(__name__)
 
@@ -49,9 +58,11 @@ class DescribeSchemas(msgspec.Struct, frozen=True):
 
 class SchemaReport(msgspec.Struct, frozen=True):
     digests: list[tuple[str, str, str, str]] = []
-    """The role, kind, name and digest of each schema."""
+    """The role, kind, name and digest of each subject."""
     edits: list[tuple[str, str, str]] = []
-    """The name, consequence and remedy of each edit that the member would warn of if it started now."""
+    """The path, consequence and remedy of each risk that the member would warn of if it started now."""
+    has_old_digests: bool = True
+    """True for a member of 0.8.0, whose digests are those of its entries in the `OldRecord`."""
 
 
 class EditStates(msgspec.Struct, frozen=True):
@@ -127,27 +138,36 @@ class MigrationService(TaskService):
         except IdentityRefusedError as error:
             return EditResult(error=str(error))
         except DbgrainsError as error:
-            is_rejected = isinstance(error, GrainError) and not error.type_name.startswith(_OUTAGES)
-            return EditResult(error=str(error), is_transient=not is_rejected)
+            return EditResult(error=str(error), is_transient=_is_outage(error))
         return EditResult(error=reply) if isinstance(reply, str) else EditResult(reply)
 
     async def _describe(self, request: DescribeSchemas) -> SchemaReport:
         if (store := self._store()) is None:
-            return SchemaReport()
-        from dbgrains.migration.checks.program_check import ProgramCheck
-        from dbgrains.migration.schemas.record import SchemaRecord
-        from dbgrains.migration.start_check import edits_to_report, reminders_of
+            return SchemaReport(has_old_digests=False)
+        from dbgrains.migration.schemas.record import Record
+        from dbgrains.migration.start_check import reminders_of, review_of, warnings_of
 
-        record = await SchemaRecord.read(store)
-        record.add_settings(request.settings)
-        check = ProgramCheck(self._cluster, record)
-        edits = await edits_to_report(check, reminders_of(self._cluster))
+        record = await Record.read(store)
+        record.settings.update(request.settings)
+        review = await review_of(self._cluster, record)
+        warnings = await warnings_of(self._cluster, review, store, reminders_of(self._cluster))
+        digests = {
+            subject: digest for one in review.schemas.values() for subject, digest in one.subject_digests.items()
+        }
         return SchemaReport(
-            [(role, kind, name, schema.digest) for (role, kind, name), schema in check.schemas.items()],
-            [(edit.name, edit.change.consequence, edit.remedy) for edit in edits],
+            [(subject.role.value, subject.kind, subject.name, digest) for subject, digest in digests.items()],
+            [(risk.path, risk.consequence, risk.remedy) for risk in warnings.risks],
+            has_old_digests=False,
         )
 
     def _store(self) -> SchemaStore | None:
         with suppress(ConfigError):  # the cluster has no state store
             return schema_store_of(declared_state_store(self._cluster))
         return None
+
+
+def _is_outage(error: DbgrainsError) -> bool:
+    """True if the edit has not reached its grain, or has failed there because the write has."""
+    if not isinstance(error, GrainError):
+        return True
+    return error.raised is not None and issubclass(error.raised, _OUTAGES)

@@ -1,10 +1,15 @@
-"""Records a member's schemas when it starts, and warns of the edits by which it may misread stored data."""
+"""Records a member's schemas when it starts, and warns of the risks to stored data. `doctor` repeats those warnings.
+
+A member cannot afford to scan the data. It looks only for signs that a risk has no data at all.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ConfigError, DbgrainsError
@@ -12,33 +17,52 @@ from dbgrains.interfaces.capabilities import capability
 from dbgrains.interfaces.schema_store import SchemaStore
 from dbgrains.logger import get_logger
 from dbgrains.migration.checks.program_check import ProgramCheck
+from dbgrains.migration.checks.report import Report
 from dbgrains.migration.checks.work_check import WorkCheck
-from dbgrains.migration.schemas.edits import Edit
-from dbgrains.migration.schemas.record import SchemaRecord
+from dbgrains.migration.schemas.program import describe
+from dbgrains.migration.schemas.program_review import ProgramReview
+from dbgrains.migration.schemas.record import Record
+from dbgrains.migration.schemas.risks import Cause, Risk
+from dbgrains.migration.schemas.schema import Role, Subject
 from dbgrains.pubsub.persistence.retention import KEEP_LABEL
 from dbgrains.reminders.slot import REMINDERS
-from dbgrains.reminders.store import ListedReminders, ReminderStore
+from dbgrains.reminders.store import ListedReminders, ReminderStore, StoredReminder
+from dbgrains.util.daemon_threads import in_new_thread
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
 
-JOB_SCAN_S: Final = 1.0
-"""Time for finding out whether an edited method has jobs. After it, a member assumes that it has."""
+SEARCH_S: Final = 1.0
+"""The time for the search for grains, and again for jobs. After it, a member assumes that there are some."""
 
 _CONCURRENCY: Final = 20
 
 log = get_logger(__name__)
 
 
+class Warnings(NamedTuple):
+    risks: list[Risk]
+    empty_kinds: set[str]
+    """The kinds whose risks are omitted, because none of their grains is stored."""
+
+
 async def check_at_start(cluster: CoreCluster, store: SchemaStore) -> None:
-    check = ProgramCheck(cluster, await SchemaRecord.read(store))
-    for edit in await edits_to_report(check, reminders_of(cluster)):
+    review = await review_of(cluster, await Record.read(store))
+    warnings = await warnings_of(cluster, review, store, reminders_of(cluster))
+    for risk in warnings.risks:
         log.warning(
             "this code may misread stored data",
-            cluster=cluster.name, field=edit.name, consequence=edit.change.consequence, help=edit.remedy,
+            cluster=cluster.name, field=risk.path, consequence=risk.consequence, help=risk.remedy,
         )  # fmt: skip
-    check.record.add(check.schemas.values())
-    await check.record.save(store)
+    for kind in warnings.empty_kinds & review.schemas.keys():  # what this code stores must not bring the warnings back
+        for entry in review.record.histories[kind].others(review.schemas[kind]):
+            entry.had_no_state = True
+    await review.record.save(store)
+
+
+async def review_of(program: CoreCluster, record: Record) -> ProgramReview:
+    """The comparison runs in a thread, because a long history would block a serving member."""
+    return await in_new_thread(partial(ProgramReview, describe(program), record), "dbgrains review")
 
 
 def reminders_of(cluster: CoreCluster) -> ReminderStore | None:
@@ -47,28 +71,67 @@ def reminders_of(cluster: CoreCluster) -> ReminderStore | None:
     return None
 
 
-async def edits_to_report(check: ProgramCheck, reminders: ReminderStore | None) -> list[Edit]:
-    """Most methods never run as jobs, and most messages are never stored. So their edits need evidence."""
-    edits = list({one.id: one for one in check.edits if not (one.is_accepted or one.is_rollback)}.values())
-    retains_messages = any(KEEP_LABEL in labels() for labels in internals(check.program).hooks.labels)
-    roles = ("method",) if retains_messages else ("method", "message")
-    uncertain = {edit.subject for edit in edits if edit.subject.role in roles}
-    if not uncertain or (reminders is not None and not await _try_checking_jobs(check, reminders)):
-        return edits
-    harmless = uncertain - check.report.damaged
-    return [edit for edit in edits if edit.subject not in harmless]
+async def warnings_of(
+    program: CoreCluster, review: ProgramReview, store: SchemaStore, reminders: ReminderStore | None
+) -> Warnings:
+    """The risks to warn of. Most methods never run as jobs, and most messages are never stored, so those need a job."""
+    risks = review.warnings
+    has_persistent_topics = any(KEEP_LABEL in labels() for labels in internals(program).hooks.labels)
+    job_roles = (Role.METHOD,) if has_persistent_topics else (Role.METHOD, Role.MESSAGE)
+    if any(risk.subject.role in job_roles for risk in risks) and (
+        jobs := await _check_jobs(program, review, reminders)
+    ):
+        risks = [risk for risk in risks if risk.subject.role not in job_roles or _affects_jobs(risk, jobs)]
+    empty_kinds = await _kinds_without_grains(store, {kind for risk in risks for kind in _kinds_storing(risk.subject)})
+
+    def has_no_data(risk: Risk) -> bool:
+        kinds = _kinds_storing(risk.subject)
+        return bool(kinds) and kinds <= empty_kinds
+
+    return Warnings([risk for risk in risks if not has_no_data(risk)], empty_kinds)
 
 
-async def _try_checking_jobs(check: ProgramCheck, reminders: ReminderStore) -> bool:
+def _kinds_storing(subject: Subject) -> set[str]:
+    """The kinds whose grains may have a subject's values. The runs of a workflow are a kind of their own."""
+    if subject.role is Role.WORKFLOW:
+        return {subject.kind, subject.path}
+    return {subject.kind} if subject.role is Role.STATE else set()
+
+
+async def _kinds_without_grains(store: SchemaStore, kinds: Collection[str]) -> set[str]:
+    empty = set()
+    with suppress(TimeoutError, DbgrainsError):  # for example without permission to SCAN
+        async with asyncio.timeout(SEARCH_S):
+            for kind in sorted(kinds):
+                if not await store.has_grains(kind):
+                    empty.add(kind)
+    return empty
+
+
+async def _check_jobs(program: CoreCluster, review: ProgramReview, reminders: ReminderStore | None) -> Report | None:
+    """Try the code on all stored jobs. Returns None if they cannot be listed, or not in time."""
+    check = ProgramCheck(program, review)
+    if reminders is None:
+        return check.report
     if (listed := capability(reminders, ListedReminders)) is None:
-        return False
+        return None
     work = WorkCheck(check)
     with suppress(TimeoutError, DbgrainsError):
-        async with asyncio.timeout(JOB_SCAN_S):
-            async for grains in listed.grains(""):
-                for first in range(0, len(grains), _CONCURRENCY):
-                    for entries in await asyncio.gather(*map(listed.of_grain, grains[first : first + _CONCURRENCY])):
-                        for entry in entries:
-                            work.entry(entry)
-        return True
-    return False
+        async with asyncio.timeout(SEARCH_S):
+            async for entry in _entries_in(listed):
+                work.check_entry(entry)
+        return check.report
+    return None
+
+
+async def _entries_in(store: ListedReminders) -> AsyncIterator[StoredReminder]:
+    async for grains in store.grains(""):
+        for first in range(0, len(grains), _CONCURRENCY):
+            for entries in await asyncio.gather(*map(store.of_grain, grains[first : first + _CONCURRENCY])):
+                for entry in entries:
+                    yield entry
+
+
+def _affects_jobs(risk: Risk, jobs: Report) -> bool:
+    """A new key damages no stored job, but old members cannot read the next one."""
+    return risk.subject in jobs.damaged or (risk.cause is Cause.NEW_KEY and jobs.totals[risk.subject] > 0)

@@ -6,11 +6,14 @@ abandoned instead, because another process repeats it.
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar, cast
+
+T = TypeVar("T")
 
 _Call: TypeAlias = tuple[Callable[[], object], Future[object]]
 
@@ -49,6 +52,13 @@ class DaemonThreads:
             self._changed.wait_for(lambda: self._queued)
             self._idle -= 1
             return self._queued.popleft()
+
+
+async def in_new_thread(function: Callable[[], T], name: str) -> T:
+    """Like `asyncio.to_thread`, but without waiting for the default executor, which the application may keep busy."""
+    result: Future[object] = Future()
+    threading.Thread(target=run_into, args=(function, result), name=name, daemon=True).start()
+    return cast("T", await asyncio.wrap_future(result))
 
 
 def run_into(function: Callable[[], object], result: Future[object]) -> None:

@@ -53,7 +53,9 @@ class Site:
         self.options = dict
         self.warnings = []
         """The fields of the schema warnings at the last start."""
+        self.advice = []
         self.questions = []
+        """The prompts of migrations."""
 
     def program(self, *kinds):
         remote = RemoteConfig.bind_to_localhost()
@@ -70,6 +72,7 @@ class Site:
         try:
             assert not [line for line in logs if line["event"] == "schemas were not recorded"], logs
             self.warnings = sorted(line["field"] for line in logs if "misread" in line["event"])
+            self.advice = [line["help"] for line in logs if "misread" in line["event"]]
             yield cluster
         finally:
             await cluster.shutdown()

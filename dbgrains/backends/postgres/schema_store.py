@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.interfaces.schema_store import SCHEMA_KIND
+from dbgrains.model.identity import encoded
 
 if TYPE_CHECKING:
     from dbgrains.backends.postgres.pool import PostgresPool
@@ -20,10 +21,14 @@ ORDER BY name ON CONFLICT (cluster, grain, name) DO UPDATE SET value = excluded.
 
 _REMOVE: Final = "DELETE FROM dbgrains_values WHERE cluster = $1 AND grain = $2 AND name = ANY($3::text[])"
 
+_HAS_GRAINS: Final = """
+SELECT EXISTS (SELECT FROM dbgrains_grains WHERE cluster = $1 AND left(grain, length($2)) = $2 AND version > 0)
+"""
+
 
 class PostgresSchemaStore:
     def __init__(self, pool: PostgresPool, cluster: str) -> None:
-        self._pool = pool
+        self._pool, self._cluster = pool, cluster
         self._key = cluster, f"{SCHEMA_KIND}/record"
 
     async def read(self) -> Mapping[str, bytes]:
@@ -36,3 +41,7 @@ class PostgresSchemaStore:
             await connection.execute(_SET, *self._key, list(kept), list(kept.values()))
             if removed := list(changes.keys() - kept.keys()):
                 await connection.execute(_REMOVE, *self._key, removed)
+
+    async def has_grains(self, kind: str) -> bool:
+        async with self._pool.connection() as connection:
+            return bool(await connection.fetchval(_HAS_GRAINS, self._cluster, f"{encoded(kind)}/"))

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from dbgrains.backends.redis.client.client import ScriptClient, as_text
+from dbgrains.backends.redis.reminders import scan_keys
 from dbgrains.interfaces.schema_store import SCHEMA_KIND
+from dbgrains.model.identity import encoded
 
 
 class RedisSchemaStore:
     def __init__(self, client: ScriptClient, cluster: str) -> None:
-        self._client = client
+        self._client, self._cluster = client, cluster
         self._key = f"{{dg:{cluster}:{SCHEMA_KIND}}}"
 
     async def read(self) -> Mapping[str, bytes]:
@@ -23,3 +25,9 @@ class RedisSchemaStore:
             await self._client.command("HSET", self._key, *kept)
         if removed := [name for name, value in changes.items() if value is None]:
             await self._client.command("HDEL", self._key, *removed)
+
+    async def has_grains(self, kind: str) -> bool:
+        async for grains in scan_keys(self._client, self._cluster, "S", f"{encoded(kind)}/*"):
+            if grains:
+                return True
+        return False

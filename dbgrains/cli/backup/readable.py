@@ -17,8 +17,7 @@ from dbgrains.cli.backup.file_format import LINE_MB_MAX, MB, ExportedGrain
 from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.management.member.json_form import JsonForm
 from dbgrains.migration.json_state.states import StateJson, states_of
-from dbgrains.state.map import StateMap
-from dbgrains.state.value import State
+from dbgrains.state.access.declared import DeclaredMap, DeclaredValue
 from dbgrains.util.failure_text import summary_of
 
 _LINE_BYTES_MAX: Final = LINE_MB_MAX * MB - len("\r\n")
@@ -41,7 +40,7 @@ class Readable:
         """The first part of a grain names all its states. Each other part has only its own entries and items."""
         converter = _PartConverter(part, self._program)
         for state in self._states_of(part.kind):
-            if is_first or (not state.state._is_value and state.state.name in part.maps):
+            if is_first or (not isinstance(state.declared, DeclaredValue) and state.declared.name in part.maps):
                 converter.add(state)
         if converter.errors:
             self.invalid[f"{part.kind}/{part.identity}"] = None
@@ -90,11 +89,11 @@ class _PartConverter:
                     yield self.line()
 
     def _content_of(self, state: StateJson) -> object:
-        declared, entries = state.state, self._part.maps.get(state.state.name, ())
-        if isinstance(declared, State):
+        declared, entries = state.declared, self._part.maps.get(state.declared.name, ())
+        if isinstance(declared, DeclaredValue):
             payload = state.payload_in(StoredValues(self._part.version, self._part.values))
-            return declared._default() if payload is None else self._load(state, payload, state.attribute)
-        if isinstance(declared, StateMap):
+            return declared.new_default() if payload is None else self._load(state, payload, state.attribute)
+        if isinstance(declared, DeclaredMap):
             return {
                 state.loaded_key(key): self._load(state, payload, state.path_of(state.name_of_key(key)))
                 for key, payload in entries
@@ -104,7 +103,7 @@ class _PartConverter:
     def _load(self, state: StateJson, payload: bytes, path: str) -> object:
         """Return the value. If it does not load, record the error, and return its stored form."""
         try:
-            return state.state._codec.decode(payload, self._program)
+            return state.declared.codec.decode(payload, self._program)
         except Exception:  # noqa: BLE001 - a validator may raise anything
             stored = state.read(payload)
             self.errors[path] = stored.error

@@ -34,7 +34,7 @@ from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, counted, say, show_json
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.capabilities import capability, storage_of
-from dbgrains.migration.schemas.record import SchemaRecord
+from dbgrains.migration.schemas.record import Record
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.memory import MemoryReminderStore
 
@@ -169,8 +169,8 @@ async def _import(
     backend = backend_for(address, postgres)
     await backend.open(is_new=True)
     try:
-        record = await SchemaRecord.read(schemas_in(backend))
-        record.add_imported(SchemaRecord(end.schemas), head.kind)
+        record = await Record.read(schemas_in(backend))
+        record.add_imported(Record(end.schemas), head.kind)
         await record.save(schemas_in(backend))
         grains = await import_grains(backend, path, on_progress=progress_reporter(f"of {end.grains:,} imported"))
         topics = await _import_topics(backend.topics, path, address.program) if end.topics else ImportedTopics()

@@ -109,10 +109,13 @@ async def _find_values(
     """Like `_find`, with the JSON of one state of each grain. Its secrets are masked."""
     from dbgrains.cli.state.get import class_of  # other searches start faster without these
     from dbgrains.migration.json_state.states import states_of
+    from dbgrains.state.access.declared import DeclaredValue
 
     assert address.program is not None
     cls: Any = class_of(address.program, asked.kind)
-    states = {name: one for name, one in states_of(cls, address.program).items() if one.state._is_value}
+    states = {
+        name: one for name, one in states_of(cls, address.program).items() if isinstance(one.declared, DeclaredValue)
+    }
     if attribute not in states:
         raise ConfigError(f"--values: got {attribute!r:.80}; expected one of the States {', '.join(states)}")
     try:

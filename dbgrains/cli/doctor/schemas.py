@@ -9,12 +9,11 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.cli.backup.databases import reading, schemas_in
 from dbgrains.cli.commands.export_commands import backend_for
 from dbgrains.cli.doctor.finding import Finding
-from dbgrains.cli.migrate.members import ask
+from dbgrains.cli.migrate.edit_sender import ask
 from dbgrains.errors import ConfigError, DbgrainsError
-from dbgrains.migration.checks.program_check import ProgramCheck
-from dbgrains.migration.schemas.record import SchemaRecord
+from dbgrains.migration.schemas.record import Record
 from dbgrains.migration.service import DescribeSchemas, SchemaReport
-from dbgrains.migration.start_check import edits_to_report
+from dbgrains.migration.start_check import review_of, warnings_of
 
 if TYPE_CHECKING:
     from dbgrains.api.cluster import Cluster
@@ -38,13 +37,14 @@ async def examine_member_schemas(observer: Observer, members: Sequence[Member]) 
 async def examine_program_schemas(address: Address, program: Cluster) -> list[Finding]:
     try:
         async with reading(backend_for(address, postgres="")) as backend:
-            check = ProgramCheck(program, await SchemaRecord.read(schemas_in(backend)))
-            edits = await edits_to_report(check, backend.reminders)
+            store = schemas_in(backend)
+            review = await review_of(program, await Record.read(store))
+            warnings = await warnings_of(program, review, store, backend.reminders)
     except ConfigError:  # a custom store, or an empty database
         return []
     except DbgrainsError as error:
         return _not_checked(error)
-    return _findings((edit.name, edit.change.consequence, edit.remedy) for edit in edits)
+    return _findings((risk.path, risk.consequence, risk.remedy) for risk in warnings.risks)
 
 
 def _findings(edits: Iterable[tuple[str, str, str]]) -> list[Finding]:

@@ -1,1 +1,1 @@
-"""`dbgrains migrate`. Start with `command`, then `migration`. `dbgrains/migration` has the rules."""
+"""`dbgrains migrate`. Start with `command`, then `migration`. `dbgrains/migration` has the words and rules."""

@@ -28,30 +28,33 @@ async def check_work(backend: ExportBackend, runs: RunChecker, work: WorkCheck) 
     report = await check_all(runs, _checked_runs(backend, work), _CheckedEntries(backend, runs, work))
     for run in report.runs:
         if warning := next((one for one in run.warnings if one.endswith(RENAMED_FIELD.message)), None):
-            work.renamed_in_journal(RunName.parse(run.id).kind, warning, run.id)
+            work.count_renamed_field(RunName.parse(run.id).kind, warning, run.id)
     if backend.topics is not None:
         await _check_topics(backend.topics, work)
     return report
 
 
 async def _checked_runs(backend: ExportBackend, work: WorkCheck) -> AsyncIterator[RunCopy | UnreadableRun]:
+    """Yield all runs, and check the arguments of each on the way."""
     async for run in runs_in_database(backend, ""):
         if isinstance(run, RunCopy):
             kind, _, method = run.name.kind.rpartition(".")
             for entry in run.journal:
                 if isinstance(entry.input, Start):
-                    work.call(kind, method, entry.input.payload, run.record.parameters, run.name.id)
+                    work.check_call(kind, method, entry.input.payload, run.record.parameters, run.name.id)
         yield run
 
 
 class _CheckedEntries(EntriesInDatabase):
+    """Yields all jobs and reminders, and checks the arguments of each on the way."""
+
     def __init__(self, backend: ExportBackend, runs: RunChecker, work: WorkCheck) -> None:
         super().__init__(backend, skipped_kinds=runs.hosts)
         self._workflows, self._work = runs.hosts, work
 
     async def __aiter__(self) -> AsyncIterator[StoredReminder]:
         async for entry in super().__aiter__():
-            self._work.entry(entry)
+            self._work.check_entry(entry)
             self._check_start(entry)
             yield entry
 
@@ -61,7 +64,7 @@ class _CheckedEntries(EntriesInDatabase):
         if call is not None and call.method == "start" and (run := from_key_form(call.grain)).kind in self._workflows:
             request = msgspec.convert(unpacked(call.arguments)[0], StartRequest)
             kind, _, method = run.kind.rpartition(".")
-            self._work.call(kind, method, request.arguments, request.parameters, str(run))
+            self._work.check_call(kind, method, request.arguments, request.parameters, str(run))
 
 
 async def _check_topics(database: TopicDatabase, work: WorkCheck) -> None:
@@ -71,4 +74,4 @@ async def _check_topics(database: TopicDatabase, work: WorkCheck) -> None:
             if (summary := await log.look(name)) is not None:
                 async for page in retained_pages(log, name, summary):
                     for batch in page:
-                        work.retained(batch.data, name)
+                        work.check_retained(batch.data, name)

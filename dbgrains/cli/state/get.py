@@ -17,6 +17,7 @@ from dbgrains.migration.json_state.states import grain_json, states_of
 from dbgrains.migration.json_state.to_json import Json
 from dbgrains.migration.schemas.program import application_kinds
 from dbgrains.model.identity import grain_name, key_form
+from dbgrains.state.access.declared import DeclaredValue
 from dbgrains.state.session import check_complete
 
 ATTEMPTS: Final = 5
@@ -63,7 +64,7 @@ async def get_states(
 ) -> None:
     """Pass each stored grain of the selection to `write`, in no particular order."""
     states = states_of(class_of(program, selection.kind), program).values()
-    collections = [one.state.name for one in states if not one.state._is_value]
+    collections = [one.declared.name for one in states if not isinstance(one.declared, DeclaredValue)]
     count, show_progress = 0, progress_reporter("grains read")
     async for batch in _batches(backend, selection, collections):
         async for grain, entries, is_consistent in _with_entries(backend, batch, collections):

@@ -13,9 +13,8 @@ from dbgrains.migration.json_state.states import NOTHING, StateJson, Stored
 from dbgrains.migration.json_state.to_json import Json, comparable
 from dbgrains.migration.put import encode_states
 from dbgrains.model.identity import ClusterIdentity, grain_name, read_grain_name
+from dbgrains.state.access.declared import DeclaredList, DeclaredMap
 from dbgrains.state.commit.block import CHANGES_MAX
-from dbgrains.state.list import StateList
-from dbgrains.state.map import StateMap
 
 SHOWN_CHARACTERS_MAX: Final = 200
 
@@ -86,10 +85,10 @@ class LineCheck:
             with mistakes:
                 if (state := states.get(name)) is None:
                     raise InvalidJsonError([(name, unknown_name(name, states, "a state of this kind"))])
-                if isinstance(state.state, StateMap):
-                    self._compare_map(state, _expect(dict, name, value), dict(entries.get(state.state.name, ())))
-                elif isinstance(state.state, StateList):
-                    self._compare_list(state, _expect(list, name, value), entries.get(state.state.name, ()))
+                if isinstance(state.declared, DeclaredMap):
+                    self._compare_map(state, _expect(dict, name, value), dict(entries.get(state.declared.name, ())))
+                elif isinstance(state.declared, DeclaredList):
+                    self._compare_list(state, _expect(list, name, value), entries.get(state.declared.name, ()))
                 else:
                     self._compare_value(state, value, stored)
         mistakes.raise_all()

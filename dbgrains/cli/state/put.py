@@ -16,7 +16,7 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.cli.backup.databases import ExportBackend
 from dbgrains.cli.backup.scan import BATCH_SIZE, ScannedGrain, name_digest, read_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
-from dbgrains.cli.migrate.members import WRITES_MAX, EditSender
+from dbgrains.cli.migrate.edit_sender import WRITES_MAX, EditSender
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import who_asks
 from dbgrains.cli.state.get import class_of
@@ -25,11 +25,11 @@ from dbgrains.cli.state.line_check import GivenLine, LineCheck, parse_line
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import ClusterStateError, ConfigError, DbgrainsError
 from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.migration.editing import fingerprint_of
 from dbgrains.migration.json_state.from_json import InvalidJsonError
 from dbgrains.migration.json_state.states import StateJson, states_of
 from dbgrains.migration.put import PutState, reason_to_skip
 from dbgrains.model.identity import grain_name, key_form
+from dbgrains.state.access.declared import DeclaredValue, fingerprint_of
 from dbgrains.state.session import check_complete
 
 MISTAKES_MAX: Final = 1000
@@ -161,7 +161,11 @@ class _FileCheck:
 
     def _collections_in(self, line: GivenLine) -> list[str]:
         states = self._states_of(line.grain.kind)
-        return [states[name].state.name for name in line.state if name in states and not states[name].state._is_value]
+        return [
+            states[name].declared.name
+            for name in line.state
+            if name in states and not isinstance(states[name].declared, DeclaredValue)
+        ]
 
     async def _check(self, line: GivenLine, grain: ScannedGrain | None) -> None:
         stored = StoredValues(0, {}) if grain is None else grain.stored

@@ -2,114 +2,188 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any, Literal, NamedTuple
+from typing import Any
 
-from dbgrains.migration.schemas.schema import ANY, ITEM, Field, Type
-from dbgrains.migration.schemas.types import choice_text
+from dbgrains.model.types import (
+    ITEM,
+    Choice,
+    Entries,
+    Field,
+    Items,
+    Object,
+    Scalar,
+    Type,
+    TypeGraph,
+    members_of,
+    without_limits,
+)
+from dbgrains.serialization.defaults import DIGESTED
+from dbgrains.serialization.description import json_of
 from dbgrains.serialization.models import DEFAULTS, METADATA
 
 
-class Difference(NamedTuple):
-    """A field is `filled` or `generated` if it is not stored, and `moved` if it is stored under another key."""
-
-    what: Literal["changed", "removed", "filled", "generated", "moved"]
+@dataclass(frozen=True)
+class Difference:
     path: str
-    successors: tuple[str, ...] = ()
-    """For a removed field: the keys of its object that are not stored, and have a similar type."""
 
 
-def differences(current: Type, stored: object, loaded: object) -> set[Difference]:
-    return set(_Comparison().compare(current, stored, loaded, ""))
+@dataclass(frozen=True)
+class Changed(Difference):
+    """The value has loaded as another one."""
+
+    names: tuple[str, ...] = ()
+    """The name and the keys of the field, if it is one."""
+    is_default: bool = False
+    """True if the field now has its default, as far as that is known."""
+
+
+@dataclass(frozen=True)
+class Filled(Difference):
+    """The field is not stored, so it has got its default."""
+
+    key: str
+    is_generated: bool
+
+
+@dataclass(frozen=True)
+class Rekeyed(Difference):
+    """The field has kept its value, and is written under another key."""
+
+
+@dataclass(frozen=True)
+class Dropped(Difference):
+    """No field reads this stored key."""
+
+    key: str
+    beside: tuple[Filled, ...]
+    """The fields of the same object that are not stored."""
+    similar: tuple[Filled, ...]
+    """The fields in `beside` whose default has the type of the stored value."""
+
+
+def differences(graph: TypeGraph, stored: object, loaded: object) -> set[Difference]:
+    """`graph` is the type that has written `loaded`."""
+    return set(_Comparison(graph).compare(graph.root, stored, loaded, graph.path))
 
 
 class _Comparison:
-    def __init__(self) -> None:
-        self._types_by_path: dict[str, Type] = {}
+    def __init__(self, graph: TypeGraph) -> None:
+        self._graph = graph
 
-    def compare(self, declared: Type, stored: Any, loaded: Any, path: str) -> Iterator[Difference]:
+    def compare(
+        self, declared: Type, stored: Any, loaded: Any, path: str, field: Field | None = None
+    ) -> Iterator[Difference]:
+        """`field` is given if the values are those of a field."""
         if stored == loaded:
             return
-        self._types_by_path[path] = declared
-        one = _member_for(declared, loaded)
-        if one.name == "recursive":
-            path = one.ancestor
-            one = _member_for(self._types_by_path.get(path, ANY), loaded)
-        if one.is_positional and type(stored) is type(loaded) is list and len(stored) <= len(one.fields):
-            keys = [field.keys[0] for field in one.fields]
-            stored, loaded = dict(zip(keys, stored, strict=False)), dict(zip(keys, loaded, strict=False))
-        if one.name == "object" and type(stored) is type(loaded) is dict:
-            yield from self._of_object(one, _with_defaults(stored), _with_defaults(loaded), path)
+        member = self._writer_of(loaded, members_of(declared))
+        one = self._graph.resolve(member)
+        if isinstance(one, Object) and (objects := _as_dicts(one, stored, loaded)):
+            yield from self._of_object(one, *objects, self._graph.path_of(member, path))
         elif (pairs := _paired_items(one, stored, loaded)) is not None:
-            for pair in pairs:
-                yield from self.compare(one.parts[-1] if one.parts else ANY, *pair, path + ITEM)
+            for before, after in pairs:
+                yield from self.compare(_item_type(one), before, after, path + ITEM)
         elif not _is_same_number(stored, loaded):
-            yield Difference("changed", path)
+            yield (
+                Changed(path) if field is None else Changed(path, (field.name, *field.keys), _is_default(loaded, field))
+            )
 
-    def _of_object(self, one: Type, stored: dict[Any, Any], loaded: dict[Any, Any], path: str) -> Iterator[Difference]:
+    def _of_object(
+        self, one: Object, stored: dict[Any, Any], loaded: dict[Any, Any], path: str
+    ) -> Iterator[Difference]:
         unread = {key: value for key, value in stored.items() if key not in loaded}
-        filled = {}
+        filled = []
         for field in one.fields:
-            at, stored_key, key = f"{path}.{field.name}", _key_in(stored, field), _key_in(loaded, field)
+            field_path, stored_key, loaded_key = f"{path}.{field.name}", _key_in(stored, field), _key_in(loaded, field)
             unread.pop(stored_key, None)
-            if key is None:
+            if loaded_key is None:  # it is excluded, or omitted as a default
                 continue
             if stored_key is None:
-                filled[key] = loaded[key]
-                yield Difference("generated" if field.default and field.default.is_generated else "filled", at)
+                filled.append(Filled(field_path, loaded_key, bool(field.default and field.default.is_generated)))
                 continue
-            if stored_key != key:
-                yield Difference("moved", at)
-            yield from self.compare(field.type, stored[stored_key], loaded[key], at)
+            if stored_key != loaded_key:
+                yield Rekeyed(field_path)
+            yield from self.compare(field.type, stored[stored_key], loaded[loaded_key], field_path, field)
+        yield from filled
         for key, value in unread.items():
-            successors = tuple(
-                new for new, default in filled.items() if default is None or type(default) is type(value)
-            )
-            is_carried_over = any(filled[new] == value for new in successors)  # as by a validator
-            yield Difference("moved" if is_carried_over else "removed", f"{path}.{key}", successors)
+            similar = tuple(one for one in filled if loaded[one.key] is None or type(loaded[one.key]) is type(value))
+            if any(loaded[one.key] == value for one in similar):  # a validator has carried it over
+                yield Rekeyed(f"{path}.{key}")
+            else:
+                yield Dropped(f"{path}.{key}", str(key), tuple(filled), similar)
+
+    def _writer_of(self, loaded: object, members: tuple[Type, ...]) -> Type:
+        """The member of a union that has written `loaded`."""
+
+        def fitness(member: Type) -> tuple[bool, bool]:
+            one = self._graph.resolve(member)
+            is_array = isinstance(one, Items) or (isinstance(one, Object) and one.is_positional)
+            if not isinstance(loaded, dict):
+                return is_array, False
+            is_class = isinstance(one, Object) and not is_array
+            return isinstance(one, Entries) or (isinstance(one, Object) and is_class and _fits(loaded, one)), is_class
+
+        return members[0] if len(members) == 1 else max(members, key=fitness)
+
+
+def _fits(loaded: dict[Any, Any], one: Object) -> bool:
+    """True if `loaded` has only keys of this class, and its tags."""
+    plain = _with_defaults(loaded)
+    if not plain.keys() <= {key for field in one.fields for key in field.keys}:
+        return False
+    choices = {field.key: field.type for field in one.fields if isinstance(field.type, Choice)}
+    return all(json_of(plain[key]) in choice.values.values() for key, choice in choices.items() if key in plain)
+
+
+def _as_dicts(one: Object, stored: object, loaded: object) -> tuple[dict[Any, Any], dict[Any, Any]] | None:
+    """Both objects by their keys. None unless both have the encoding of `one`."""
+    if isinstance(stored, dict) and isinstance(loaded, dict):
+        return _with_defaults(stored), _with_defaults(loaded)
+    if one.is_positional and isinstance(stored, list) and isinstance(loaded, list) and len(stored) <= len(one.fields):
+        keys = [field.key for field in one.fields]
+        return dict(zip(keys, stored, strict=False)), dict(zip(keys, loaded, strict=False))
+    return None
+
+
+def _with_defaults(plain: dict[Any, Any]) -> dict[Any, Any]:
+    """A model stores its unset fields apart from the others."""
+    return {key: value for key, value in (plain.get(DEFAULTS, {}) | plain).items() if key not in METADATA}
 
 
 def _key_in(plain: dict[Any, Any], field: Field) -> str | None:
     return next((key for key in field.keys if key in plain), None)
 
 
-def _with_defaults(plain: dict[Any, Any]) -> dict[Any, Any]:
-    return {key: value for key, value in (plain.get(DEFAULTS, {}) | plain).items() if key not in METADATA}
+def _item_type(one: Type) -> Type:
+    if isinstance(one, Entries):
+        return one.value
+    return one.item if isinstance(one, Items) else Scalar.ANY
 
 
-def _paired_items(one: Type, stored: Any, loaded: Any) -> Iterator[tuple[object, object]] | None:
-    """None unless both are collections of the same size."""
-    if type(stored) is not type(loaded) or type(stored) not in (list, dict) or len(stored) != len(loaded):
+def _paired_items(one: Type, stored: object, loaded: object) -> Iterable[tuple[object, object]] | None:
+    """None unless both are lists of one length, or dicts with the same keys."""
+    if isinstance(stored, dict) and isinstance(loaded, dict):
+        return [(stored[key], loaded[key]) for key in stored] if stored.keys() == loaded.keys() else None
+    if not (isinstance(stored, list) and isinstance(loaded, list)) or len(stored) != len(loaded):
         return None
-    if isinstance(stored, dict):
-        return ((stored[key], loaded[key]) for key in stored) if stored.keys() == loaded.keys() else None
-    if one.name == "set":
-        shared = [key for key in stored[0] if key in loaded[0]] if type(stored[0]) is type(loaded[0]) is dict else []
-
-        def order(item: object) -> str:
-            return repr([item.get(key) for key in shared] if isinstance(item, dict) else item)
-
-        stored, loaded = sorted(stored, key=order), sorted(loaded, key=order)
-    return zip(stored, loaded, strict=True)
+    return (
+        _paired_members(stored, loaded) if isinstance(one, Items) and one.is_set else zip(stored, loaded, strict=True)
+    )
 
 
-def _member_for(declared: Type, loaded: object) -> Type:
-    """The member of a union that has written `loaded`."""
+def _paired_members(stored: list[Any], loaded: list[Any]) -> Iterable[tuple[object, object]]:
+    """A set has no order, so both are sorted. Objects are sorted by the keys that they have on both sides."""
+    are_objects = isinstance(stored[0], dict) and isinstance(loaded[0], dict)
+    shared_keys = [key for key in stored[0] if key in loaded[0]] if are_objects else []
 
-    def rank(one: Type) -> int:
-        if one.name == "recursive":
-            return 1
-        if not isinstance(loaded, dict):
-            return 2 * (one.is_positional or one.name in ("list", "set"))
-        plain = _with_defaults(loaded)
-        tags = (field for field in one.fields if field.type.name == "choice" and field.keys[0] in plain)
-        has_tags = all(choice_text(plain[field.keys[0]]) in field.type.choices.values() for field in tags)
-        has_keys = plain.keys() <= {key for field in one.fields for key in field.keys}
-        return 3 * (has_tags and has_keys) + 1 if one.name == "object" else 2 * (one.name == "dict")
+    def order(member: object) -> str:
+        return repr([member.get(key) for key in shared_keys] if isinstance(member, dict) else member)
 
-    return max(declared.parts, key=rank) if declared.name == "union" else declared
+    return zip(sorted(stored, key=order), sorted(loaded, key=order), strict=True)
 
 
 def _is_same_number(stored: object, loaded: object) -> bool:
@@ -117,3 +191,11 @@ def _is_same_number(stored: object, loaded: object) -> bool:
     with suppress(ArithmeticError):
         return type(stored) in (int, float) and str(Decimal(str(stored))) == str(Decimal(str(loaded)))
     return False
+
+
+def _is_default(plain: object, field: Field) -> bool:
+    """True unless the default of the field is known to be another value."""
+    if isinstance(plain, str) and Scalar.DECIMAL in map(without_limits, members_of(field.type)):
+        with suppress(ArithmeticError):
+            plain = Decimal(plain)
+    return field.default is not None and not field.default.differs_from(DIGESTED.of_value(plain))

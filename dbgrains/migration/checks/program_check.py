@@ -1,17 +1,16 @@
-"""ProgramCheck: an application's schemas and edits, and the report that the checks of its data share."""
+"""ProgramCheck: what the checks of state and of stored work share during one scan."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from dbgrains.migration.checks.report import Report
 from dbgrains.migration.checks.value_check import ValueCheck, Verdict
-from dbgrains.migration.schemas.edits import edits_of, is_named, successor_of
-from dbgrains.migration.schemas.program import schemas_of
-from dbgrains.migration.schemas.record import SchemaRecord
-from dbgrains.migration.schemas.schema import Subject
-from dbgrains.migration.schemas.type_changes import Change
+from dbgrains.migration.schemas.acceptance import NOTHING_ACCEPTED, Acceptance
+from dbgrains.migration.schemas.program_review import ProgramReview
+from dbgrains.migration.schemas.renamed_kinds import renamed_kind
+from dbgrains.migration.schemas.risks import Cause, Risk
+from dbgrains.migration.schemas.schema import Role, Subject
 from dbgrains.model.identity import ClusterIdentity
 
 if TYPE_CHECKING:
@@ -19,42 +18,54 @@ if TYPE_CHECKING:
 
 
 class ProgramCheck:
-    """`accepted` names edits to accept besides those in the `record`."""
-
-    def __init__(self, program: CoreCluster, record: SchemaRecord, accepted: Collection[str] = ()) -> None:
-        self.program = program
-        self.record = record
-        self.schemas, self.skipped = schemas_of(program, record.settings)
-        self.edits = [
-            edit._replace(is_accepted=edit.is_accepted or is_named(edit.name, accepted))
-            for edit in edits_of(self.schemas, record)
-        ]
+    def __init__(self, program: CoreCluster, review: ProgramReview, acceptance: Acceptance = NOTHING_ACCEPTED) -> None:
+        self.program, self.review, self.acceptance = program, review, acceptance
         self.report = Report()
-        for edit in self.edits:  # a moved field is lost in future writes and calls, whatever is stored now
-            if edit.change.cause == "moved" and not (edit.is_accepted or edit.is_rollback):
-                self.report.add_finding(edit.subject, edit.change)
-        self._accepted = accepted
-        self._successors: dict[str, str | None] = {}
-        self._checks: dict[Subject, ValueCheck] = {}
+        self._value_checks: dict[Subject, ValueCheck] = {}
 
-    def of(self, subject: Subject) -> ValueCheck:
-        if subject not in self._checks:
-            self._checks[subject] = ValueCheck(subject, self.record, self.edits, self._accepted)
-        return self._checks[subject]
+    @property
+    def open_risks(self) -> list[Risk]:
+        """The risks of the recorded edits that are not accepted."""
+        return [risk for risk in self.review.risks if not self.acceptance.covers(risk)]
+
+    def values_of(self, subject: Subject) -> ValueCheck:
+        if subject not in self._value_checks:
+            review, abandoned = self.review.by_kind[subject.kind], self.review.record.abandoned
+            self._value_checks[subject] = ValueCheck(subject, review, abandoned)
+        return self._value_checks[subject]
+
+    def without_accepted(self, verdict: Verdict) -> Verdict:
+        """A value that does not load stays a finding, even if its path is accepted."""
+        risks = [risk for risk in verdict.risks if risk.cause is Cause.UNREADABLE or not self.acceptance.covers(risk)]
+        return verdict._replace(risks=risks) if verdict.risks else verdict
 
     def count(self, subject: Subject, verdict: Verdict, example: str) -> None:
-        self.report.totals[subject] += 1
-        if verdict.damage:
-            self.report.add(subject, verdict.damage, example)
-        self.report.outdated[subject] += verdict.is_outdated
-        if verdict.removed and subject.role == "state" and not verdict.damage:
-            self.report.removed.update({f"{subject}{path}" for path in verdict.removed})
+        """Add one value to the report. Its removed fields count only if it has no finding, which may be about them."""
+        verdict, report = self.without_accepted(verdict), self.report
+        report.totals[subject] += 1
+        report.outdated[subject] += verdict.is_outdated
+        if verdict.risks:
+            report.confirm(verdict.risks, example)
+        if (
+            verdict.removed
+            and subject.role is Role.STATE
+            and all(risk.cause is Cause.REMOVED for risk in verdict.risks)
+        ):
+            report.removed.update(verdict.removed)
 
     def count_unhosted(self, grain: ClusterIdentity) -> None:
-        """Report a grain whose kind the program lacks, if a new kind has the same states."""
-        if grain.kind not in self._successors:
-            self._successors[grain.kind] = successor_of(grain.kind, self.schemas.values(), self.record)
-        if (new := self._successors[grain.kind]) and grain.kind not in self._accepted:
-            consequence = f"its class seems to have been renamed to {new!r}, whose grains start empty"
-            change = Change("", "renamed", consequence, f"declare the class with kind={grain.kind!r}")
-            self.count(Subject("state", grain.kind, ""), Verdict([change]), str(grain))
+        """Count a grain whose kind the program lacks, if its class seems to have been renamed."""
+        if (successor := self.review.record.renamed_kinds.get(grain.kind)) in self.review.schemas:
+            risk = renamed_kind(grain.kind, successor)
+            self.count(risk.subject, Verdict([risk]), str(grain))
+
+    def report_deployment_risks(self) -> None:
+        """After a scan that precedes a deployment, add what no stored value has shown."""
+        for risk in self.open_risks:
+            if risk.cause is Cause.NEW_KEY:  # it is about future writes and calls
+                self.report.add(risk)
+            elif risk.subject.role is Role.STATE and not self.report.totals[risk.subject]:
+                self.report.notes.add(
+                    f"{risk.path}  nothing is stored in this database. In another: {risk.consequence}"
+                )
+        self.report.notes.update(note for review in self.review.by_kind.values() for note in review.notes())

@@ -1,4 +1,4 @@
-"""Report: counts the findings of a scan. Its size depends on the code, not on the number of grains."""
+"""Report: counts the findings and questions of a scan. Its size depends on the code, not on the number of grains."""
 
 from __future__ import annotations
 
@@ -8,18 +8,19 @@ from typing import Final
 
 import msgspec
 
-from dbgrains.migration.schemas.edits import remedy_for
-from dbgrains.migration.schemas.schema import Subject
-from dbgrains.migration.schemas.type_changes import Cause, Change
+from dbgrains.migration.schemas.risks import Cause, Risk
+from dbgrains.migration.schemas.schema import Role, Subject
 
 EXAMPLES_MAX: Final = 100
 
+_UNITS: Final = {Role.STATE: "value", Role.METHOD: "job", Role.WORKFLOW: "run", Role.MESSAGE: "message"}
+
 
 class Finding(msgspec.Struct):
-    """One way in which the code damages one position of stored data. Its fields are the output of `--json`."""
+    """A finding or a question, as `--json` prints it. `count` of the subject's `total` values confirm it."""
 
     name: str
-    cause: Cause
+    cause: str
     consequence: str
     remedy: str
     count: int = 0
@@ -36,32 +37,52 @@ class Report:
         self.outdated = Counter[Subject]()
         """The number of those that are not stored as the current code would store them."""
         self.removed = Counter[str]()
-        """By name, the number of stored fields and states that the code lacks."""
-        self._findings: dict[tuple[Subject, str, Cause], Finding] = {}
+        """By path, the number of values with a field or state that the code lacks."""
+        self.erased = Counter[str]()
+        """By path, the number of values from which a migration erases a field or state."""
+        self.notes: set[str] = set()
+        """Advice that does not affect the exit code."""
+        self._confirmed: dict[tuple[Subject, str, Cause], Finding] = {}
 
-    def add(self, subject: Subject, changes: Iterable[Change], example: str) -> None:
-        """Count the damage that one value would get."""
-        for change in {change[:2]: change for change in changes}.values():
-            finding = self.add_finding(subject, change)
+    def confirm(self, risks: Iterable[Risk], example: str) -> None:
+        """Count one value for each of its `risks`."""
+        for risk in {(risk.path, risk.cause): risk for risk in risks}.values():
+            finding = self.add(risk)
             finding.count += 1
             if len(finding.examples) < EXAMPLES_MAX and example not in finding.examples:
                 finding.examples.append(example)
 
-    def add_finding(self, subject: Subject, change: Change) -> Finding:
-        """Report a change once, without counting a value."""
-        if (key := (subject, change.path, change.cause)) not in self._findings:
-            name, remedy = f"{subject}{change.path}", remedy_for(subject, change)
-            self._findings[key] = Finding(name, change.cause, change.consequence, remedy)
-        return self._findings[key]
-
-    @property
-    def damaged(self) -> set[Subject]:
-        return {subject for subject, _, _ in self._findings}
+    def add(self, risk: Risk) -> Finding:
+        """Report a risk without counting a value. Risks with the same path and cause are one finding."""
+        if (key := (risk.subject, risk.path, risk.cause)) not in self._confirmed:
+            unit = _UNITS[risk.subject.role]
+            self._confirmed[key] = Finding(risk.path, risk.cause.value, risk.consequence, risk.remedy, unit=unit)
+        return self._confirmed[key]
 
     @property
     def findings(self) -> list[Finding]:
-        units = {"state": "value", "method": "job", "workflow": "run", "message": "message"}
+        return [one for one in self._with_totals() if one.cause != Cause.REMOVED]
+
+    @property
+    def questions(self) -> list[Finding]:
+        return [one for one in self._with_totals() if one.cause == Cause.REMOVED]
+
+    @property
+    def paths(self) -> set[str]:
+        """The paths with a finding or a question."""
+        return {path for _, path, _ in self._confirmed}
+
+    @property
+    def damaged(self) -> set[Subject]:
+        """The subjects with a finding."""
+        return {subject for subject, _, cause in self._confirmed if cause is not Cause.REMOVED}
+
+    @property
+    def questioned(self) -> set[Subject]:
+        return {subject for subject, _, cause in self._confirmed if cause is Cause.REMOVED}
+
+    def _with_totals(self) -> list[Finding]:
         return [
-            msgspec.structs.replace(finding, total=self.totals[subject], unit=units[subject.role])
-            for (subject, _, _), finding in sorted(self._findings.items(), key=lambda item: item[0])
+            msgspec.structs.replace(self._confirmed[subject, path, cause], total=self.totals[subject])
+            for subject, path, cause in sorted(self._confirmed)
         ]

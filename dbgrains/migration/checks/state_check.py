@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple, cast
 
 from dbgrains.core.grains.kind import GrainKind
 from dbgrains.errors import ConfigError
-from dbgrains.interfaces.state_store import OWNER, UNNAMED, StoredValues
+from dbgrains.interfaces.state_store import UNNAMED, StoredValues
 from dbgrains.migration.checks.program_check import ProgramCheck
-from dbgrains.migration.checks.value_check import Verdict, unreadable
-from dbgrains.migration.schemas.edits import renamed_state
-from dbgrains.migration.schemas.schema import Schema, Subject
-from dbgrains.migration.schemas.type_changes import Cause, Change
+from dbgrains.migration.checks.upgrade_check import UpgradeCheck
+from dbgrains.migration.checks.value_check import Trial, Verdict
+from dbgrains.migration.schemas.losses import question, renamed
+from dbgrains.migration.schemas.risks import Cause, Risk
+from dbgrains.migration.schemas.schema import Form, Role, Subject
 from dbgrains.serialization.plain import unpacked
-from dbgrains.state.declaration import Declaration, check_unnamed, declarations_of
+from dbgrains.state.access.declared import (
+    DeclaredList,
+    DeclaredMap,
+    DeclaredState,
+    DeclaredValue,
+    check_activation,
+    declared_states,
+    is_internal,
+    state_name_at,
+)
 from dbgrains.state.encoding.versioned import split_version
-from dbgrains.state.map import StateMap
-from dbgrains.state.receipts.stored_keys import KEYS
-from dbgrains.state.value import State
 
 
 class Goals(NamedTuple):
@@ -30,149 +36,146 @@ class Goals(NamedTuple):
 
 
 class StateCheck:
-    """`goals` is None if nothing is going to be written. `cls` is None if the kind no longer declares state."""
+    """`goals` is None if nothing is going to be written."""
 
-    def __init__(self, check: ProgramCheck, kind: str, cls: type | None, goals: Goals | None) -> None:
-        self._check, self._kind, self._cls, self._goals = check, kind, cls, goals
-        declared: Sequence[Declaration[Any]] = () if cls is None else declarations_of(cls)
-        self._has_single_state = sum(one._is_value for one in declared) == 1
-        self._states = {one.name: one for one in declared if self._subject(one.name) in check.schemas}
-        recorded = [one.schema for one in check.record.states_of(kind) if one.schema.subject not in check.skipped]
-        self._deployed_names = {schema.siblings for schema in recorded}
+    def __init__(self, check: ProgramCheck, kind: str, goals: Goals | None) -> None:
+        self._check, self._kind, self._schema = check, kind, check.review.schemas[kind]
         hosted = check.program.kinds[kind]
+        self._cls = cast("type | None", hosted.class_with_states)
+        self._goals = None if self._cls is None else goals
         self._has_factory = isinstance(hosted, GrainKind) and not hosted.classes  # the program has not started
-        self._former = {schema.subject.name for schema in recorded}
-        self.collections = sorted(
-            {name for name, one in self._states.items() if not one._is_value}
-            | {schema.subject.name for schema in recorded if schema.form != "State"}
-        )
-        """The names of the maps and lists that grains may have."""
+        declared = {} if self._cls is None else declared_states(self._cls)
+        self._states = {name: one for name, one in declared.items() if check.review.layout_of(self._subject(name))}
+        self._values = [state for state in self._states.values() if isinstance(state, DeclaredValue)]
+        self._collections = [state for state in self._states.values() if not isinstance(state, DeclaredValue)]
+        self._upgrades = {name: UpgradeCheck(check, self._subject(name), one) for name, one in self._states.items()}
+        recorded = [
+            one for entry in check.review.record.histories[kind].entries for one in entry.schema.states.values()
+        ]
+        self._recorded_names = {layout.subject.name for layout in recorded}
+        self.collection_names = sorted({one.subject.name for one in recorded if one.form in (Form.MAP, Form.LIST)})
+        """The maps and lists that grains may have, now or from an earlier schema."""
 
-    def may_have_declared(self, name: str) -> bool:
-        """False for the library's own data, and for what may belong to a subclass that a factory creates."""
-        is_own = not name or name.startswith("@") or name == KEYS or self._subject(name) in self._check.skipped
-        return name in self._former or not (is_own or self._has_factory or self._cls is None)
+    def is_state(self, name: str) -> bool:
+        """False for stored data that is not known to be a state of this kind, or whose type is unknown."""
+        if is_internal(name) or self._subject(name) in self._check.review.failures:
+            return name in self._states
+        may_belong_to_subclass = self._has_factory or self._cls is None
+        return name in self._recorded_names or not may_belong_to_subclass
 
-    def values(self, grain: str, stored: StoredValues) -> list[str]:
-        """Check a grain's values. Returns the names of those to rewrite, or to erase if the class lacks them."""
-        chosen = []
-        states = {name: one for name, one in self._states.items() if isinstance(one, State)}
-        for name, state in states.items():
-            payload = state._payload_in(stored, has_single_state=self._has_single_state)
-            verdict = self._of_default(state) if payload is None else self._of_payload(state, payload)
-            if self._count(name, verdict, grain):
-                chosen.append(name)
+    def check_values(self, grain: str, stored: StoredValues) -> list[str]:
+        """Returns the names of the values to rewrite, or to erase if the class lacks them."""
+        verdicts = {state.name: self._of_value(state, stored) for state in self._values}
         for key in stored.values:
-            name = stored.values.get(OWNER, b"").decode() if key == UNNAMED else key
-            is_removed = self.may_have_declared(name) and name not in states and key not in states
-            if is_removed and self._count(name, self._of_undeclared_value(name, key, stored), grain):
-                chosen.append(name)
-        return chosen
+            name = state_name_at(key, stored)
+            if name not in verdicts and key not in verdicts and self.is_state(name):
+                verdicts[name] = self._of_undeclared_value(name, key, stored)
+        return [name for name, verdict in verdicts.items() if self._count(name, verdict, grain)]
 
-    def entries(self, grain: str, name: str, page: Sequence[tuple[bytes, bytes]], offset: int) -> list[bytes]:
+    def check_entries(self, grain: str, name: str, page: Sequence[tuple[bytes, bytes]], offset: int) -> list[bytes]:
         """Check a page of a map or list, after `offset` earlier entries. Returns the keys to rewrite or erase."""
-        state, chosen = self._states.get(name), []
-        for position, (key, payload) in enumerate(page, offset):
-            if state is None or state._is_value or self._changes(name, "form"):
-                others = (one for one in self._states.values() if not one._is_value)
-                verdict = self._of_undeclared(name, payload, others)
-            else:
-                verdict = self._of_payload(state, payload)
-                if damage := self._of_key(state, key, position):
-                    verdict = verdict._replace(damage=[*verdict.damage, *damage])
-            if self._count(name, verdict, grain):
-                chosen.append(key)
-        return chosen
+        return [
+            key
+            for position, (key, payload) in enumerate(page, offset)
+            if self._count(name, self._of_entry(name, key, payload, position), grain)
+        ]
 
     def _count(self, name: str, verdict: Verdict, grain: str) -> bool:
         """Report a value as it will be after the migration, if there is one. Returns True if it must be written."""
-        goals, is_chosen = self._goals, False
-        if goals is not None and all(change.cause == "generated" for change in verdict.damage):
-            is_chosen = verdict.is_outdated or (goals.erases and bool(verdict.removed))
-            verdict = Verdict(removed=() if goals.erases else verdict.removed)
+        verdict, goals, must_write = self._check.without_accepted(verdict), self._goals, False
+        questions = [risk for risk in verdict.risks if risk.cause is Cause.REMOVED]
+        # Writing a value ends the risk of a generated field. A question does not prevent it, because the data stays.
+        if goals is not None and all(risk.cause in (Cause.GENERATED, Cause.REMOVED) for risk in verdict.risks):
+            must_write = verdict.is_outdated or (goals.erases and bool(verdict.removed))
+            if goals.erases:
+                self._check.report.erased.update(verdict.removed)
+            verdict = Verdict() if goals.erases else Verdict(questions, removed=verdict.removed)
         self._check.count(self._subject(name), verdict, grain)
-        return is_chosen
+        return must_write
 
-    def _of_payload(self, state: Declaration[Any], payload: bytes) -> Verdict:
+    # --- states that the class declares -------------------------------------------------------------------
+
+    def _of_value(self, state: DeclaredValue, stored: StoredValues) -> Verdict:
+        if (payload := state.payload_in(stored)) is not None:
+            return self._of_payload(state, payload)
         subject = self._subject(state.name)
-        check, schema = self._check.of(subject), self._check.schemas[subject]
+        if risks := self._recorded_risks(state.name, Cause.DEFAULT):
+            return Verdict(risks)
+        is_wanted = self._schema.layouts[subject].stores_default or bool(self._goals and self._goals.stores_defaults)
+        must_store_default = is_wanted and subject.path not in self._check.review.record.settings
+        return Verdict(self._recorded_risks(state.name, Cause.GENERATED), is_outdated=must_store_default)
+
+    def _of_entry(self, name: str, key: bytes, payload: bytes, position: int) -> Verdict:
+        state = self._states.get(name)
+        if not isinstance(state, DeclaredMap | DeclaredList) or self._recorded_risks(name, Cause.FORM):
+            return self._of_undeclared(name, payload, self._collections)
+        if isinstance(state, DeclaredMap):
+            risks = self._of_key(state, key)
+        else:
+            risks = self._recorded_risks(name, Cause.TRUNCATED) if position >= state.maxlen else []
+        verdict = self._of_payload(state, payload)
+        return verdict._replace(risks=[*verdict.risks, *risks]) if risks else verdict
+
+    def _of_key(self, state: DeclaredMap, key: bytes) -> list[Risk]:
+        if (risks := self._recorded_risks(state.name, Cause.KEYS)) or state.is_valid_key(key):
+            return risks
+        subject, consequence = self._subject(state.name), "its key has another type, so it is not found"
+        return [Risk(subject, subject.path, Cause.KEYS, consequence, "restore the type of the keys")]
+
+    def _of_payload(self, state: DeclaredState, payload: bytes) -> Verdict:
+        """Check a value as the type that reads it first, and then its upgrade, if it has an old version."""
+        subject, program = self._subject(state.name), self._check.program
         version, stored = split_version(payload)
-        codec = state._codec.reader_of(version)
+        reader = state.codec.reader_of(version)
 
         def reload() -> bytes:
-            if version != schema.version:
-                state._codec.decode(payload, self._check.program)  # runs the upgrade functions
-            return codec.pack(codec.decode(stored, self._check.program))
+            if version != state.version:
+                state.codec.decode(payload, program)  # raises if the version is too new, or an upgrade function fails
+            return reader.pack(reader.decode(stored, program))
 
-        verdict = check.check(schema.reader_of(version), stored, reload, unpacked, version)
-        if version == schema.version:
+        graph = self._schema.reader_graph_of(subject, version)
+        verdict = self._check.values_of(subject).judge(Trial(stored, reload, graph, unpacked, version))
+        if version == state.version:
             return verdict
-        is_upgraded = schema.first_upgrade(version) is not None  # then no unknown field remains
-        damage = [*verdict.damage, *self._of_upgrades(schema, version, verdict.removed if is_upgraded else ())]
-        return Verdict(damage, is_outdated=True, removed=() if is_upgraded else verdict.removed)
+        risks = [*verdict.risks, *self._upgrades[state.name].risks_of(payload, unread=verdict.removed)]
+        keeps_unknown_fields = self._schema.layouts[subject].first_upgrade(version) is None
+        return Verdict(risks, is_outdated=True, removed=verdict.removed if keeps_unknown_fields else ())
 
-    def _of_upgrades(self, schema: Schema, version: int, dropped: Sequence[str]) -> Iterator[Change]:
-        """Check the way from `version` to the current one. The first function does not get the `dropped` fields."""
-        check = self._check.of(schema.subject)
-        yield from (edit.change for edit in check.edits("upgrade") if version <= int(edit.change.detail))
-        for step in range(version, min(check.first_version or schema.version, schema.version)):
-            if step not in schema.upgrades and not check.has_recorded_upgrade(step):
-                consequence = f"version {step} has no upgrade function, and no record shows that it needs none"
-                yield from check.unless_accepted(Change("", "upgrade", consequence, "restore the function"))
-        for path in dropped:
-            parent, _, key = path.rpartition(".")
-            if key in schema.type.keys_at(parent):
-                remedy = "add it to the class that the function takes, and pass it on"
-                yield from check.unless_accepted(Change(path, "changed", "the upgrade function drops it", remedy))
-
-    def _of_default(self, state: State[Any]) -> Verdict:
-        """Check a grain that has not stored this value."""
-        if damage := self._changes(state.name, "default"):
-            return Verdict(damage)
-        subject = self._subject(state.name)
-        schema = self._check.schemas[subject]
-        is_wanted = self._goals is not None and self._goals.stores_defaults
-        is_stored = (schema.stores_default or is_wanted) and str(subject) not in self._check.record.settings
-        return Verdict(self._changes(state.name, "generated"), is_outdated=is_stored)
+    # --- stored states that the class lacks ---------------------------------------------------------------
 
     def _of_undeclared_value(self, name: str, key: str, stored: StoredValues) -> Verdict:
-        states = (one for one in self._states.values() if isinstance(one, State))
-        empty = (one for one in states if one._payload_in(stored, has_single_state=self._has_single_state) is None)
-        verdict = self._of_undeclared(name, stored.values[key], empty)
-        is_erased = self._goals is not None and self._goals.erases
-        if key == UNNAMED and self._cls is not None and not (self._has_single_state or is_erased or verdict.damage):
-            try:
-                check_unnamed(self._cls, self._states.values(), stored)
-            except ConfigError as error:
-                remedy = "declare the state again, or run `dbgrains migrate --erase-removed`"
-                return Verdict([unreadable(error, b"", bytes)._replace(remedy=remedy)])
+        empty_values = [state for state in self._values if state.payload_in(stored) is None]
+        verdict = self._check.without_accepted(self._of_undeclared(name, stored.values[key], empty_values))
+        has_finding = any(risk.cause is not Cause.REMOVED for risk in verdict.risks)
+        if key != UNNAMED or self._cls is None or has_finding or (self._goals and self._goals.erases):
+            return verdict
+        try:
+            check_activation(self._cls, stored)
+        except ConfigError as error:
+            subject, advice = self._subject(name), "declare the state again, or run `dbgrains migrate --erase-removed`"
+            failure = Risk(subject, subject.path, Cause.UNREADABLE, f"it does not load: {error}", advice)
+            return Verdict([failure], removed=verdict.removed)
         return verdict
 
-    def _of_undeclared(self, name: str, payload: bytes, successors: Iterable[Declaration[Any]]) -> Verdict:
-        """If the state is older than the record, only its data can show that one of `successors` has replaced it."""
-        damage = [*self._changes(name, "renamed"), *self._changes(name, "form")]
-        for one in () if name in self._former else successors:
-            if all(one.name in names for names in self._deployed_names) and one._can_decode(
-                payload, self._check.program
-            ):
-                damage += self._check.of(self._subject(name)).unless_accepted(renamed_state(name, one.name))
-        return Verdict(damage, removed=[""])
+    def _of_undeclared(self, name: str, payload: bytes, candidates: Iterable[DeclaredState]) -> Verdict:
+        """If the state is older than the record, only its data can show that one of `candidates` has replaced it."""
+        subject = self._subject(name)
+        if name in self._recorded_names or not self._check.values_of(subject).is_unrecorded(subject.path):
+            return Verdict(self._recorded_risks(name, Cause.RENAMED, Cause.REMOVED, Cause.FORM), removed=[subject.path])
+        added_later = self._check.review.by_kind[self._kind].added_paths
+        added = [one for one in candidates if self._subject(one.name).path not in added_later]
+        if successor := next((one for one in added if one.can_decode(payload, self._check.program)), None):
+            return Verdict([renamed(subject, subject.path, name, successor.name)], removed=[subject.path])
+        empty_paths = [self._subject(one.name).path for one in added if isinstance(one, DeclaredValue)]
+        return Verdict([question(subject, subject.path, empty_paths)] if empty_paths else [], removed=[subject.path])
 
-    def _of_key(self, state: Declaration[Any], key: bytes, position: int) -> list[Change]:
-        if not isinstance(state, StateMap):
-            maxlen = self._check.schemas[self._subject(state.name)].maxlen
-            return self._changes(state.name, "truncated") if position >= maxlen else []
-        if damage := self._changes(state.name, "keys"):
-            return damage
-        with suppress(Exception):  # a subclass of `str` may raise anything
-            if state._key_codec.encode(state._key_codec.decode(key)) == key:
-                return []
-        change = Change("", "keys", "its key has another type, so it is not found", "restore the type of the keys")
-        return self._check.of(self._subject(state.name)).unless_accepted(change)
+    # --- details ------------------------------------------------------------------------------------------
 
-    def _changes(self, name: str, cause: Cause) -> list[Change]:
-        """The unaccepted edits of a state as a whole."""
-        return [edit.change for edit in self._check.of(self._subject(name)).edits(cause) if not edit.change.path]
+    def _recorded_risks(self, name: str, *causes: Cause) -> list[Risk]:
+        """The unaccepted risks to a state as a whole."""
+        subject = self._subject(name)
+        risks = self._check.values_of(subject).recorded_risks(subject.path, *causes)
+        return [risk for risk in risks if not self._check.acceptance.covers(risk)]
 
     def _subject(self, name: str) -> Subject:
-        return Subject("state", self._kind, name)
+        return Subject(Role.STATE, self._kind, name)

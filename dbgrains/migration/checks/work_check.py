@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import cache
 
 import msgspec
 
@@ -12,9 +13,9 @@ from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.core.grains.method import GrainMethod
 from dbgrains.errors import ConfigError, UnknownMessageTypeError
 from dbgrains.migration.checks.program_check import ProgramCheck
-from dbgrains.migration.checks.value_check import Verdict, unreadable
-from dbgrains.migration.schemas.schema import Subject
-from dbgrains.migration.schemas.type_changes import Change
+from dbgrains.migration.checks.value_check import Trial, Verdict, unreadable
+from dbgrains.migration.schemas.risks import Cause, Risk
+from dbgrains.migration.schemas.schema import MESSAGES, Role, Subject
 from dbgrains.model.identity import from_key_form
 from dbgrains.pubsub.codec import read_stored
 from dbgrains.reminders.calls import id_of, is_publish, names_of_parameters
@@ -27,40 +28,24 @@ from dbgrains.serialization.references import in_name_of
 
 
 class WorkCheck:
+    """Each `example` names the job, run or topic in the report."""
+
     def __init__(self, check: ProgramCheck) -> None:
         self._check = check
         self._serializers = internals(check.program).serializers
+        self._successor_of = cache(self._find_successor)
         self.unknown_messages: set[str] = set()
         """The names of stored messages that the program has no class for. They may be for another program."""
 
-    def entry(self, entry: StoredReminder) -> None:
+    def check_entry(self, entry: StoredReminder) -> None:
         """Check a reminder or a job. A failed job counts too, because an operator can retry it."""
         plan, progress = entry.read()
         if not progress.over:
-            self._plan(plan, entry.grain, str(id_of(entry.grain, entry.name, plan.call)))
+            self._check_plan(plan, entry.grain, str(id_of(entry.grain, entry.name, plan.call)))
 
-    def _plan(self, plan: Plan, grain: str, example: str) -> None:
-        if (call := plan.call) is None:
-            self._reminder(from_key_form(grain).kind, plan.method, example)
-        elif is_publish(call):
-            self.message(*msgspec.msgpack.decode(call.arguments, type=tuple[str, bytes]), example)
-        else:
-            self.call(from_key_form(call.grain).kind, call.method, call.arguments, call.parameters, example)
-        if (handler := plan.on_failure) is not None:
-            self._plan(Plan(handler.method, call=handler), grain, example)
-        if plan.successor is not None:
-            self._plan(plan.successor.plan, grain, example)
-
-    def _reminder(self, kind: str, name: str, example: str) -> None:
-        if (found := self._method(kind, name)) is not None:
-            try:
-                check_parameters(found[1], "a reminder calls this method")
-            except ConfigError as error:
-                self._check.count(found[0], Verdict([unreadable(error, b"", _parse_arguments)]), example)
-
-    def call(self, kind: str, name: str, payload: bytes, parameters: Sequence[str], example: str) -> None:
+    def check_call(self, kind: str, name: str, payload: bytes, parameters: Sequence[str], example: str) -> None:
         """Check the arguments of a job or a run. `parameters` are the names for which they were stored."""
-        if (found := self._method(kind, name)) is None:
+        if (found := self._find_method(kind, name)) is None:
             return  # the check of workflows reports a missing method
         subject, method = found
         arguments = method.arguments
@@ -69,57 +54,100 @@ class WorkCheck:
         def reload() -> bytes:
             job_call(method, StoredCall("", name, payload, tuple(parameters)))  # raises if a parameter has moved
             given = arguments.unpack_for(self._check.program, payload)
-            return arguments.pack((*given, *(one.default for one in arguments.parameters[len(given) :])))
+            omitted = [parameter.default for parameter in arguments.parameters[len(given) :]]
+            return arguments.pack((*given, *omitted))
 
-        verdict = self._check.of(subject).check(self._check.schemas[subject].type, payload, reload, _parse_arguments)
+        verdict = self._judge(subject, payload, reload, _parse_arguments)
         if tuple(parameters) == names_of_parameters(method):  # then it was stored after any change of their order
-            verdict = verdict._replace(damage=[one for one in verdict.damage if one[:2] != ("", "reinterpreted")])
+            verdict = verdict._replace(risks=[risk for risk in verdict.risks if not _is_about_parameter_order(risk)])
         self._check.count(subject, verdict, example)
 
-    def retained(self, batch: bytes, topic: str) -> None:
-        for wire, payload in read_stored(batch).payloads(self._serializers):
-            self.message(wire, payload, topic)
+    def check_retained(self, batch: bytes, topic: str) -> None:
+        for wire_type, payload in read_stored(batch).payloads(self._serializers):
+            self._check_message(wire_type, payload, topic)
 
-    def message(self, wire: str, payload: bytes, example: str) -> None:
-        serializer, name = split_wire_type(wire)
-        subject = Subject("message", "", name)
-        if subject not in self._check.schemas:
+    def count_renamed_field(self, workflow: str, warning: str, run_id: str) -> None:
+        """Count the warning of a replay. The types of steps and signals are known only while the method runs."""
+        kind, _, name = workflow.rpartition(".")
+        subject = Subject(Role.WORKFLOW, kind, name)
+        risk = Risk(subject, subject.path, Cause.RENAMED, warning, "read both names")
+        if not self._check.acceptance.covers(risk):
+            self._check.report.confirm([risk], run_id)
+
+    def _check_plan(self, plan: Plan, grain: str, example: str) -> None:
+        """A plan is a reminder or a call, and may have a failure handler and a successor, which are calls too."""
+        if (call := plan.call) is None:
+            self._check_reminder(from_key_form(grain).kind, plan.method, example)
+        elif is_publish(call):
+            wire_type, payload = msgspec.msgpack.decode(call.arguments, type=tuple[str, bytes])
+            self._check_message(wire_type, payload, example)
+        else:
+            self.check_call(from_key_form(call.grain).kind, call.method, call.arguments, call.parameters, example)
+        if (handler := plan.on_failure) is not None:
+            self._check_plan(Plan(handler.method, call=handler), grain, example)
+        if plan.successor is not None:
+            self._check_plan(plan.successor.plan, grain, example)
+
+    def _check_reminder(self, kind: str, name: str, example: str) -> None:
+        """A reminder has no arguments, so its method must not have gained a required parameter."""
+        if (found := self._find_method(kind, name)) is None:
+            return
+        subject, method = found
+        try:
+            check_parameters(method, "a reminder calls this method")
+        except ConfigError as error:
+            self._check.count(subject, Verdict([unreadable(subject, str(error))]), example)
+
+    def _check_message(self, wire_type: str, payload: bytes, example: str) -> None:
+        serializer, name = split_wire_type(wire_type)
+        subject = Subject(Role.MESSAGE, MESSAGES, name)
+        if self._check.review.layout_of(subject) is None:  # such as a Protobuf message, or one of a renamed class
             try:
-                self._serializers.decoder(wire)
+                self._serializers.decoder(wire_type)
             except UnknownMessageTypeError:
-                self._unknown_message(subject, example)
+                self._count_unknown_message(subject, example)
             return
 
         def reload() -> bytes:
-            return self._serializers.encode(in_name_of(self._check.program, self._serializers.decoder(wire), payload))[
-                1
-            ]
+            message = in_name_of(self._check.program, self._serializers.decoder(wire_type), payload)
+            _, encoded = self._serializers.encode(message)
+            return encoded
 
-        current, parse = self._check.schemas[subject].type, json.loads if serializer == JSON else unpacked
-        self._check.count(subject, self._check.of(subject).check(current, payload, reload, parse), example)
+        verdict = self._judge(subject, payload, reload, json.loads if serializer == JSON else unpacked)
+        self._check.count(subject, verdict, example)
 
-    def _unknown_message(self, subject: Subject, example: str) -> None:
-        check = self._check
-        recorded = [one.schema.type for one in check.record.of(subject)]
-        same = [one for one, schema in check.schemas.items() if one.role == "message" and schema.type in recorded]
-        if not same:
+    def _count_unknown_message(self, subject: Subject, example: str) -> None:
+        if (successor := self._successor_of(subject)) is None:
             self.unknown_messages.add(subject.name)
             return
-        consequence = f"its class seems to have been renamed to {same[0]}, so it is not delivered"
-        change = Change("", "renamed", consequence, "keep the old class until these messages have expired")
-        check.count(subject, Verdict(check.of(subject).unless_accepted(change)), example)
+        consequence = f"its class seems to have been renamed to {successor.name}, so it is not delivered"
+        advice = "keep the old class until these messages have expired"
+        self._check.count(subject, Verdict([Risk(subject, subject.path, Cause.RENAMED, consequence, advice)]), example)
 
-    def renamed_in_journal(self, workflow: str, warning: str, run_id: str) -> None:
-        """Count a replay's warning. The types of steps and signals are known only while the method runs."""
-        kind, _, name = workflow.rpartition(".")
-        subject, change = Subject("workflow", kind, name), Change("", "renamed", warning, "read both names")
-        self._check.report.add(subject, self._check.of(subject).unless_accepted(change), run_id)
+    def _find_successor(self, message: Subject) -> Subject | None:
+        """A message class of the program with the type that is recorded for `message`."""
+        if (current := self._check.review.schemas.get(MESSAGES)) is None:
+            return None
+        recorded = (entry.schema for entry in self._check.review.record.histories[MESSAGES].entries)
+        digests = {schema.subject_digests.get(message) for schema in recorded}
+        return next((subject for subject, digest in current.subject_digests.items() if digest in digests), None)
 
-    def _method(self, kind: str, name: str) -> tuple[Subject, GrainMethod] | None:
-        for subject in (Subject("method", kind, name), Subject("workflow", kind, name)):
-            if subject in self._check.schemas and (contract := self._check.program.kinds[kind].contract) is not None:
+    def _judge(
+        self, subject: Subject, payload: bytes, reload: Callable[[], bytes], parse: Callable[[bytes], object]
+    ) -> Verdict:
+        graph = self._check.review.schemas[subject.kind].graph_of(subject)
+        return self._check.values_of(subject).judge(Trial(payload, reload, graph, parse))
+
+    def _find_method(self, kind: str, name: str) -> tuple[Subject, GrainMethod] | None:
+        """A method or workflow of the program whose parameters are described."""
+        for subject in (Subject(Role.METHOD, kind, name), Subject(Role.WORKFLOW, kind, name)):
+            if self._check.review.layout_of(subject) and (contract := self._check.program.kinds[kind].contract):
                 return subject, contract.methods.get(name) or contract.workflows[name]
         return None
+
+
+def _is_about_parameter_order(risk: Risk) -> bool:
+    return risk.cause is Cause.REINTERPRETED and risk.path == risk.subject.path
 
 
 def _parse_arguments(payload: bytes) -> object:

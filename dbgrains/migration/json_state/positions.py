@@ -13,10 +13,11 @@ from decimal import Decimal
 from functools import cached_property, lru_cache
 from typing import Any, Final, NamedTuple
 
-from dbgrains.migration.schemas import defaults
+from dbgrains.model.types import GENERATED_DEFAULT
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotated import AnnotatedNode
 from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.defaults import DIGESTED
 from dbgrains.serialization.models import METADATA, Model
 from dbgrains.serialization.nodes import NODES_MAX, Entries, Items, Leaf, Node, Union, Untyped, Wrapper
 from dbgrains.serialization.protobuf import ProtobufNode
@@ -110,7 +111,7 @@ class Fields:
                 parts.setdefault(key, []).append(_part_of(owner, field))
                 if field.literals:
                     self._tags[key] = [getattr(one, "value", one) for one in field.literals]
-                if defaults.of_field(owner.cls, field.name) == defaults.GENERATED:
+                if DIGESTED.of_field(owner.cls, field.name) == GENERATED_DEFAULT:
                     self.generated.add(key)
         self._parts = parts
         self._positions: dict[Any, Position] = {}

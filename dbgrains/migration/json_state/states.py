@@ -15,7 +15,6 @@ import msgspec
 
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.migration.checks.value_check import innermost, reason_of
 from dbgrains.migration.json_state.from_json import (
     ABSENT,
     InvalidJsonError,
@@ -27,15 +26,13 @@ from dbgrains.migration.json_state.from_json import (
 )
 from dbgrains.migration.json_state.positions import Position, position_of
 from dbgrains.migration.json_state.to_json import Json, comparable, to_json
-from dbgrains.migration.schemas import defaults
+from dbgrains.migration.load_errors import innermost, reason_of
+from dbgrains.serialization.defaults import DIGESTED
 from dbgrains.serialization.nodes import MismatchError
 from dbgrains.serialization.written_keys import with_written_keys
-from dbgrains.state.declaration import Declaration, declarations_of, indexes_of
+from dbgrains.state.access.declared import DeclaredList, DeclaredMap, DeclaredState, DeclaredValue, declared_states
 from dbgrains.state.encoding.keys import KeyCodec
 from dbgrains.state.encoding.versioned import split_version
-from dbgrains.state.list import StateList
-from dbgrains.state.map import StateMap
-from dbgrains.state.value import State
 
 _RAW_KEY: Final = "$bytes:"
 """Precedes the base64 of a map's key that does not have the declared type."""
@@ -66,14 +63,14 @@ NOTHING: Final = Stored(None, ABSENT)
 class StateJson:
     """`caller` is the cluster or activation on whose behalf the grain references in the values would call."""
 
-    def __init__(self, state: Declaration[Any], caller: object, *, has_single_state: bool) -> None:
-        self.state, self._caller, self._has_single_state = state, caller, has_single_state
-        self.attribute = state._attribute
+    def __init__(self, declared: DeclaredState, caller: object) -> None:
+        self.declared, self._caller = declared, caller
+        self.attribute = declared.attribute
         """The name of the state in the JSON."""
 
     @cached_property
     def _position(self) -> Position:
-        return position_of(self.state._codec.node)
+        return position_of(self.declared.codec.node)
 
     # --- reading ------------------------------------------------------------------------------------------
 
@@ -83,23 +80,23 @@ class StateJson:
         return self._default if payload is None else self.read(payload)
 
     def payload_in(self, stored: StoredValues) -> bytes | None:
-        assert isinstance(self.state, State)
-        return self.state._payload_in(stored, has_single_state=self._has_single_state)
+        assert isinstance(self.declared, DeclaredValue)
+        return self.declared.payload_in(stored)
 
     @cached_property
     def _default(self) -> Stored:
-        state = self.state
-        assert isinstance(state, State)
-        if state._has_factory and defaults.of_factory(state._default) == defaults.GENERATED:
+        state = self.declared
+        assert isinstance(state, DeclaredValue)
+        if state.default_factory is not None and DIGESTED.of_factory(state.default_factory).is_generated:
             return NOTHING
-        if (default := state._default()) is None:
+        if (default := state.new_default()) is None:
             return Stored(None, None)
-        packed = state._codec.pack(default)
+        packed = state.codec.pack(default)
         return NOTHING if packed is None else Stored(None, self._plain_of(packed))
 
     def read(self, payload: bytes) -> Stored:
         """A value as it loads, with its unknown fields. As it is stored if it does not load, or differs each time."""
-        codec = self.state._codec
+        codec = self.declared.codec
         try:
             loaded = codec.pack(codec.decode(payload, self._caller)) or payload
             is_upgraded = split_version(loaded)[0] != split_version(payload)[0]
@@ -109,7 +106,7 @@ class StateJson:
                 return Stored(payload, with_unknown_fields(self._position, *map(self._plain_of, (loaded, payload))))
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             version, reason = split_version(payload)[0], reason_of(error, payload, self._plain_of)
-            if not any(step >= version for step in self.state._history.steps):
+            if not any(step >= version for step in self.declared.upgrades):
                 return Stored(payload, self._plain_of(payload), reason)
             reason = (
                 f"its upgrade from version {version} fails with {type(error.__cause__ or error).__name__}: {reason}"
@@ -118,7 +115,7 @@ class StateJson:
         return Stored(payload, self._plain_of(payload))
 
     def _plain_of(self, payload: bytes) -> Any:
-        codec = self.state._codec
+        codec = self.declared.codec
         try:
             return with_written_keys(codec.node, codec.unpack_plain(payload))
         except (ValueError, TypeError, RecursionError):  # it is damaged, or has objects as keys
@@ -130,7 +127,7 @@ class StateJson:
 
     def json_of_value(self, value: object) -> Json:
         """The JSON of a loaded value, with masks."""
-        packed = None if value is None else self.state._codec.pack(value)
+        packed = None if value is None else self.declared.codec.pack(value)
         return None if packed is None else to_json(self._position, self._plain_of(packed), masks=True)
 
     def name_of_key(self, key: bytes) -> str:
@@ -143,16 +140,15 @@ class StateJson:
 
     def loaded_key(self, key: bytes) -> object:
         """The key of a map's entry, or its JSON if it does not have the declared type."""
-        assert isinstance(self.state, StateMap)
-        codec = self.state._key_codec
-        return codec.decode(key) if _is_valid_key(codec, key) else self.name_of_key(key)
+        assert isinstance(self.declared, DeclaredMap)
+        return self.declared.key_codec.decode(key) if self.declared.is_valid_key(key) else self.name_of_key(key)
 
     @cached_property
     def _keys(self) -> KeyCodec:
         """The codec of the keys' base class, which also reads those that an enum no longer has."""
-        assert isinstance(self.state, StateMap)
-        declared = self.state._key_codec.cls
-        return KeyCodec(self.state._what, next(one for one in _KEY_TYPES if issubclass(declared, one)))
+        assert isinstance(self.declared, DeclaredMap)
+        declared = self.declared.key_codec.cls
+        return KeyCodec(self.declared.codec.state, next(one for one in _KEY_TYPES if issubclass(declared, one)))
 
     # --- writing ------------------------------------------------------------------------------------------
 
@@ -170,22 +166,22 @@ class StateJson:
 
     def replace_value(self, given: Json, stored: Stored, *, is_new: bool) -> Stored | None:
         """The value of a `State` after a put, or None if it stays. A grain that `is_new` also stores its defaults."""
-        state = self.state
-        assert isinstance(state, State)
+        state = self.declared
+        assert isinstance(state, DeclaredValue)
         if given is None and self._default.plain is None:  # a missing value loads as the default
             return self._default if is_new or stored.plain is not None else None
         check_not_rounded(given, lambda: [stored.plain], self.attribute)
         found = self._replace(given, NOTHING if is_new else stored, self.attribute)
-        if found is not None and found.payload is not None and (state._index is not None or state._field_indexes):
+        if found is not None and found.payload is not None and (state.has_index or state.field_indexes):
             try:
-                state._spec.keys_of(state._codec.decode(found.payload, self._caller))
+                state.check_indexable(state.codec.decode(found.payload, self._caller))
             except ValueError as error:
                 raise InvalidJsonError([(self.attribute, str(error))]) from None
         return found
 
     def replace_entries(self, given: Mapping[str, Json], stored: Mapping[bytes, bytes]) -> dict[bytes, Stored]:
         """The entries of a map that `given` adds or changes."""
-        assert isinstance(self.state, StateMap)
+        assert isinstance(self.declared, DeclaredMap)
         check_not_rounded(given, lambda: map(self._plain_of, stored.values()), self.attribute)
         changed: dict[bytes, Stored] = {}
         seen, mistakes = set[bytes](), Mistakes()
@@ -195,8 +191,8 @@ class StateJson:
                 if key in seen:
                     raise InvalidJsonError([(path, "this key occurs twice")])
                 seen.add(key)
-                if key not in stored and not _is_valid_key(self.state._key_codec, key):
-                    raise InvalidJsonError([(path, f"this key is not a valid {self.state._key_codec.cls.__name__}")])
+                if key not in stored and not self.declared.is_valid_key(key):
+                    raise InvalidJsonError([(path, f"this key is not a valid {self.declared.key_codec.cls.__name__}")])
                 if found := self._replace(value, self.read(stored[key]) if key in stored else NOTHING, path):
                     changed[key] = found
         mistakes.raise_all()
@@ -204,7 +200,7 @@ class StateJson:
 
     def replace_items(self, given: Sequence[Json], stored: Sequence[Stored]) -> list[Stored] | None:
         """All items of a list after a put, or None if it stays."""
-        assert isinstance(self.state, StateList)
+        assert isinstance(self.declared, DeclaredList)
         check_not_rounded(given, lambda: (one.plain for one in stored), self.attribute)
         items, mistakes = list[Stored](), Mistakes()
         for number, position in enumerate(
@@ -216,20 +212,22 @@ class StateJson:
         mistakes.raise_all()
         if [self._exact(one) for one in items] == [self._exact(one) for one in stored]:
             return None
-        if len(items) > self.state._maxlen:
-            raise InvalidJsonError([(self.attribute, f"{len(items):,} items; expected at most {self.state._maxlen:,}")])
+        if len(items) > self.declared.maxlen:
+            raise InvalidJsonError(
+                [(self.attribute, f"{len(items):,} items; expected at most {self.declared.maxlen:,}")]
+            )
         return items
 
     def _replace(self, given: Json, stored: Stored, path: str) -> Stored | None:
         """Validate and encode `given`. None if it equals `stored`, which then need not be valid."""
         if comparable(given) in self._forms_of(stored):
             return None
-        codec, caller = self.state._codec, self._caller
+        codec, caller = self.declared.codec, self._caller
         try:
             codec.check_known(split_version(stored.payload or b"")[0])
         except StorageUnavailableError as error:
             raise InvalidJsonError([(path, str(error))]) from None
-        version = self.state._history.version
+        version = self.declared.version
         if type(given) is dict and given.keys() == {_VERSION, _VALUE} and given[_VERSION] in range(1, version):
             version, given = int(given[_VERSION]), given[_VALUE]
         plain = from_json(self._position, given, stored.plain, path)
@@ -238,7 +236,7 @@ class StateJson:
             payload = codec.encode(value, caller, bytes_max=len(stored.payload or b""))
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             raise InvalidJsonError(_mistakes_in(error, plain, path)) from None
-        if stored.payload is not None and version == self.state._history.version:
+        if stored.payload is not None and version == self.declared.version:
             payload = codec.with_unknown_fields(payload, stored.payload) or payload  # as a save would
             known = self._plain_of(payload)
             if not stored.old_version and (complete := with_unknown_fields(self._position, known, plain)) != known:
@@ -257,8 +255,7 @@ class StateJson:
 
 def states_of(cls: type, caller: object) -> dict[str, StateJson]:
     """The states of a class, by their names in the JSON."""
-    has_single_state = indexes_of(cls).has_single_state
-    return {one._attribute: StateJson(one, caller, has_single_state=has_single_state) for one in declarations_of(cls)}
+    return {one.attribute: StateJson(one, caller) for one in declared_states(cls).values()}
 
 
 class GrainJson(NamedTuple):
@@ -283,11 +280,11 @@ def grain_json(
         return state.json_of(value, masks=masks)
 
     for one in states:
-        pairs = entries.get(one.state.name, ())
-        if isinstance(one.state, StateMap):
+        pairs = entries.get(one.declared.name, ())
+        if isinstance(one.declared, DeclaredMap):
             named = ((one.name_of_key(key), payload) for key, payload in pairs)
             found.state[one.attribute] = {name: shown(one, one.read(payload), name) for name, payload in named}
-        elif isinstance(one.state, StateList):
+        elif isinstance(one.declared, DeclaredList):
             found.state[one.attribute] = [shown(one, one.read(item), at) for at, (_, item) in enumerate(pairs)]
         elif (value := one.value_in(stored)).plain is not ABSENT:
             found.state[one.attribute] = shown(one, value)
@@ -302,9 +299,3 @@ def _mistakes_in(error: BaseException, plain: object, path: str) -> list[tuple[s
         (path + found.path + field, reason_of(ValueError(text), b"", lambda _: plain))
         for field, text in pairs or [("", found.text or type(error).__name__)]
     ]
-
-
-def _is_valid_key(codec: KeyCodec, key: bytes) -> bool:
-    with suppress(Exception):  # a subclass of `str` may raise anything
-        return codec.encode(codec.decode(key)) == key
-    return False

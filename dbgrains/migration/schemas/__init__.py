@@ -1,1 +1,1 @@
-"""The schemas of stored data. Start with `schema`, then `record` and `edits`."""
+"""The schemas of stored data. Read `schema`, `edits`, `risks`, `losses`, and then `history`, `review` and `record`."""

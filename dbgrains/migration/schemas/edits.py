@@ -1,176 +1,175 @@
-"""Finds the *edits* by which an application's code may misread the data of recorded schemas. Safe edits are omitted."""
+"""Compares two schemas of a kind. `model/type_edits` compares their types, and this module the options of states."""
 
 from __future__ import annotations
 
-import shlex
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from hashlib import sha256
-from typing import NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypeAlias
 
-import msgspec
+from dbgrains.migration.schemas.schema import Form, Layout, Role, Schema, Subject
+from dbgrains.model.type_edits import Edit, FieldAdded, FieldRemoved, KeyChanged, edits_between
+from dbgrains.model.types import UNKNOWN_DEFAULT, Default, Field, Scalar, without_limits
 
-from dbgrains.migration.schemas.record import Recorded, SchemaRecord
-from dbgrains.migration.schemas.schema import Schema, Subject
-from dbgrains.migration.schemas.type_changes import UPGRADE, Change, changes_between, may_replace
-
-
-class Edit(NamedTuple):
-    subject: Subject
-    change: Change
-    since: Schema
-    """The recorded schema whose data is affected."""
-    id: str
-    is_rollback: bool
-    """True if this code, or a deployment before it, has returned from `since` to an earlier schema."""
-    is_accepted: bool
-
-    @property
-    def name(self) -> str:
-        return f"{self.subject}{self.change.path}"
-
-    @property
-    def remedy(self) -> str:
-        return remedy_for(self.subject, self.change)
+Edits: TypeAlias = Mapping[Subject, Sequence[Edit]]
 
 
-def remedy_for(subject: Subject, change: Change) -> str:
-    remedy, name = change.remedy, shlex.quote(f"{subject}{change.path}")
-    if subject.role != "state":  # only state can be migrated
-        wait = "keep the old definition until the stored work has ended"
-        remedy = wait if "dbgrains migrate" in remedy else remedy.replace(UPGRADE, wait)
-    is_migrated = change.cause == "generated" and subject.role == "state"
-    if is_migrated or change.cause in ("unreadable", "unwritten", "moved"):
-        return remedy
-    return f"{remedy}. If this is intended, deploy it and run `dbgrains migrate --accept {name}`"
+@dataclass(frozen=True)
+class StateAdded(FieldAdded):
+    """A state counts as a field of its kind."""
+
+    form: Form | None
 
 
-def is_named(name: str, names: Collection[str]) -> bool:
-    """True if `names` has this name, or that of a position around it."""
-    return any(name == one or name.startswith((f"{one}.", f"{one}[")) for one in names)
+@dataclass(frozen=True)
+class StateRemoved(FieldRemoved):
+    form: Form | None
 
 
-def edits_of(schemas: Mapping[Subject, Schema], record: SchemaRecord) -> list[Edit]:
-    found = []
-    for new in schemas.values():
-        own = record.find(new)
-        for subject, old, change in _changes_of(new, record):
-            # Accepting one default must not accept the next.
-            default = new.defaults().get(f"{subject}{change.path}") if change.cause == "default" else None
-            facts = msgspec.json.encode([subject, *change[:3], default], order="deterministic")
-            edit_id = sha256(facts).hexdigest()[:16]
-            is_rollback = (own is not None and old.number > own.number) or any(
-                one.number < old.number and one.last_number > old.last_number for one in record.of(old.schema.subject)
-            )
-            found.append(Edit(subject, change, old.schema, edit_id, is_rollback, edit_id in old.accepted))
-    return found
+@dataclass(frozen=True)
+class AddedByUpgrade(Edit):
+    """A field that old values get from an upgrade function."""
+
+    field: Field
 
 
-def are_unrelated(history: Sequence[Recorded], path: str, removed: str, added: str) -> bool:
-    """True if the field `removed` cannot have been renamed to `added`: a deployment has had both, or neither."""
-    deployed = (one.schema.type.keys_at(path) for one in history)
-    return any((removed in keys) == (added in keys) for keys in deployed)
+@dataclass(frozen=True)
+class RemovedByUpgrade(Edit):
+    """A field that an upgrade function gets, and does not return."""
+
+    field: Field
 
 
-def successor_of(kind: str, schemas: Collection[Schema], record: SchemaRecord) -> str | None:
-    """A kind that was never deployed, and has all the states that `kind` has had last."""
-    if not (states := record.states_of(kind)):
-        return None
-    similar = (one.subject.kind for one in schemas if set(states[-1].schema.siblings) <= set(one.siblings))
-    return next((one for one in similar if not record.states_of(one)), None)
+@dataclass(frozen=True)
+class StateDefaultChanged(Edit):
+    default: Default
+    was_stored: bool
+    """True if each write has stored the old default."""
 
 
-def _changes_of(new: Schema, record: SchemaRecord) -> Iterator[tuple[Subject, Recorded, Change]]:
-    history = record.of(new.subject)
-    states = record.states_of(new.subject.kind)
-    was_added = any(new.subject.name not in one.schema.siblings for one in states)
-    for old in history:
-        if old.schema != new:
-            for change in (*_of_schema(old, new, history), *_of_default(old.schema, new, was_added=was_added)):
-                yield new.subject, old, change
-    if new.subject.role == "state":
-        yield from _of_added_state(new, states)
+@dataclass(frozen=True)
+class FormChanged(Edit):
+    old: Form
+    new: Form
 
 
-def _of_added_state(new: Schema, states: Sequence[Recorded]) -> Iterator[tuple[Subject, Recorded, Change]]:
-    """Compare a state with the other `states` of its kind, from the deployments that did not have it."""
-    name = new.subject.name
-    for old in states:
-        was = old.schema.subject.name
-        if name in old.schema.siblings:
-            continue
-        if new.default is not None and new.default.is_generated:
-            yield new.subject, old, _GENERATED_STATE
-        is_similar = old.schema.form == new.form and may_replace(old.schema.type, new.reader_of(old.schema.version))
-        later = (one.schema.siblings for one in states if one.last_number > old.last_number)
-        if is_similar and not any((was in names) == (name in names) for names in (*later, new.siblings)):
-            yield old.schema.subject, old, renamed_state(was, name)
+@dataclass(frozen=True)
+class KeyTypeChanged(Edit):
+    old: Scalar
+    new: Scalar
 
 
-def renamed_state(old: str, new: str) -> Change:
-    consequence = f"it seems to have been renamed to {new!r}, which starts empty"
-    return Change("", "renamed", consequence, f"declare {new} with name={old!r}")
+@dataclass(frozen=True)
+class MaxlenLowered(Edit):
+    old: int
+    new: int
 
 
-_GENERATED_STATE = Change(
-    "",
-    "generated",
-    "a grain without this value may get another one at each activation, until its next write",
-    "run `dbgrains migrate` before you rely on it",
-)
+@dataclass(frozen=True)
+class BytesChanged(Edit):
+    """The type of a state has become `bytes`, or has ceased to be that. Such a state is stored without an encoding."""
 
 
-def _of_schema(recorded: Recorded, new: Schema, history: Sequence[Recorded]) -> Iterator[Change]:
-    old = recorded.schema
-    if old.form and old.form != new.form:
-        remedy = f"keep the {old.form}, give the {new.form} another name, and copy the data"
-        yield Change("", "form", f"a stored {old.form} does not load as a {new.form}", remedy)
+@dataclass(frozen=True)
+class VersionLowered(Edit):
+    old: int
+
+
+@dataclass(frozen=True)
+class UpgradeAdded(Edit):
+    """For a version that the old schema had already left behind."""
+
+    step: int
+    old_version: int
+
+
+@dataclass(frozen=True)
+class UpgradeRemoved(Edit):
+    step: int
+
+
+@dataclass(frozen=True)
+class UpgradeReplaced(Edit):
+    step: int
+    old_version: int
+    old_name: str
+    new_name: str
+
+
+def edits_of(old: Schema, new: Schema) -> Edits:
+    """The edits of each subject that has any. Adding or removing a method or a message class is none."""
+    found = {subject: list(_of_subject(subject, old, new)) for subject in old.layouts | new.layouts}
+    return {subject: edits for subject, edits in found.items() if edits}
+
+
+def _of_subject(subject: Subject, old: Schema, new: Schema) -> Iterator[Edit]:
+    before, after = old.layouts.get(subject), new.layouts.get(subject)
+    if before and after:
+        is_same = old.subject_digests[subject] == new.subject_digests[subject]
+        if not is_same and before.is_described and after.is_described:
+            yield from _of_layouts(subject, old, new)
+    elif before and subject.role is Role.STATE:
+        yield StateRemoved(subject.path, subject.kind, _as_field(before), before.form)
+    elif after and subject.role is Role.STATE:
+        yield StateAdded(subject.path, subject.kind, _as_field(after), after.form)
+
+
+def _as_field(state: Layout) -> Field:
+    return Field(state.subject.name, state.reader_of(1), state.default or UNKNOWN_DEFAULT)
+
+
+def _of_layouts(subject: Subject, old: Schema, new: Schema) -> Iterator[Edit]:
+    before, after = old.layouts[subject], new.layouts[subject]
+    if before.form and after.form and before.form is not after.form:
+        yield FormChanged(subject.path, before.form, after.form)
         return
-    if old.version > new.version:
-        yield Change("", "unreadable", f"values of version {old.version} do not load", f"write version={old.version}")
+    if before.version > after.version:
+        yield VersionLowered(subject.path, before.version)
         return
-    yield from _of_options(old, new, oldest_version=min(one.oldest_version for one in history))
-    reader = new.reader_of(old.version)
-    if new.form and reader.name != "any" and (old.type.name == "bytes") != (reader.name == "bytes"):
-        yield Change("", "reinterpreted", "the type `bytes` has another encoding than all other types", UPGRADE)
-    later = [one for one in history if one.last_number > recorded.last_number]
-    for change in changes_between(old.type, reader):
-        parent, _, key = change.path.rpartition(".")
-        if change.cause == "renamed" and are_unrelated(later, parent, key, change.detail):
-            continue
-        if change.cause == "default" and _is_always_stored(history, parent, change.detail):
-            continue
-        if change.cause == "moved" and (later or old.version < new.version):
-            continue  # that code has been replaced, or declines to load the new values
-        yield change
+    if subject.role is Role.STATE:
+        yield from _of_options(before, after)
+        yield from _of_upgrades(before, after)
+    edits = edits_between(old.graph_of(subject), new.reader_graph_of(subject, before.version))
+    # Old code declines a value of a newer version, so it cannot lose a field under a new key.
+    yield from (edit for edit in edits if not (isinstance(edit, KeyChanged) and after.version > before.version))
+    if after.first_upgrade(before.version) is not None:
+        yield from _by_upgrade(edits_between(old.graph_of(subject), new.graph_of(subject)), edits)
 
 
-def _is_always_stored(history: Sequence[Recorded], path: str, key: str) -> bool:
-    """An object is stored with all the fields that its class had. Only a call can omit arguments."""
-    is_parameter = not path and history[0].schema.subject.role in ("method", "workflow")
-    deployed = (one.schema.type.keys_at(path) for one in history)
-    return not is_parameter and all(key in keys for keys in deployed if keys)
+def _by_upgrade(to_result: Sequence[Edit], to_parameter: Sequence[Edit]) -> Iterator[Edit]:
+    """The fields that only an upgrade adds or removes, from the old type's edits to its result and to its parameter."""
+    known = {edit.path for edit in to_parameter if isinstance(edit, FieldAdded | FieldRemoved)}
+    for edit in to_result:
+        if isinstance(edit, FieldAdded) and edit.path not in known:
+            yield AddedByUpgrade(edit.path, edit.field)
+        elif isinstance(edit, FieldRemoved) and edit.path not in known:
+            yield RemovedByUpgrade(edit.path, edit.field)
 
 
-def _of_options(old: Schema, new: Schema, *, oldest_version: int) -> Iterator[Change]:
-    if old.key_type != new.key_type:
-        remedy = f"keep the {old.key_type} keys, add a map with another name, and copy the entries"
-        yield Change("", "keys", f"entries with {old.key_type} keys are not found by {new.key_type} keys", remedy)
+def _of_options(old: Layout, new: Layout) -> Iterator[Edit]:
+    path = new.subject.path
+    if old.key_type and new.key_type and old.key_type is not new.key_type:
+        yield KeyTypeChanged(path, old.key_type, new.key_type)
     if new.maxlen < old.maxlen:
-        yield Change("", "truncated", f"all but the last {new.maxlen:,} items are lost", f"write maxlen={old.maxlen}")
-    for step in sorted(old.upgrades.keys() - new.upgrades.keys()):
-        if oldest_version <= step:
-            remedy = f"restore upgrade={{{step}: ...}} until `dbgrains migrate` says that it can go"
-            yield Change("", "upgrade", f"values of version {step} load without their upgrade", remedy, str(step))
-    if any(step < oldest_version for step in new.upgrades.keys() - old.upgrades.keys()):
-        consequence = f"the new upgrade function never runs, because the stored values have version {old.version}"
-        yield Change("", "reinterpreted", consequence, f"write upgrade={{{old.version}: ...}}")
+        yield MaxlenLowered(path, old.maxlen, new.maxlen)
+    written, read = without_limits(old.type), without_limits(new.reader_of(old.version))
+    if read is not Scalar.ANY and (written is Scalar.BYTES) != (read is Scalar.BYTES):
+        yield BytesChanged(path)
+    if old.default and new.default and _is_other_default(old.default, new.default):
+        yield StateDefaultChanged(path, new.default, was_stored=old.stores_default)
 
 
-def _of_default(old: Schema, new: Schema, *, was_added: bool) -> Iterator[Change]:
-    """Each write stores a factory's default. So only a grain from before the state `was_added` can lack that."""
-    if old.default is None or new.default is None or old.default.is_generated or (old.stores_default and not was_added):
-        return
-    if new.default.is_generated or new.default.differs_from(old.default):
-        consequence = "stored grains that have never saved this value get its new default"
-        remedy = "restore the default, and run `dbgrains migrate --store-defaults` first"
-        yield Change("", "default", consequence, remedy)
+def _is_other_default(old: Default, new: Default) -> bool:
+    """False if the old default was generated, because no program can have relied on its value."""
+    return not old.is_generated and (new.is_generated or new.differs_from(old))
+
+
+def _of_upgrades(old: Layout, new: Layout) -> Iterator[Edit]:
+    path = new.subject.path
+    for step, before in old.upgrades.items():
+        if (after := new.upgrades.get(step)) is None:
+            yield UpgradeRemoved(path, step)
+        elif before.name and after.name and before.name != after.name:
+            yield UpgradeReplaced(path, step, old.version, before.name, after.name)
+    for step in sorted(new.upgrades.keys() - old.upgrades.keys()):
+        if step < old.version:
+            yield UpgradeAdded(path, step, old.version)

@@ -1,23 +1,22 @@
-"""Collects the schemas of everything that an application may store."""
+"""Describes everything that an application may store, as one schema for each kind and one for its messages."""
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.core.grains.internal_kinds import internal_kind_names
-from dbgrains.migration.schemas import defaults
-from dbgrains.migration.schemas.schema import ITEM, Default, Field, Role, Schema, Subject, Type
-from dbgrains.migration.schemas.types import default_of, scalar_name, type_of
-from dbgrains.state.declaration import Declaration, declarations_of
-from dbgrains.state.list import StateList
-from dbgrains.state.map import StateMap
-from dbgrains.state.value import State
+from dbgrains.migration.schemas.schema import MESSAGES, Form, Layout, Role, Schema, Subject, UpgradeFunction
+from dbgrains.model.types import UNKNOWN_DEFAULT, Default, Field, Object, Scalar
+from dbgrains.serialization.defaults import DIGESTED, Defaults
+from dbgrains.serialization.description import Describer, scalar_of
+from dbgrains.state.access.declared import DeclaredList, DeclaredMap, DeclaredState, DeclaredValue, declared_states
 from dbgrains.util.failure_text import summary_of
 
 if TYPE_CHECKING:
@@ -25,21 +24,39 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.kind import ClusterKind
 
 
-class ProgramSchemas(NamedTuple):
-    schemas: dict[Subject, Schema]
-    skipped: dict[Subject, str]
+class Description(NamedTuple):
+    schemas: dict[str, Schema]
+    """By kind."""
+    failures: dict[Subject, str]
     """The reason for each subject that could not be described."""
 
 
-def schemas_of(program: CoreCluster, settings: Collection[str]) -> ProgramSchemas:
-    """`settings` names the defaults that may change, such as `account.credits`. They get no digest."""
-    found = ProgramSchemas({}, {})
-    for subject, describe in _subjects_of(program):
+def describe(program: CoreCluster, defaults: Defaults = DIGESTED) -> Description:
+    describer, failures = Describer(defaults), dict[Subject, str]()
+    layouts = defaultdict[str, list[Layout]](list, {kind: [] for kind in application_kinds(program)})
+    for subject, layout_of in _subjects_of(program):
         try:
-            found.schemas[subject] = _without_settings(describe(subject), settings)
+            layout = layout_of(describer, subject)
         except Exception as error:  # noqa: BLE001 - such as a name in an annotation that is not defined yet
-            found.skipped[subject] = summary_of(error)
-    return found
+            layout, failures[subject] = Layout(subject, Scalar.UNKNOWN), summary_of(error)
+        layouts[subject.kind].append(layout)
+    return Description({kind: Schema(kind, its, describer.classes) for kind, its in layouts.items()}, failures)
+
+
+def with_settings(schema: Schema, settings: Collection[str]) -> Schema:
+    """Make the defaults at the paths in `settings` unknown, so that no change of them is an edit."""
+    if not settings:
+        return schema
+    classes = dict(schema.classes)
+    for subject in schema.layouts:
+        for path, class_name, field in schema.graph_of(subject).fields():
+            if path in settings and field.default is not None:
+                classes[class_name] = _with_unknown_default(classes[class_name], field.name)
+    layouts = [
+        replace(layout, default=UNKNOWN_DEFAULT) if layout.default and subject.path in settings else layout
+        for subject, layout in schema.layouts.items()
+    ]
+    return Schema(schema.kind, layouts, classes)
 
 
 def application_kinds(program: CoreCluster) -> dict[str, ClusterKind]:
@@ -47,60 +64,67 @@ def application_kinds(program: CoreCluster) -> dict[str, ClusterKind]:
     return {name: kind for name, kind in program.kinds.items() if name not in internal}
 
 
-def _subjects_of(program: CoreCluster) -> Iterator[tuple[Subject, Callable[[Subject], Schema]]]:
-    for name, kind in application_kinds(program).items():
+def _with_unknown_default(described: Object, name: str) -> Object:
+    fields = (replace(field, default=UNKNOWN_DEFAULT) if field.name == name else field for field in described.fields)
+    return replace(described, fields=tuple(fields))
+
+
+def _subjects_of(program: CoreCluster) -> Iterator[tuple[Subject, Callable[[Describer, Subject], Layout]]]:
+    """Each subject with the function that describes it. The order is fixed, because it numbers namesake classes."""
+    for name, kind in sorted(application_kinds(program).items()):
         cls: type | None = kind.class_with_states
         if cls is not None:
-            for state in declarations_of(cls):
-                yield Subject("state", name, state.name), partial(_of_state, cls, state)
-        if kind.contract is not None:
-            for attribute, method in {**kind.contract.methods, **kind.contract.workflows}.items():
-                role: Role = "workflow" if attribute in kind.contract.workflows else "method"
+            for state in declared_states(cls).values():
+                yield Subject(Role.STATE, name, state.name), partial(_of_state, state)
+        if kind.contract is None:
+            continue
+        for role, methods in ((Role.METHOD, kind.contract.methods), (Role.WORKFLOW, kind.contract.workflows)):
+            for attribute, method in methods.items():
                 if isinstance(method.arguments, TypedArguments) and not (method.oneway or method.is_stream):
                     yield Subject(role, name, attribute), partial(_of_parameters, method.arguments)
-    for name, message in internals(program).serializers._application_classes().items():
-        yield Subject("message", "", name), partial(_of_message, message)
+    for name, message in sorted(internals(program).serializers._application_classes().items()):
+        yield Subject(Role.MESSAGE, MESSAGES, name), partial(_of_message, message)
 
 
-def _of_state(cls: type, state: Declaration[Any], subject: Subject) -> Schema:
-    schema = Schema(
-        subject,
-        type_of(state._types[-1]),
-        version=state._history.version,
-        upgrades={number: type_of(state._codec.parameter_type(step)) for number, step in state._history.steps.items()},
-        siblings=tuple(sorted(one.name for one in declarations_of(cls))),
+def _of_state(state: DeclaredState, describer: Describer, subject: Subject) -> Layout:
+    upgrades = {
+        step: UpgradeFunction(_name_of(function), describer.type_of(state.codec.parameter_type(function)))
+        for step, function in state.upgrades.items()
+    }
+    layout = Layout(subject, describer.type_of(state.annotation), version=state.version, upgrades=upgrades)
+    if isinstance(state, DeclaredMap):
+        return replace(layout, form=Form.MAP, key_type=scalar_of(state.key_codec.cls))
+    if isinstance(state, DeclaredList):
+        return replace(layout, form=Form.LIST, maxlen=state.maxlen)
+    default = _default_of(state, describer.defaults)
+    is_empty_collection = default == describer.defaults.of_value(())
+    return replace(
+        layout,
+        form=Form.VALUE,
+        default=describer.unless_secret(state.annotation, default),
+        stores_default=state.default_factory is not None and not is_empty_collection,
     )
-    if isinstance(state, StateMap):
-        return replace(schema, form="StateMap", key_type=scalar_name(state._key_codec.cls))
-    if isinstance(state, StateList):
-        return replace(schema, form="StateList", maxlen=state._maxlen)
-    assert isinstance(state, State)
-    default = defaults.of_factory(state._default) if state._has_factory else defaults.of_value(state._given)
-    stores_default = state._has_factory and default != defaults.of_value(())
-    return replace(schema, form="State", default=default_of(state._types[0], default), stores_default=stores_default)
 
 
-def _of_parameters(arguments: TypedArguments, subject: Subject) -> Schema:
+def _default_of(state: DeclaredValue, defaults: Defaults) -> Default:
+    factory = state.default_factory
+    return defaults.of_value(state.constant_default) if factory is None else defaults.of_factory(factory)
+
+
+def _name_of(function: Callable[..., object]) -> str:
+    while isinstance(function, partial):
+        function = function.func
+    return getattr(function, "__name__", type(function).__name__)
+
+
+def _of_parameters(arguments: TypedArguments, describer: Describer, subject: Subject) -> Layout:
     fields = []
     for one in arguments.parameters:
-        default = None if one.required else default_of(one.annotation, defaults.of_value(one.default))
-        fields.append(Field(one.name, (one.name,), type_of(one.annotation, f".{one.name}"), default))
-    return Schema(subject, Type("object", fields=tuple(fields), is_positional=True))
+        default = None if one.required else describer.defaults.of_value(one.default)
+        default = default and describer.unless_secret(one.annotation, default)
+        fields.append(Field(one.name, describer.type_of(one.annotation), default))
+    return Layout(subject, describer.add_class(f"{subject.path}()", Object(tuple(fields), is_positional=True)))
 
 
-def _of_message(cls: type, subject: Subject) -> Schema:
-    return Schema(subject, type_of(cls))
-
-
-def _without_settings(schema: Schema, settings: Collection[str]) -> Schema:
-    def default_at(name: str, default: Default | None) -> Default | None:
-        return defaults.UNKNOWN if default is not None and name in settings else default
-
-    def type_at(name: str, one: Type) -> Type:
-        parts = (type_at(name if one.name == "union" else name + ITEM, part) for part in one.parts)
-        named = ((f"{name}.{field.name}", field) for field in one.fields)
-        fields = (replace(f, type=type_at(at, f.type), default=default_at(at, f.default)) for at, f in named)
-        return replace(one, parts=tuple(parts), fields=tuple(fields))
-
-    name = str(schema.subject)
-    return replace(schema, type=type_at(name, schema.type), default=default_at(name, schema.default))
+def _of_message(cls: type, describer: Describer, subject: Subject) -> Layout:
+    return Layout(subject, describer.type_of(cls))

@@ -1,120 +1,181 @@
-"""SchemaRecord: the schemas whose data may be in a database, and the edits that an operator has accepted.
+"""Record: the histories of all kinds, and what operators have declared, as the entries of a `SchemaStore`.
 
-Each schema is a separate entry under its digest, so members that start together need no lock.
+Each schema and each class is a separate entry under its digest, so members that start together need no lock.
+docs/design/formats.md lists the entries.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Final, Self
 
 import msgspec
-from msgspec.structs import replace
 
 from dbgrains.interfaces.schema_store import SchemaStore
-from dbgrains.migration.schemas.schema import Schema, Subject
+from dbgrains.migration.schemas.history import History, Recorded
+from dbgrains.migration.schemas.old_record import OLD_SCHEMA, OldRecord
+from dbgrains.migration.schemas.renamed_kinds import resembles
+from dbgrains.migration.schemas.schema import MESSAGES, Layout, Schema, Subject, digest_of
+from dbgrains.model.types import Object
 from dbgrains.serialization.stored import decode_stored
+from dbgrains.util.daemon_threads import in_new_thread
 
-_SCHEMA: Final = "schema "
+_KIND: Final = "kind "
+_CLASS: Final = "class "
 _SETTING: Final = "setting "
+_ABANDONED: Final = "abandoned "
+_RENAMED: Final = "renamed "
+_CONVERTED: Final = "converted"
+
+_REMOVABLE: Final = (_KIND, _CLASS, _ABANDONED, _RENAMED, _CONVERTED, OLD_SCHEMA)
+"""Any other entry may belong to a later release."""
 
 
-class Recorded(msgspec.Struct, frozen=True):
-    schema: Schema
-    number: int
-    """The number of its first deployment. A rollback does not change it."""
-    oldest_version: int
-    """The oldest version of the values that this entry stands for. The first one also covers all earlier data."""
-    accepted: tuple[str, ...] = ()
-    """The ids of the edits since this schema that need no more warning."""
-    resumed: int | None = None
-    """The number of the last deployment that has returned to this schema."""
+class _StoredSchema(msgspec.Struct, omit_defaults=True):
+    """A `Recorded`, with the digest of each class in place of the class."""
 
-    @property
-    def last_number(self) -> int:
-        return self.number if self.resumed is None else self.resumed
-
-
-_DECODER: Final = msgspec.json.Decoder(Recorded)
+    kind: str
+    position: int
+    """Orders the schemas of a kind."""
+    layouts: list[Layout]
+    classes: dict[str, str]
+    accepted: list[str] = []
+    retired: list[Subject] = []
+    oldest_versions: dict[str, int] = {}
+    rolled_back_to: str = ""
+    had_no_state: bool = False
 
 
-class SchemaRecord:
-    """A copy of the record. Its methods change only the copy, until `save`."""
+_SCHEMA_DECODER: Final = msgspec.json.Decoder(_StoredSchema)
+_CLASS_DECODER: Final = msgspec.json.Decoder(Object)
+
+
+class Record:
+    """A copy of the record. Changes apply only to the copy, until `save`."""
 
     def __init__(self, entries: Mapping[str, bytes]) -> None:
-        self.settings = {name.removeprefix(_SETTING) for name in entries if name.startswith(_SETTING)}
-        """The names of the defaults that may change without a warning."""
-        self._by_subject = defaultdict[Subject, dict[str, Recorded]](dict)
-        self._changes: dict[str, bytes | None] = {}
-        for name, data in entries.items():
-            if name.startswith(_SCHEMA):
-                one = decode_stored(_DECODER, data, f"the recorded {name}")
-                self._by_subject[one.schema.subject][one.schema.digest] = one
+        self._saved = dict(entries)
+        self.settings = set(_with_prefix(entries, _SETTING))
+        """The paths of the defaults that may change without a warning."""
+        self.abandoned = set(_with_prefix(entries, _ABANDONED))
+        """The paths that only stored values have, and that are known to be neither renamed nor moved."""
+        self.renamed_kinds = {old: new.decode() for old, new in _with_prefix(entries, _RENAMED).items()}
+        """The kinds whose class seems to have been renamed, each with its new name."""
+        self.histories = defaultdict[str, History](History)
+        self._positions: dict[Recorded, int] = {}
+        self._read_histories(entries)
+        self.old_record = OldRecord(_with_prefix(entries, OLD_SCHEMA))
+        """The entries that 0.8.0 has written. They stay, because its members may still use them."""
+        if self.old_record.entries and self.old_record.digest.encode() != entries.get(_CONVERTED):
+            self._add_older(self.old_record.histories())
+            self.abandoned |= self.old_record.abandoned_paths()
 
     @classmethod
     async def read(cls, store: SchemaStore) -> Self:
-        return cls(await store.read())
+        """A large record takes too long to decode on a member's event loop."""
+        return await in_new_thread(partial(cls, await store.read()), "dbgrains record")
 
     async def save(self, store: SchemaStore) -> None:
-        if self._changes:
-            await store.write(self._changes)
-            self._changes = {}
+        """Write only the entries that have changed, so that those of other members stay."""
+        entries = await in_new_thread(self.entries, "dbgrains record")
+        changes = {name: data for name, data in entries.items() if data != self._saved.get(name)}
+        removals = dict.fromkeys(name for name in self._saved if name not in entries and name.startswith(_REMOVABLE))
+        if changes or removals:
+            await store.write({**changes, **removals})
+        self._saved = entries
 
-    @property
-    def subjects(self) -> list[Subject]:
-        return sorted(subject for subject, recorded in self._by_subject.items() if recorded)
+    def add(self, schemas: Mapping[str, Schema]) -> None:
+        """Record that a program with these schemas, by kind, starts."""
+        new_kinds = [schema for kind, schema in schemas.items() if not self.has_states(kind)]
+        for kind in sorted(self.histories.keys() - schemas.keys() - self.abandoned):
+            last = self.histories[kind].entries[-1:]
+            successors = (new.kind for new in new_kinds for old in last if resembles(old.schema, new))
+            if successor := next(successors, None):
+                self.renamed_kinds[kind] = successor
+        for kind, schema in schemas.items():
+            is_new = self.histories[kind].find(schema) is None
+            self.histories[kind].add(schema)
+            if is_new:
+                self.histories[kind].drop_redundant()
 
-    def of(self, *subjects: Subject) -> list[Recorded]:
-        """The schemas of these subjects, oldest first."""
-        found = (one for subject in subjects for one in self._by_subject.get(subject, {}).values())
-        return sorted(found, key=lambda one: one.number)
+    def add_imported(self, other: Record, kind: str) -> None:
+        """Add the record of an export of `kind`, or with '' of all kinds."""
+        self._add_older({name: history for name, history in other.histories.items() if kind in ("", name)})
+        self.settings |= other.settings
+        self.abandoned |= other.abandoned
+        self.renamed_kinds |= other.renamed_kinds
 
-    def states_of(self, kind: str) -> list[Recorded]:
-        return self.of(*(subject for subject in self._by_subject if subject[:2] == ("state", kind)))
+    def drop_old_record(self) -> None:
+        """Remove the entries of 0.8.0. A member of 0.8.0 that starts later records its schemas again."""
+        self.old_record = OldRecord({})
 
-    def find(self, schema: Schema) -> Recorded | None:
-        return self._by_subject.get(schema.subject, {}).get(schema.digest)
+    def has_states(self, kind: str) -> bool:
+        return kind != MESSAGES and any(entry.schema.states for entry in self.histories[kind].entries)
 
-    def add(self, schemas: Iterable[Schema]) -> None:
-        number = 1 + max((one.last_number for one in self.of(*self.subjects)), default=0)
-        for schema in schemas:
-            history = self.of(schema.subject)
-            if (known := self.find(schema)) is None:
-                self._put(Recorded(schema, number, schema.version if history else 1))
-            elif any(one.last_number > known.last_number for one in history):
-                self._put(replace(known, resumed=number))
+    def entries(self) -> dict[str, bytes]:
+        entries = {_SETTING + path: b"" for path in self.settings} | {_ABANDONED + path: b"" for path in self.abandoned}
+        entries |= {_RENAMED + old: new.encode() for old, new in self.renamed_kinds.items()}
+        for history in self.histories.values():
+            entries |= self._entries_of(history)
+        if self.old_record.entries:
+            entries |= {OLD_SCHEMA + digest: data for digest, data in self.old_record.entries.items()}
+            entries[_CONVERTED] = self.old_record.digest.encode()
+        return entries
 
-    def add_imported(self, other: SchemaRecord, kind: str) -> None:
-        """Add the record of an export of `kind` ('' for all kinds). Its data is older than whatever runs here."""
-        imported = other.of(*(subject for subject in other.subjects if kind in ("", subject.kind)))
-        first = min((one.number for one in self.of(*self.subjects)), default=0)
-        shift = first - 1 - max((one.last_number for one in imported), default=0)
-        for one in imported:
-            if (known := self.find(one.schema)) is None:
-                self._put(replace(one, number=one.number + shift, resumed=one.last_number + shift))
-            elif one.oldest_version < known.oldest_version:
-                self._put(replace(known, oldest_version=one.oldest_version))
-        self.add_settings(other.settings)
+    def _add_older(self, histories: Mapping[str, History]) -> None:
+        for kind, older in histories.items():
+            self.histories[kind].add_older(older)
+            self.histories[kind].drop_redundant()
 
-    def add_settings(self, names: Collection[str]) -> None:
-        self.settings.update(names)
-        self._changes |= {_SETTING + name: b"" for name in names}
+    def _read_histories(self, entries: Mapping[str, bytes]) -> None:
+        classes = {
+            digest: decode_stored(_CLASS_DECODER, data, f"the recorded class {digest}")
+            for digest, data in _with_prefix(entries, _CLASS).items()
+        }
+        stored = [
+            decode_stored(_SCHEMA_DECODER, data, f"the recorded schema {digest}")
+            for digest, data in sorted(_with_prefix(entries, _KIND).items())
+        ]
+        for one in sorted(stored, key=lambda one: one.position):
+            # A member may have removed an unused class just when another used it again. The next start repairs that.
+            if classes.keys() >= set(one.classes.values()):
+                schema = Schema(one.kind, one.layouts, {name: classes[digest] for name, digest in one.classes.items()})
+                entry = Recorded(
+                    schema,
+                    set(one.accepted),
+                    set(one.retired),
+                    one.oldest_versions,
+                    one.rolled_back_to,
+                    one.had_no_state,
+                )
+                self.histories[one.kind].entries.append(entry)
+                self._positions[entry] = one.position
 
-    def accept(self, since: Schema, edit_id: str) -> None:
-        if (known := self.find(since)) is not None and edit_id not in known.accepted:
-            self._put(replace(known, accepted=(*known.accepted, edit_id)))
+    def _entries_of(self, history: History) -> Iterator[tuple[str, bytes]]:
+        position = 0
+        for entry in history.entries:
+            # An entry keeps its stored position if the order allows it, so that it need not be written again.
+            position = max(position + 1, self._positions.get(entry, 0))
+            schema = entry.schema
+            digests = {name: digest_of(described) for name, described in schema.classes.items()}
+            yield from (
+                (_CLASS + digests[name], msgspec.json.encode(described)) for name, described in schema.classes.items()
+            )
+            stored = _StoredSchema(
+                schema.kind,
+                position,
+                list(schema.layouts.values()),
+                digests,
+                sorted(entry.accepted),
+                sorted(entry.retired),
+                entry.oldest_versions,
+                entry.rolled_back_to,
+                entry.had_no_state,
+            )
+            yield _KIND + schema.digest, msgspec.json.encode(stored)
 
-    def retire(self, subject: Subject, current: Schema | None) -> None:
-        """Record that all data of `subject` has the `current` schema, or that it has no data."""
-        for digest, one in list(self._by_subject[subject].items()):
-            if one.schema == current:
-                self._put(replace(one, oldest_version=one.schema.version))
-            else:
-                del self._by_subject[subject][digest]
-                self._changes[_SCHEMA + digest] = None
 
-    def _put(self, recorded: Recorded) -> None:
-        digest = recorded.schema.digest
-        self._by_subject[recorded.schema.subject][digest] = recorded
-        self._changes[_SCHEMA + digest] = msgspec.json.encode(recorded)
+def _with_prefix(entries: Mapping[str, bytes], prefix: str) -> dict[str, bytes]:
+    return {name.removeprefix(prefix): data for name, data in entries.items() if name.startswith(prefix)}

@@ -1,124 +1,167 @@
-"""Schema: what the meaning of stored data depends on, for one state, method, workflow or message class.
-
-These classes are stored as JSON. They have no class or module names, because moving a class changes no data.
-
-A *path* names a position in a value, such as `.lines[].sku`. The empty path is the value itself.
-"""
+"""Schema: what the meaning of a kind's stored data depends on. These classes are stored as JSON."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from enum import StrEnum
+from functools import cached_property
 from hashlib import sha256
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-Role: TypeAlias = Literal["state", "method", "workflow", "message"]
+from dbgrains.model.types import (
+    Classes,
+    Default,
+    Object,
+    Reference,
+    Scalar,
+    Type,
+    TypeGraph,
+    classes_used_by,
+    references_in,
+    with_references,
+)
 
-ITEM: Final = "[]"
-"""The path step to the items of a list, and the values of a dict."""
-
-
-class Default(msgspec.Struct, frozen=True, omit_defaults=True):
-    digests: dict[str, str] = {}
-    """A digest of each part, so that a default object is still equal after its class gains a field."""
-    is_generated: bool = False
-    """True if a factory may return another value each time."""
-
-    def differs_from(self, other: Default) -> bool:
-        return any(other.digests.get(part, digest) != digest for part, digest in self.digests.items())
-
-
-class Field(msgspec.Struct, frozen=True, omit_defaults=True):
-    name: str
-    keys: tuple[str, ...]
-    """The key under which it is written, and then the other keys from which it is read."""
-    type: Type
-    default: Default | None = None
-    """None if the field is required."""
+MESSAGES: Final = ""
+"""The kind under which a program's message classes are recorded."""
 
 
-class Type(msgspec.Struct, frozen=True, omit_defaults=True):
-    name: str
-    """A scalar such as `int`, or `any`, `choice`, `list`, `set`, `dict`, `union`, `object`, `recursive` or `other`."""
-    parts: tuple[Type, ...] = ()
-    """The item of a list or set, the key and value of a dict, or the members of a union."""
-    fields: tuple[Field, ...] = ()
-    choices: dict[str, str] = {}
-    """The stored values of an enum or a Literal, as JSON, by name."""
-    limits: dict[str, str] = {}
-    """Constraints such as `max_length`."""
-    is_positional: bool = False
-    """True for an object that is stored as an array."""
-    omits_defaults: bool = False
-    ancestor: str = ""
-    """The path of the type that a `recursive` one repeats."""
-
-    @property
-    def members(self) -> tuple[Type, ...]:
-        return self.parts if self.name == "union" else (self,)
-
-    def objects(self, path: str = "") -> Iterator[tuple[str, Type]]:
-        """The objects in this type, with their paths."""
-        if self.name == "object":
-            yield path, self
-        for field in self.fields:
-            yield from field.type.objects(f"{path}.{field.name}")
-        for part in self.parts:
-            yield from part.objects(path if self.name == "union" else path + ITEM)
-
-    def keys_at(self, path: str) -> set[str]:
-        """The stored keys of the objects at `path`."""
-        return {field.keys[0] for at, one in self.objects() if at == path for field in one.fields}
+class Role(StrEnum):
+    STATE = "state"
+    METHOD = "method"
+    """Jobs store the arguments of a method."""
+    WORKFLOW = "workflow"
+    MESSAGE = "message"
 
 
-ANY: Final = Type("any")
+class Form(StrEnum):
+    VALUE = "State"
+    MAP = "StateMap"
+    LIST = "StateList"
 
 
 class Subject(NamedTuple):
-    """The owner of a schema. A message class has no kind."""
-
     role: Role
     kind: str
     name: str
 
-    def __str__(self) -> str:
+    @property
+    def path(self) -> str:
+        """The start of all its paths, such as `account.credits`."""
         return ".".join(filter(None, (self.kind, self.name)))
 
 
-class Schema(msgspec.Struct, frozen=True, omit_defaults=True):
+class UpgradeFunction(msgspec.Struct, frozen=True):
+    name: str
+    """Empty in a schema of 0.8.0."""
+    takes: Type
+
+
+class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How the values of one subject are stored. Only a state has more than a type."""
+
     subject: Subject
     type: Type
-    """The type of a value, entry, item or message. Parameters are the fields of a positional object."""
-    form: str = ""
-    """`State`, `StateMap` or `StateList`."""
-    key_type: str = ""
+    """The type of a value, entry, item or message. The parameters of a method are a positional object."""
+    form: Form | None = None
+    key_type: Scalar | None = None
     maxlen: int = 0
     default: Default | None = None
     stores_default: bool = False
-    """True if a grain's next write stores the default, so that a later one does not affect it."""
+    """True if a grain's next write stores the default, so that a later default does not affect that grain."""
     version: int = 1
-    upgrades: dict[int, Type] = {}
-    """The parameter type of each upgrade function, by the version that it takes."""
-    siblings: tuple[str, ...] = ()
-    """The names of all states of the kind. They distinguish a rename from a removal and an unrelated addition."""
+    upgrades: dict[int, UpgradeFunction] = {}
+    """By the version that each function takes."""
 
     @property
-    def digest(self) -> str:
-        return sha256(msgspec.json.encode(msgspec.to_builtins(self, str_keys=True), order="deterministic")).hexdigest()[
-            :16
-        ]
+    def is_described(self) -> bool:
+        """False if describing it has failed, as for a name in an annotation that is not defined yet."""
+        return self.type is not Scalar.UNKNOWN
 
-    def defaults(self) -> dict[str, Default]:
-        """The default of the state and of each field, by a name such as `ticket.data.status`."""
-        found = {f"{at}.{field.name}": field.default for at, one in self.type.objects() for field in one.fields}
-        return {f"{self.subject}{path}": one for path, one in (found | {"": self.default}).items() if one is not None}
+    @property
+    def types(self) -> list[Type]:
+        return [self.type, *(function.takes for function in self.upgrades.values())]
 
-    def first_upgrade(self, version: int) -> int | None:
-        """The upgrade function that reads a value of this version, if any."""
-        return min((step for step in self.upgrades if step >= version), default=None)
+    def first_upgrade(self, version: int) -> UpgradeFunction | None:
+        """The function that gets a value of this version, if any."""
+        step = min((step for step in self.upgrades if step >= version), default=None)
+        return None if step is None else self.upgrades[step]
 
     def reader_of(self, version: int) -> Type:
         """The type as which a value of this version is decoded."""
-        step = self.first_upgrade(version)
-        return self.type if step is None else self.upgrades[step]
+        function = self.first_upgrade(version)
+        return self.type if function is None else function.takes
+
+
+class Schema:
+    def __init__(self, kind: str, layouts: Iterable[Layout], classes: Classes) -> None:
+        """Keeps only the `classes` that the layouts use."""
+        self.kind = kind
+        self.layouts = {layout.subject: layout for layout in sorted(layouts, key=lambda layout: layout.subject)}
+        self.classes = classes_used_by((one for layout in self.layouts.values() for one in layout.types), classes)
+        self._graphs: dict[tuple[Subject, int], TypeGraph] = {}
+
+    @property
+    def states(self) -> dict[str, Layout]:
+        return {subject.name: layout for subject, layout in self.layouts.items() if subject.role is Role.STATE}
+
+    def graph_of(self, subject: Subject) -> TypeGraph:
+        return self.reader_graph_of(subject, self.layouts[subject].version)
+
+    def reader_graph_of(self, subject: Subject, version: int) -> TypeGraph:
+        """The type as which a subject's value of this version is decoded."""
+        if (subject, version) not in self._graphs:
+            reader = self.layouts[subject].reader_of(version)
+            self._graphs[subject, version] = TypeGraph(reader, self.classes, subject.path)
+        return self._graphs[subject, version]
+
+    def paths_with_defaults(self) -> Iterator[str]:
+        for subject, layout in self.layouts.items():
+            if layout.default is not None:
+                yield subject.path
+            yield from (placed.path for placed in self.graph_of(subject).fields() if placed.field.default is not None)
+
+    @cached_property
+    def digest(self) -> str:
+        """Equal for schemas that differ only in the names of their classes."""
+        return digest_of([self.kind, list(self.subject_digests.items())])
+
+    @cached_property
+    def subject_digests(self) -> dict[Subject, str]:
+        """A digest of each layout and its classes, without the names of the subject and of those classes."""
+        outlines = {name: _Outline.of(one) for name, one in self.classes.items()}
+        return {subject: _digest_of_layout(layout, outlines) for subject, layout in self.layouts.items()}
+
+
+def digest_of(plain: object) -> str:
+    return sha256(msgspec.json.encode(plain, order="deterministic")).hexdigest()[:16]
+
+
+class _Outline(NamedTuple):
+    """A class, split into the names of the classes that it refers to, and a digest of everything else."""
+
+    digest: str
+    references: list[str]
+
+    @classmethod
+    def of(cls, described: Object) -> _Outline:
+        return cls(digest_of(_unnamed(described)), [name for _, name in references_in(described)])
+
+
+def _digest_of_layout(layout: Layout, outlines: dict[str, _Outline]) -> str:
+    """Numbers the classes in the order in which they are reached, and digests those numbers in place of the names."""
+    numbers: dict[str, int] = {}
+    references = [name for one in layout.types for _, name in references_in(one)]
+    for name in references:  # grows during the loop
+        if name not in numbers:
+            numbers[name] = len(numbers)
+            references += outlines[name].references
+    functions = {str(step): (one.name, _unnamed(one.takes)) for step, one in layout.upgrades.items()}
+    own = replace(layout, subject=None, type=_unnamed(layout.type), upgrades={})
+    return digest_of([own, functions, [outlines[name].digest for name in numbers], list(map(numbers.get, references))])
+
+
+def _unnamed(one: Type) -> Type:
+    return with_references(one, lambda _: Reference(""))

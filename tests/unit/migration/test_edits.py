@@ -19,7 +19,9 @@ from dbgrains.errors import StorageCorruptError
 from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.state_check import StateCheck
-from dbgrains.migration.schemas.record import SchemaRecord
+from dbgrains.migration.schemas.program import describe
+from dbgrains.migration.schemas.program_review import ProgramReview
+from dbgrains.migration.schemas.record import Record
 from tests.support.migration import grain_with
 
 REQUIRED, GENERATED = object(), object()
@@ -83,16 +85,17 @@ def edited(rng, fields, new_name):
 
 def deploy(record, cls):
     """Returns the check of a starting member, and the names that it warns of."""
-    check = ProgramCheck(Cluster("edits", kinds=[cls]), record)
-    assert not check.skipped
-    record.add(check.schemas.values())
-    return check, sorted({edit.name for edit in check.edits if not edit.is_rollback})
+    program = Cluster("edits", kinds=[cls])
+    review = ProgramReview(describe(program), record)
+    assert not review.failures
+    return ProgramCheck(program, review), sorted({risk.path for risk in review.warnings})
 
 
 def findings_in(check, cls, payloads):
-    states = StateCheck(check, "account", cls, None)
+    states = StateCheck(check, "account", None)
     for payload in payloads:
-        states.values("account/a", StoredValues(1, {"data": payload}))
+        states.check_values("account/a", StoredValues(1, {"data": payload}))
+    check.report_deployment_risks()
     return check.report.findings
 
 
@@ -118,7 +121,7 @@ def deploy_random_edits(rng):
     )
     types = rng.choices(list(VALUES), k=6)
     fields = {f"f{n}": Spec(one, rng.choice([REQUIRED, *VALUES[one]]), f"f{n}") for n, one in enumerate(types)}
-    record, deployed, shown, is_safe = SchemaRecord({}), [], {}, True
+    record, deployed, shown, is_safe = Record({}), [], {}, True
 
     def load(payload):
         try:
@@ -156,6 +159,89 @@ def deploy_random_edits(rng):
         values = [data(**{name: rng.choice(VALUES[one.type]) for name, one in fields.items()}) for _ in range(3)]
         shown = {payload: load(payload) for payload in (*shown, *(cls.data._codec.encode(wrap(one)) for one in values))}
         fields, is_safe = edited(rng, fields, f"new{release}")
+
+
+PLACES = ("state", "first", "first.inner", "second")
+"""Where a field can be: in a state of its own, in one of two states, or in a nested class."""
+
+
+def kind_with(places, is_model, upgrade=None):
+    """A kind whose int fields are at these places, by name. Also returns a function that builds its values."""
+
+    def names_at(place):
+        return [name for name, at in places.items() if at == place]
+
+    def class_at(place, **nested):
+        return class_of({name: Spec(int, 0, name) for name in names_at(place)} | nested, is_model)
+
+    inner = class_at("first.inner")
+    first, second = class_at("first", inner=Spec(inner | None, None, "inner")), class_at("second")
+
+    def build(numbers):
+        def at(place):
+            return {name: numbers[name] for name in names_at(place) if name in numbers}
+
+        return {
+            "first": first(**at("first"), inner=inner(**at("first.inner"))),
+            "second": second(**at("second")),
+            **at("state"),
+        }
+
+    options = {} if upgrade is None else {"upgrade": lambda old: build(upgrade(old))["first"]}
+    states = {name: State(int, default=0) for name in names_at("state")}
+    return grain_with(first=State(first, **options), second=State(second), **states), build
+
+
+def findings_after(old, values, new):
+    record = Record({})
+    deploy(record, old)
+    check, _ = deploy(record, new)
+    stored = {name: getattr(old, name)._codec.encode(value) for name, value in values.items()}
+    StateCheck(check, "account", None).check_values("account/a", StoredValues(1, stored))
+    return sorted(finding.name.rpartition(".")[2] for finding in check.report.findings)
+
+
+@pytest.mark.parametrize("first_seed", [0, 50])
+def test_random_moves(first_seed):
+    for seed in range(first_seed, first_seed + 50):
+        rng = random.Random(seed)
+        before = {f"{letter}_field": rng.choice(PLACES) for letter in "abcde"}
+        after = before | {name: rng.choice(PLACES) for name in rng.sample(sorted(before), 2)}
+        (old, build), (new, _) = (kind_with(places, rng.random() < 0.5) for places in (before, after))
+
+        findings = findings_after(old, build({name: rng.randint(1, 99) for name in before}), new)
+
+        assert findings == [name for name in before if before[name] != after[name]], f"seed {seed}"
+
+
+@pytest.mark.parametrize("first_seed", [0, 50])
+def test_random_upgrade_functions(first_seed):
+    for seed in range(first_seed, first_seed + 50):
+        rng = random.Random(seed)
+        places = {f"{letter}_field": rng.choice(["first", "first.inner"]) for letter in "abcde"}
+        numbers = {name: rng.randrange(3) for name in places}
+        forgotten, factor, is_model = rng.sample(sorted(places), rng.randrange(3)), rng.choice([1, 100]), seed % 2
+
+        def upgrade(old, forgotten=forgotten, factor=factor, places=places):
+            flat = old | old["inner"]
+            return {name: flat[name] * factor for name in places if name in flat and name not in forgotten}
+
+        (old, build), (new, _) = kind_with(places, is_model), kind_with(places, is_model, upgrade)
+
+        findings = findings_after(old, build(numbers), new)
+
+        assert findings == sorted(name for name in forgotten if numbers[name]), f"seed {seed}"
+
+
+def test_replaced_recursive_field_is_compared():
+    class Reply(pydantic.BaseModel):
+        body: int = 0
+
+    flat = pydantic.create_model("Thread", body=(str, ""), replies=(list[Reply], []))
+    for releases, path in [((Thread, flat), "account.data.replies[].body"), ((flat, Thread), "account.data.body")]:
+        record = Record({})
+        *_, (_, warnings) = (deploy(record, grain_with(data=State(cls))) for cls in releases)
+        assert path in warnings
 
 
 def data_with(**defaults):
@@ -217,7 +303,7 @@ def never():
     ],
 )
 def test_warnings(releases, names):
-    record = SchemaRecord({})
+    record = Record({})
 
     *_, (_, warnings) = (deploy(record, grain_with(data=state)) for state in releases)
 
@@ -242,7 +328,7 @@ def credit_with(name, *aliases, **config):
     ],
 )
 def test_key_that_the_deployed_code_does_not_read(releases, is_lost):
-    record, stored = SchemaRecord({}), msgspec.msgpack.encode({"amount": 500})
+    record, stored = Record({}), msgspec.msgpack.encode({"amount": 500})
     *earlier, new = (grain_with(data=State(model)) for model in (credit_with("amount"), *releases))
     assert [deploy(record, cls)[1] for cls in earlier] == [[]] * len(earlier)
 
@@ -251,7 +337,7 @@ def test_key_that_the_deployed_code_does_not_read(releases, is_lost):
     [(_, read_back)] = earlier[-1].data._codec.decode(new.data._codec.encode(new.data._codec.decode(stored)))
     assert read_back == (0 if is_lost else 500)
     assert (bool(warnings), [one.cause for one in findings_in(check, new, [stored])]) == (is_lost, ["moved"] * is_lost)
-    assert findings_in(deploy(record, new)[0], new, [stored]) == [], "once deployed, it can be migrated"
+    assert len(findings_in(deploy(record, new)[0], new, [stored])) == is_lost, "a canary does not end it"
 
 
 def test_secret_default_has_no_digest():
@@ -259,7 +345,9 @@ def test_secret_default_has_no_digest():
         login = pydantic.create_model(
             "Login", token=(pydantic.SecretStr, secret), pin=(str, pydantic.Field(secret, repr=False))
         )
-        return deploy(SchemaRecord({}), grain_with(data=State(login, default_factory=login)))[0].schemas
+        return (
+            deploy(Record({}), grain_with(data=State(login, default_factory=login)))[0].review.schemas["account"].digest
+        )
 
     assert schemas("one") == schemas("another")
 
@@ -273,7 +361,7 @@ def test_rename_in_nested_data_that_is_older_than_the_record():
     cls = grain_with(data=State(Thread))
     payload = msgspec.msgpack.encode({"body": "a", "replies": [{"text": "b", "replies": []}]})
 
-    [finding] = findings_in(deploy(SchemaRecord({}), cls)[0], cls, [payload])
+    [finding] = findings_in(deploy(Record({}), cls)[0], cls, [payload])
 
     assert (finding.name, finding.cause) == ("account.data.text", "renamed")
 
@@ -281,6 +369,6 @@ def test_rename_in_nested_data_that_is_older_than_the_record():
 def test_error_quotes_no_dict_key():
     cls = grain_with(data=State(pydantic.create_model("Data", tokens=(dict[str, int], ...))))
 
-    [finding] = findings_in(deploy(SchemaRecord({}), cls)[0], cls, [msgspec.msgpack.encode({"tokens": {"sk_1": "x"}})])
+    [finding] = findings_in(deploy(Record({}), cls)[0], cls, [msgspec.msgpack.encode({"tokens": {"sk_1": "x"}})])
 
     assert "tokens.*** " in finding.consequence

@@ -95,7 +95,7 @@ def state_of(annotation):
 
 
 def stored(state, value):
-    return state.read(state.state._codec.encode(value))
+    return state.read(state.declared.codec.encode(value))
 
 
 def through_text(value):
@@ -109,7 +109,7 @@ def shown(state, found, *, masks=True):
 def put(state, given, before=NOTHING):
     """The value after a put; `before` itself if nothing changes."""
     found = state.replace_value(given, before, is_new=before is NOTHING) or before
-    return None if found.payload is None else state.state._codec.decode(found.payload)
+    return None if found.payload is None else state.declared.codec.decode(found.payload)
 
 
 ZONES = st.sampled_from([UTC, timezone(timedelta(hours=9))])
@@ -175,7 +175,7 @@ def test_json_of_any_value_converts_back(data):
     annotation, values = data.draw(types_and_values())
     state = state_of(annotation)
     one, other = (stored(state, data.draw(values)) for _ in range(2))
-    value = state.state._codec.decode(one.payload)
+    value = state.declared.codec.decode(one.payload)
 
     assert not one.error
     assert state.replace_value(shown(state, one), one, is_new=False) is None
@@ -193,7 +193,7 @@ def test_json_of_any_value_converts_back(data):
 def test_key_of_any_map_converts_back(data):
     annotation, keys = data.draw(st.sampled_from([*KEYS, (str, st.just("$bytes:aGk="))]))
     state = states_of(grain_with(entries=StateMap(annotation, int)), None)["entries"]
-    key = state.state._key_codec.encode(data.draw(keys))
+    key = state.declared.key_codec.encode(data.draw(keys))
 
     assert list(state.replace_entries({state.name_of_key(key): 1}, {})) == [key]
 
@@ -323,7 +323,7 @@ def test_invalid_value_is_shown_as_stored_and_can_be_repaired():
         put(state, {"email": "a@b", "password": MASK, "hint": MASK}, before)
     after = state.replace_value({"email": "a@b", "password": MASK}, before, is_new=False)
 
-    assert old.state._codec.decode(after.payload) == OldLogin(email="a@b", password="hunter2", recovery="words")
+    assert old.declared.codec.decode(after.payload) == OldLogin(email="a@b", password="hunter2", recovery="words")
 
 
 def test_value_of_another_type_is_masked_if_the_declared_one_has_secrets():

@@ -1,0 +1,60 @@
+"""Explains why a stored value does not load, without revealing that value."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterator
+from typing import Final
+
+from dbgrains.serialization.models import NOT_SET
+from dbgrains.util.failure_text import text_of
+
+ERROR_LENGTH_MAX: Final = 300
+
+_QUOTED_LENGTH_MIN: Final = 3
+
+
+def reason_of(
+    error: BaseException, stored: bytes, parse: Callable[[bytes], object], field_keys: Collection[str] | None = None
+) -> str:
+    """The message of a decoding error, without the stored values that a validator or upgrade function has quoted.
+
+    With the `field_keys` of the type, it also has no other stored key, such as one of a dict.
+    """
+    error = innermost(error)
+    try:
+        plain = parse(stored)
+    except (ValueError, TypeError):
+        plain = stored
+    text = _masked(text_of(error) or type(error).__name__, set(_texts_in(plain, field_keys)))
+    return " ".join(text.split())[:ERROR_LENGTH_MAX]
+
+
+def innermost(error: BaseException) -> BaseException:
+    """The cause whose message the others only wrap."""
+    while error.__cause__ is not None and text_of(error.__cause__) in text_of(error):
+        error = error.__cause__
+    return error
+
+
+def _masked(text: str, secrets: Collection[str]) -> str:
+    """Replace each secret that `text` has as a whole word. A validator may have changed its case."""
+    lowered = text.lower()
+    quoted = [one for one in secrets if len(one) >= _QUOTED_LENGTH_MIN and one.lower() in lowered]
+    for one in sorted(quoted, key=len, reverse=True):
+        text = re.sub(rf"(?<![^\W_]){re.escape(one)}(?![^\W_])", "***", text, flags=re.IGNORECASE)
+    return text
+
+
+def _texts_in(plain: object, field_keys: Collection[str] | None) -> Iterator[str]:
+    """Each way in which a message might quote a part of `plain`."""
+    if isinstance(plain, dict):
+        other_keys = () if field_keys is None else plain.keys() - field_keys
+        values = [value for key, value in plain.items() if key != NOT_SET]  # that one lists the names of fields
+        yield from _texts_in([*other_keys, *values], field_keys)
+    elif isinstance(plain, list):
+        for item in plain:
+            yield from _texts_in(item, field_keys)
+    elif plain is not None:
+        yield repr(plain)
+        yield plain.decode(errors="replace") if isinstance(plain, bytes) else str(plain)

@@ -1,0 +1,127 @@
+"""Judges the removals of one deployment by its additions.
+
+A removal alone is harmless, because its values stay stored and nothing takes their place. Beside an addition, its data
+may have been meant to go there. Then it is a finding if the two look related, and otherwise a question.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple, TypeAlias
+
+from dbgrains.migration.schemas.edits import AddedByUpgrade, Edits, RemovedByUpgrade, StateAdded, StateRemoved
+from dbgrains.migration.schemas.risks import Cause, Risk, conversion_advice
+from dbgrains.migration.schemas.schema import Role, Schema, Subject
+from dbgrains.model.type_edits import FieldAdded, FieldRemoved, can_read, sort_of
+from dbgrains.model.types import Choice, Classes, Field, Scalar, Type, classes_used_by, members_of, without_limits
+
+Removal: TypeAlias = FieldRemoved | RemovedByUpgrade
+
+ADDITIONS_NAMED_MAX: Final = 3
+
+_NUMBERS: Final = (Scalar.INT, Scalar.FLOAT, Scalar.DECIMAL)
+
+_COPY_ADVICE: Final = "keep it, and copy its values in `on_started` before you remove it"
+
+
+class _Addition(NamedTuple):
+    subject: Subject
+    edit: FieldAdded | AddedByUpgrade
+    names: set[str]
+    """The name of the field, and those of all fields inside it."""
+
+
+class Losses:
+    """`edits` are those of one deployment, from the schema `old` to `new`."""
+
+    def __init__(self, old: Schema, new: Schema, edits: Edits) -> None:
+        self._old = old
+        self._additions = [
+            _Addition(subject, edit, _names_in(edit.field, new.classes))
+            for subject, its_edits in edits.items()
+            for edit in its_edits
+            if isinstance(edit, FieldAdded | AddedByUpgrade)
+        ]
+
+    def risk_of(self, subject: Subject, removal: Removal) -> Risk | None:
+        additions = [one for one in self._additions if _share_data(subject, one.subject)]
+        if not additions:
+            return None
+        names = _names_in(removal.field, self._old.classes)
+        targets = [one for one in additions if names & one.names]
+        if isinstance(removal, RemovedByUpgrade):  # the function can carry it anywhere, but only within its own state
+            is_carried = not targets or any(one.subject == subject for one in targets)
+            return None if is_carried else _moved(subject, removal, targets[0])
+        if successor := next(_successors(removal, additions), None):
+            return renamed(subject, removal.path, removal.field.key, successor.field.key)
+        if targets:
+            return _moved(subject, removal, targets[0])
+        return question(subject, removal.path, [one.edit.path for one in additions])
+
+
+def renamed(subject: Subject, path: str, old: str, new: str) -> Risk:
+    """The risk that the state or the field at `path` has got the name `new`."""
+    if path == subject.path:
+        consequence = f"it seems to have been renamed to {new!r}, which starts empty"
+        return Risk(subject, path, Cause.RENAMED, consequence, f"declare {new} with name={old!r}")
+    consequence = f"{old!r} seems to have been renamed to {new!r}, which does not get its stored value"
+    advice = (
+        f'keep its stored name: in a dataclass with `field(metadata={{"stored_as": "{old}"}})`, and in a model with '
+        f'`validation_alias=AliasChoices("{old}", "{new}")`'
+    )
+    return Risk(subject, path, Cause.RENAMED, consequence, advice)
+
+
+def question(subject: Subject, path: str, added: Sequence[str]) -> Risk:
+    named = list(dict.fromkeys(added))
+    listed = ", ".join(named[:ADDITIONS_NAMED_MAX]) + (" and more" if len(named) > ADDITIONS_NAMED_MAX else "")
+    consequence = (
+        f"it was removed while {listed} {'was' if len(named) == 1 else 'were'} added. Does its data belong there?"
+    )
+    is_whole_state = path == subject.path
+    return Risk(
+        subject, path, Cause.REMOVED, consequence, _COPY_ADVICE if is_whole_state else conversion_advice(subject)
+    )
+
+
+def _moved(subject: Subject, removal: Removal, target: _Addition) -> Risk:
+    consequence = f"it seems to have moved to {target.edit.path}, which does not get its stored value"
+    advice = conversion_advice(subject) if target.subject == subject else _COPY_ADVICE
+    return Risk(subject, removal.path, Cause.RENAMED, consequence, advice)
+
+
+def _share_data(one: Subject, other: Subject) -> bool:
+    """Data can move between the states of a kind, but not from one method to another."""
+    return one == other or one.role is other.role is Role.STATE
+
+
+def _names_in(field: Field, classes: Classes) -> set[str]:
+    inner = (one for described in classes_used_by([field.type], classes).values() for one in described.fields)
+    return {one.name for one in (field, *inner)}
+
+
+def _successors(removal: FieldRemoved, additions: Sequence[_Addition]) -> Iterator[FieldAdded]:
+    """The additions in the place of `removal` that may be meant to hold its values."""
+    for _, added, _ in additions:
+        if not isinstance(added, FieldAdded) or added.parent != removal.parent:
+            continue
+        old, new = removal.field, added.field
+        if isinstance(removal, StateRemoved) and isinstance(added, StateAdded):
+            if removal.form is added.form and may_replace(old.type, new.type):
+                yield added
+        elif may_replace(old.type, new.type) or new.name.startswith(old.name) or old.name.startswith(new.name):
+            yield added  # as when `tag` becomes `tags`
+
+
+def may_replace(old: Type, new: Type) -> bool:
+    """True if a field of the `new` type may be meant to hold the values of the `old` one. None is no sign of that."""
+    olds, news = ([without_limits(one) for one in members_of(union) if one is not Scalar.NONE] for union in (old, new))
+    return any(_is_similar(one, other) for one in olds for other in news)
+
+
+def _is_similar(old: Type, new: Type) -> bool:
+    if isinstance(old, Scalar) and isinstance(new, Choice):  # as when a flag becomes a status
+        return True
+    if isinstance(old, Choice) and new is Scalar.STR:
+        return True
+    return sort_of(old) == sort_of(new) or (old in _NUMBERS and new in _NUMBERS) or can_read(old, new)

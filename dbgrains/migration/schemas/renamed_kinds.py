@@ -1,0 +1,28 @@
+"""Recognizes a grain class that was renamed without `kind=`, so that its grains start empty."""
+
+from __future__ import annotations
+
+from dbgrains.migration.schemas.risks import Cause, Risk
+from dbgrains.migration.schemas.schema import Role, Schema, Subject
+
+
+def resembles(old: Schema, new: Schema) -> bool:
+    """True if the `new` kind has all the states of the `old` one, with at least half of their fields.
+
+    Another service may host the old kind, and many kinds have one state with a name such as `data`.
+    """
+    if not old.states or not old.states.keys() <= new.states.keys():
+        return False
+    old_fields, new_fields = _field_paths(old), _field_paths(new)
+    return 2 * len(old_fields & new_fields) >= len(old_fields)
+
+
+def _field_paths(schema: Schema) -> set[str]:
+    """Without the kind at their start."""
+    fields = (placed for layout in schema.states.values() for placed in schema.graph_of(layout.subject).fields())
+    return {placed.path.removeprefix(schema.kind) for placed in fields}
+
+
+def renamed_kind(old: str, new: str) -> Risk:
+    consequence = f"its class seems to have been renamed to {new!r}, whose grains start empty"
+    return Risk(Subject(Role.STATE, old, ""), old, Cause.RENAMED, consequence, f"declare the class with kind={old!r}")

@@ -1,0 +1,136 @@
+"""Review: compares the current schema of a kind with its history, and collects the risks that are not accepted."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator
+from functools import cached_property
+
+from dbgrains.migration.schemas.edits import (
+    Edits,
+    StateDefaultChanged,
+    UpgradeAdded,
+    UpgradeRemoved,
+    edits_of,
+)
+from dbgrains.migration.schemas.history import History, Recorded
+from dbgrains.migration.schemas.losses import Losses, Removal
+from dbgrains.migration.schemas.risks import Cause, Risk, risk_of
+from dbgrains.migration.schemas.schema import Role, Schema, Subject
+from dbgrains.model.type_edits import ChoiceRemoved, DefaultChanged, Edit, FieldAdded, FieldRemoved, KeyChanged
+
+_VISIBLE_IN_DATA = (Cause.RENAMED, Cause.REMOVED, Cause.UPGRADE)
+"""For these, a value itself shows which code has stored it."""
+
+
+class Review:
+    """`history` includes the `current` schema."""
+
+    def __init__(self, history: History, current: Schema) -> None:
+        self._history, self._current = history, current
+        self._edits = {entry: self._edits_since(entry) for entry in history.others(current)}
+        edits = [pair for since_one in self._edits.values() for pair in _flat(since_one)]
+        self.added_paths = {edit.path for _, edit in edits if isinstance(edit, FieldAdded)}
+        """The fields and states that some recorded schema lacks."""
+        self.removed_paths = {edit.path for _, edit in edits if isinstance(edit, FieldRemoved)}
+        self.rekeyed_subjects = {subject for subject, edit in edits if isinstance(edit, KeyChanged)}
+        """The subjects with a field that some recorded schema would not find under its current key."""
+        self._risks = {entry: self._open_risks_to(entry) for entry in self._edits}
+
+    @cached_property
+    def risks(self) -> list[Risk]:
+        """Code that was rolled back may have stored nothing, so its risks count only where data can confirm them."""
+        return _distinct(
+            risk
+            for entry, risks in self._risks.items()
+            for risk in risks
+            if not entry.is_rolled_back or risk.cause in _VISIBLE_IN_DATA
+        )
+
+    @property
+    def warnings(self) -> list[Risk]:
+        """The risks that are worth a warning before the data is checked."""
+        return _distinct(
+            risk
+            for entry, risks in self._risks.items()
+            for risk in risks
+            if not entry.is_rolled_back
+            and risk.cause is not Cause.REMOVED
+            and not (entry.had_no_state and risk.subject.role is Role.STATE)
+        )
+
+    def notes(self) -> Iterator[str]:
+        """What to know for a rolling deployment from the last other schema."""
+        deployed = [entry for entry in self._edits if not entry.is_rolled_back]
+        if deployed:
+            yield from new_choice_notes(deployed[-1].schema, self._current, skipped=deployed[-1].retired)
+
+    def _edits_since(self, entry: Recorded) -> Edits:
+        edits = edits_of(entry.schema, self._current)
+        return {subject: its for subject, its in edits.items() if subject not in entry.retired}
+
+    def _open_risks_to(self, entry: Recorded) -> list[Risk]:
+        edits = {
+            subject: [edit for edit in its if self._may_meet_data(subject, edit)]
+            for subject, its in self._edits[entry].items()
+        }
+        if not any(edits.values()):
+            return []
+        successor = self._history.successor_of(entry)
+        risks = risks_of(edits, entry.schema, self._current if successor is None else successor.schema)
+        return [risk for risk in risks if not entry.accepted or risk.id not in entry.accepted]
+
+    def _may_meet_data(self, subject: Subject, edit: Edit) -> bool:
+        """False if the history shows that no stored value can be affected."""
+        match edit:
+            case DefaultChanged(is_omitted=False):
+                # An object is stored with all the fields of its class. Only a call can omit arguments.
+                is_parameter = subject.role in (Role.METHOD, Role.WORKFLOW) and edit.parent == subject.path
+                return is_parameter or edit.path in self.added_paths
+            case StateDefaultChanged(was_stored=True):
+                return edit.path in self.added_paths
+            case UpgradeRemoved():
+                return edit.step >= self._history.oldest_version_of(subject)
+            case UpgradeAdded():
+                return edit.step < self._history.oldest_version_of(subject)
+        return True
+
+
+def risks_of(edits: Edits, old: Schema, successor: Schema) -> Iterator[Risk]:
+    """The risks of the `edits` since the schema `old`, which the schema `successor` has replaced.
+
+    A removal and a new key are judged by the one deployment that has made them. An addition in another deployment is
+    unrelated, and the code that could not read the key has been replaced.
+    """
+    needs_deployment = any(isinstance(edit, Removal | KeyChanged) for _, edit in _flat(edits))
+    deployment = edits_of(old, successor) if needs_deployment else {}
+    deployed = {(type(edit), edit.path) for _, edit in _flat(deployment)}
+    losses = Losses(old, successor, deployment)
+    for subject, edit in _flat(edits):
+        if isinstance(edit, Removal | KeyChanged) and (type(edit), edit.path) not in deployed:
+            continue
+        old_version = old.layouts[subject].version if subject in old.layouts else 1
+        risk = losses.risk_of(subject, edit) if isinstance(edit, Removal) else risk_of(subject, edit, old_version)
+        if risk is not None:
+            yield risk
+
+
+def new_choice_notes(old: Schema, new: Schema, skipped: Collection[Subject] = ()) -> Iterator[str]:
+    """One note for each enum member or Literal value that the old code cannot load."""
+    paths: dict[str, str] = {}
+    by_subject = edits_of(new, old)  # in this direction, the old code reads what the new code has written
+    for subject in sorted(by_subject.keys() - skipped, key=lambda one: (one.role is not Role.STATE, one)):
+        for edit in by_subject[subject]:
+            if isinstance(edit, ChoiceRemoved):
+                paths.setdefault(json.dumps(edit.value), edit.path)
+    for value, path in paths.items():
+        yield f"{path}  old code cannot load the new value {value}, so deploy it to all members before you use it"
+
+
+def _flat(edits: Edits) -> Iterator[tuple[Subject, Edit]]:
+    return ((subject, edit) for subject, its_edits in edits.items() for edit in its_edits)
+
+
+def _distinct(risks: Iterator[Risk]) -> list[Risk]:
+    """Several schemas may have the same risk. The last one has the highest version."""
+    return list({(risk.subject, risk.path, risk.consequence): risk for risk in risks}.values())

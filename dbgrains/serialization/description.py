@@ -1,0 +1,213 @@
+"""Describer: converts annotations to `Type`s. The result must not depend on the version of pydantic or Python."""
+
+from __future__ import annotations
+
+import datetime
+import enum
+import json
+import types
+import typing
+import uuid
+from collections import abc, deque
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from decimal import Decimal
+from itertools import count
+from typing import Any, Final
+
+import msgspec
+
+from dbgrains.model.type_edits import sort_of
+from dbgrains.model.types import (
+    LOWER_LIMITS,
+    UNKNOWN_DEFAULT,
+    UPPER_LIMITS,
+    Choice,
+    Default,
+    Entries,
+    Field,
+    Items,
+    Limited,
+    Object,
+    Reference,
+    Scalar,
+    Type,
+    Union,
+    members_of,
+)
+from dbgrains.serialization import nodes, records
+from dbgrains.serialization import pydantic_api as api
+from dbgrains.serialization.aliases import fields_read_by_name
+from dbgrains.serialization.annotated import AnnotatedNode
+from dbgrains.serialization.defaults import Defaults
+from dbgrains.serialization.models import Model
+from dbgrains.serialization.plain import plain_of
+from dbgrains.serialization.tree import node_of
+
+_LIMITS: Final = (*LOWER_LIMITS, *UPPER_LIMITS, "pattern", "multiple_of")
+
+_SCALARS: Final[Mapping[type, Scalar]] = {
+    types.NoneType: Scalar.NONE, bool: Scalar.BOOL, int: Scalar.INT, float: Scalar.FLOAT, str: Scalar.STR,
+    bytes: Scalar.BYTES, bytearray: Scalar.BYTES, memoryview: Scalar.BYTES, Decimal: Scalar.DECIMAL,
+    uuid.UUID: Scalar.UUID, datetime.datetime: Scalar.DATETIME, datetime.date: Scalar.DATE, datetime.time: Scalar.TIME,
+    datetime.timedelta: Scalar.TIMEDELTA,
+}  # fmt: skip
+"""A subclass comes before its base."""
+
+_SECRETS: Final = {"SecretStr": Scalar.STR, "SecretBytes": Scalar.BYTES}
+
+
+def scalar_of(cls: type) -> Scalar:
+    found = next((scalar for base, scalar in _SCALARS.items() if issubclass(cls, base)), None)
+    return found or _SECRETS.get(cls.__name__, Scalar.OTHER)
+
+
+def json_of(value: object) -> Any:
+    """The form of a value in a `Choice`."""
+    return json.loads(json.dumps(msgspec.to_builtins(value, enc_hook=plain_of)))
+
+
+class Describer:
+    """Describes stored annotations, and collects their classes."""
+
+    def __init__(self, defaults: Defaults) -> None:
+        self.defaults = defaults
+        self.classes: dict[str, Object] = {}
+        self._names: dict[Hashable, str] = {}
+        self._undescribed = deque[tuple[str, Model | records.Record]]()
+        """A queue, because classes may nest deeper than the stack."""
+
+    def type_of(self, annotation: object) -> Type:
+        """Raises what the annotation does, such as a NameError for a class that is not defined yet."""
+        described = self._of_node(node_of(annotation, is_stored=True, writes_defaults=True))
+        while self._undescribed:
+            name, node = self._undescribed.popleft()
+            self.classes[name] = self._of_class(node)
+        return described
+
+    def add_class(self, name: str, described: Object) -> Reference:
+        name = self._unused_name(name)
+        self.classes[name] = described
+        return Reference(name)
+
+    def unless_secret(self, annotation: object, default: Default) -> Default:
+        """The default of a secret type may be written as a plain string, which has a digest."""
+        return _unless_secret(node_of(annotation, is_stored=True), default)
+
+    def _of_node(self, node: nodes.Node, enclosing: frozenset[nodes.Node] = frozenset()) -> Type:
+        if node in enclosing:  # an alias that contains itself
+            return Scalar.UNKNOWN
+
+        def inner(part: nodes.Node) -> Type:
+            return self._of_node(part, enclosing | {node})
+
+        match node:
+            case AnnotatedNode():
+                return _with_limits(inner(node.inner), _stored_limits(node))
+            case nodes.Wrapper():
+                return inner(node.inner)
+            case nodes.Union():
+                return _union_of(map(inner, node.members), is_optional=node.is_optional)
+            case Model() if node.is_root:
+                return inner(node.fields[0].node)
+            case Model() | records.Record():
+                return self._reference_to(node)
+            case nodes.Items() if node.is_fixed:
+                items = (Field(str(position), inner(item)) for position, item in enumerate(node.items))
+                return Object(tuple(items), is_positional=True)
+            case nodes.Items():
+                return Items(inner(node.items[0]), is_set=issubclass(node.cls, abc.Set))
+            case nodes.Entries():
+                return Entries(inner(node.key), inner(node.item))
+        return _of_leaf(node)
+
+    def _reference_to(self, node: Model | records.Record) -> Reference:
+        # A dataclass has one node for each enclosing model. They differ if a model gives it aliases or constraints.
+        is_validated = isinstance(node, Model) or node.in_model
+        identity = (node.cls, repr(node.annotation), is_validated, tuple(field.keys for field in node.fields))
+        if identity not in self._names:
+            name = self._names[identity] = self.add_class(node.cls.__name__, Object(())).name
+            self._undescribed.append((name, node))
+        return Reference(self._names[identity])
+
+    def _unused_name(self, name: str) -> str:
+        numbered = (f"{name} {number}" for number in count(2))
+        return next(one for one in numbered if one not in self.classes) if name in self.classes else name
+
+    def _of_class(self, node: Model | records.Record) -> Object:
+        fields = tuple(self._of_field(node, field) for field in node.fields)
+        if isinstance(node, Model):
+            return Object(fields)
+        if node.tag_field:
+            fields = (Field(node.tag_field, _of_literal([node.struct.tag]), UNKNOWN_DEFAULT), *fields)
+        return Object(fields, node.is_array, omits_defaults=node.struct is not None and node.struct.omit_defaults)
+
+    def _of_field(self, owner: nodes.Node, field: records.Field) -> Field:
+        keys = _keys_of(owner, field)
+        has_alias_path = len(field.keys) > 1  # its value is nested below its first key
+        default = self.defaults.of_field(owner.cls, field.name)
+        return Field(
+            field.name,
+            Scalar.ANY if has_alias_path else self._of_node(field.node),
+            None if default is None else _unless_secret(field.node, default),
+            aliases=() if keys == (field.name,) else keys,
+        )
+
+
+def _keys_of(owner: nodes.Node, field: records.Field) -> tuple[str, ...]:
+    """The key under which a field is written, then pydantic's aliases, and then its name if that is read too."""
+    keys = [field.keys[0]]
+    if owner.in_model and field.info is not None:
+        alias = field.info.validation_alias
+        keys += [alias] if isinstance(alias, str) else api.alias_choices(field.info)
+    if field.name in fields_read_by_name(owner):
+        keys.append(field.name)
+    return tuple(dict.fromkeys(map(str, keys)))
+
+
+def _unless_secret(node: nodes.Node, default: Default) -> Default:
+    is_secret = any(api.is_secret(one.cls) for one in node.alternatives)
+    return UNKNOWN_DEFAULT if is_secret and not default.is_generated else default
+
+
+def _union_of(types: Iterable[Type], *, is_optional: bool) -> Union:
+    """The members are sorted, because `typing` may return a cached union with another order."""
+    members = sorted((member for one in types for member in members_of(one)), key=sort_of)
+    return Union((*members, Scalar.NONE) if is_optional else tuple(members))
+
+
+def _of_leaf(node: nodes.Node) -> Type:
+    if node.cls is typing.Literal:
+        return _of_literal(typing.get_args(node.annotation))
+    if isinstance(node, nodes.Untyped) or not isinstance(node.cls, type):
+        return Scalar.ANY
+    if issubclass(node.cls, enum.Enum):
+        return Choice({name: json_of(member.value) for name, member in node.cls.__members__.items()})
+    return scalar_of(node.cls)
+
+
+def _of_literal(values: Iterable[object]) -> Choice:
+    return Choice({str(value): value for value in map(json_of, values)})
+
+
+def _stored_limits(node: AnnotatedNode) -> dict[str, str]:
+    """Outside models, stored data loads even if it violates pydantic's constraints."""
+    return dict(_limits_in(one for one in node.metadata if node.in_model or isinstance(one, msgspec.Meta)))
+
+
+def _limits_in(metadata: Iterable[Any]) -> Iterator[tuple[str, str]]:
+    for one in metadata:
+        if api.is_field_info(one):
+            yield from _limits_in(one.metadata)
+            continue
+        for name in _LIMITS:
+            if (limit := getattr(one, name, None)) is not None:
+                yield name, str(getattr(limit, "pattern", limit))  # a pattern may be compiled
+
+
+def _with_limits(inner: Type, limits: dict[str, str]) -> Type:
+    """Pydantic's own types get no limits, because its versions define them in different ways."""
+    if not limits or inner in (Scalar.NONE, Scalar.OTHER):
+        return inner
+    if isinstance(inner, Union):
+        return Union(tuple(_with_limits(member, limits) for member in inner.members))
+    return Limited(inner.type, inner.limits | limits) if isinstance(inner, Limited) else Limited(inner, limits)
