@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from dbgrains.core.cluster.node import Node
 
 IDLE_CHECK_INTERVAL_S: Final = 1.0
-"""While grains start, the member checks at every heartbeat instead."""
+"""While grains start or are evicted, the member checks at every heartbeat instead."""
 
 
 class Evictor(NodePlugin):
@@ -62,7 +62,8 @@ class Evictor(NodePlugin):
             return
         started_count = sum(hosted.started_count for hosted in activator.kinds.values())
         has_rejected = activator.rejected_count > self._rejected_count
-        if has_rejected or started_count > self._started_count or now >= self._next_check_at:
+        has_changed = started_count > self._started_count or self._evicted_since_check > 0
+        if has_rejected or has_changed or now >= self._next_check_at:
             self._started_count, self._rejected_count = started_count, activator.rejected_count
             self._next_check_at = now + IDLE_CHECK_INTERVAL_S
             self._check(has_rejected=has_rejected)
@@ -71,7 +72,7 @@ class Evictor(NodePlugin):
         """Warn, and start the evictions that are due."""
         activator, count_max = self._node.activator, self._node.config.activations_max
         new = {name: count for name, kind in self._kinds.items() if (count := kind.take_new()) > 0}
-        measured = self._gauge.measure(may_evict=bool(new))
+        measured = self._gauge.measure()
         slots = activation_usage(activator.count - activator.stopping.count, count_max)
         for usage in (slots, *measured):
             self._warn_if_near(usage)

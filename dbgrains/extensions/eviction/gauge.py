@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from dbgrains.core.cluster.node import Node
 
 TRIM_INTERVAL_S: Final = 10.0
-"""How often a member near its limit returns freed memory, unless it is about to evict."""
+"""How often a member near its limit returns freed memory. Above its goal, it does so as often as the cost allows."""
 
 TRIM_SHARE_MAX: Final = 0.05
 """Of the time. Returning memory blocks the event loop."""
@@ -36,18 +36,17 @@ class Gauge:
             sizes = {"limit_mb": memory.limit_bytes // MB, "used_mb": memory.used_bytes // MB}
             log.info("memory limit", **self._node.log_fields, source=memory.source, **sizes)
 
-    def measure(self, *, may_evict: bool) -> list[Usage]:
-        """With `may_evict`, grains depend on the result, so freed memory is returned as often as the cost allows."""
+    def measure(self) -> list[Usage]:
         if not self._is_on:
             return []
         memory = _memory()
-        if memory is not None and self._is_trim_due(memory, may_evict=may_evict):
+        if memory is not None and self._is_trim_due(memory):
             self._trim()
             memory = _memory()
         return [usage for usage in (memory, self._pause()) if usage is not None]
 
-    def _is_trim_due(self, memory: Usage, *, may_evict: bool) -> bool:
-        interval_s = 0.0 if may_evict and memory.used > memory.goal else TRIM_INTERVAL_S
+    def _is_trim_due(self, memory: Usage) -> bool:
+        interval_s = 0.0 if memory.used > memory.goal else TRIM_INTERVAL_S
         elapsed_s = time.monotonic() - self._trimmed_at
         return memory.is_near and elapsed_s >= max(interval_s, self._trim_took_s / TRIM_SHARE_MAX)
 

@@ -5,9 +5,9 @@ Only a *new* grain causes evictions: one that takes its kind to a higher number 
 1. A member starts to evict when it is full, and its usage has risen by another step.
 2. Each new grain then evicts one old grain, whose memory it can reuse. That stops the growth.
 3. It evicts a second one while the usage moves. If that rises, replacing was not enough. If it falls, evicting helps.
-   New grains may be much larger than the old ones, so close to the limit it evicts as many as the goal takes.
 4. A member that has had to evict a tenth of its grains goes on below the threshold, until the usage reaches its goal,
-   or stops moving.
+   or stops moving. New grains may be much larger than the old ones, so each evicts as many as the goal takes. That
+   also applies once memory is about to run out.
 
 Rule 3 keeps a member from evicting everything for a usage that cannot fall: Python returns the memory of small objects
 only in whole megabytes, and something else may hold most of it.
@@ -122,7 +122,7 @@ class Pace:
             return None
 
         is_urgent, wanted = rise >= URGENT_RISE, float(grains.new)
-        if usage.limit is Limit.MEMORY and usage.is_full and (is_urgent or seeks_goal):
+        if usage.limit is Limit.MEMORY and (is_urgent or seeks_goal):
             wanted = max(wanted, (usage.used - usage.goal) * grains.active)
         per_new_grain = 1 + ceil(min(wanted, allowance) / max(grains.new, 1))
         self._evictions += per_new_grain * grains.new
