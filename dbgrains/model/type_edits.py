@@ -6,10 +6,11 @@ type that only accepts more values, such as `int | None` for `int`, is no edit.
 
 from __future__ import annotations
 
+import dataclasses
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import Final
 
 from dbgrains.model.types import (
@@ -48,6 +49,8 @@ _JSON_SCALARS: Final[Mapping[type, Scalar]] = {
 class Edit:
     path: str
     """The position in the new type."""
+    whole_types: tuple[Type, Type] | None = dataclasses.field(default=None, kw_only=True, compare=False, repr=False)
+    """For an edit of a value's type: the old and the new type at `path`, with all their constraints and members."""
 
 
 @dataclass(frozen=True)
@@ -64,6 +67,9 @@ class FieldRemoved(Edit):
 
     parent: str
     field: Field
+    _: KW_ONLY
+    is_rejected: bool = False
+    """True if the new class `rejects_unknown` fields."""
 
 
 @dataclass(frozen=True)
@@ -124,6 +130,8 @@ class FieldsShortened(Edit):
     """An array has lost the last of its old `names`."""
 
     names: tuple[str, ...]
+    is_rejected: bool = False
+    """True if the new class `rejects_unknown` fields."""
 
 
 def edits_between(old: TypeGraph, new: TypeGraph) -> list[Edit]:
@@ -172,7 +180,8 @@ class _Comparison:
             self._compare_referenced(old, path)
             return
         for member in members_of(old):
-            yield from self._of_members(member, self._best_reader(member, members_of(new)), path)
+            for edit in self._of_members(member, self._best_reader(member, members_of(new)), path):
+                yield edit if edit.whole_types else replace(edit, whole_types=(old, new))
 
     def _compare_referenced(self, unchanged: Type, path: str) -> None:
         """Most types are unchanged, except perhaps for the classes that they refer to."""
@@ -248,7 +257,7 @@ class _Comparison:
             yield FieldsReordered(path, old_names)
             return
         if len(new_names) < len(old_names):
-            yield FieldsShortened(path, old_names)
+            yield FieldsShortened(path, old_names, is_rejected=new.rejects_unknown)
         for before, after in zip(old.fields, new.fields, strict=False):
             yield from self._of_field(old, before, after, path)
         for added in new.fields[len(old.fields) :]:
@@ -266,7 +275,9 @@ class _Comparison:
             if after.key not in before.keys:
                 yield KeyChanged(field_path, before, after)
         read = {key for field in new.fields for key in field.keys}
-        yield from (FieldRemoved(f"{path}.{key}", path, field) for key, field in written.items() if key not in read)
+        for key, field in written.items():
+            if key not in read:
+                yield FieldRemoved(f"{path}.{key}", path, field, is_rejected=new.rejects_unknown)
 
     def _of_field(self, old_class: Object, old: Field, new: Field, parent: str) -> Iterator[Edit]:
         path = f"{parent}.{new.name}"

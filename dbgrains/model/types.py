@@ -23,6 +23,9 @@ ITEM: Final = "[]"
 PATHS_PER_CLASS_MAX: Final = 3
 """Classes that refer to each other have very many paths. Only the shortest are distinguished."""
 
+NAME_LIMIT: Final = "type"
+"""The constraint by which contracts distinguish the types that are `Scalar.OTHER`."""
+
 LOWER_LIMITS: Final = ("gt", "ge", "min_length")
 UPPER_LIMITS: Final = ("lt", "le", "max_length", "max_digits", "decimal_places")
 
@@ -92,6 +95,8 @@ class Object(_Compound, frozen=True, dict=True, tag="object"):
     is_positional: bool = False
     """True if it is written as an array."""
     omits_defaults: bool = False
+    rejects_unknown: bool = False
+    """True if a call fails for a field that it lacks. Stored schemas do not record this."""
 
     @cached_property
     def references(self) -> list[tuple[str, str]]:
@@ -148,6 +153,14 @@ def members_of(one: Type) -> tuple[Type, ...]:
 
 def without_limits(one: Type) -> Type:
     return one.type if isinstance(one, Limited) else one
+
+
+def with_limits(one: Type, limits: dict[str, str]) -> Type:
+    if not limits or one is Scalar.NONE:
+        return one
+    if isinstance(one, Union):
+        return Union(tuple(with_limits(member, limits) for member in one.members))
+    return Limited(one.type, one.limits | limits) if isinstance(one, Limited) else Limited(one, limits)
 
 
 def references_in(one: Type, path: str = "") -> list[tuple[str, str]]:

@@ -197,3 +197,6 @@ DIGESTED: Final = Defaults(_digests)
 
 READABLE: Final = Defaults(_readable_texts)
 """For a file that people read and share."""
+
+WITHOUT_VALUES: Final = Defaults(lambda _: iter(()))
+"""For contracts, which only need to know whether a field is required."""

@@ -9,16 +9,18 @@ import types
 import typing
 import uuid
 from collections import abc, deque
-from collections.abc import Hashable, Iterable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from itertools import count
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from dbgrains.model.type_edits import sort_of
 from dbgrains.model.types import (
     LOWER_LIMITS,
+    NAME_LIMIT,
     UNKNOWN_DEFAULT,
     UPPER_LIMITS,
     Choice,
@@ -33,14 +35,16 @@ from dbgrains.model.types import (
     Type,
     Union,
     members_of,
+    with_limits,
 )
 from dbgrains.serialization import nodes, records
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.aliases import fields_read_by_name
 from dbgrains.serialization.annotated import AnnotatedNode
-from dbgrains.serialization.defaults import Defaults
+from dbgrains.serialization.defaults import WITHOUT_VALUES, Defaults
 from dbgrains.serialization.models import Model
 from dbgrains.serialization.plain import plain_of
+from dbgrains.serialization.references import is_grain_class
 from dbgrains.serialization.tree import node_of
 
 _LIMITS: Final = (*LOWER_LIMITS, *UPPER_LIMITS, "pattern", "multiple_of")
@@ -78,7 +82,7 @@ class Describer:
 
     def type_of(self, annotation: object) -> Type:
         """Raises what the annotation does, such as a NameError for a class that is not defined yet."""
-        described = self._of_node(node_of(annotation, is_stored=True, writes_defaults=True))
+        described = self._of_node(self._tree_of(annotation))
         while self._undescribed:
             name, node = self._undescribed.popleft()
             self.classes[name] = self._of_class(node)
@@ -93,6 +97,9 @@ class Describer:
         """The default of a secret type may be written as a plain string, which has a digest."""
         return _unless_secret(node_of(annotation, is_stored=True), default)
 
+    def _tree_of(self, annotation: object) -> nodes.Node:
+        return node_of(annotation, is_stored=True, writes_defaults=True)
+
     def _of_node(self, node: nodes.Node, enclosing: frozenset[nodes.Node] = frozenset()) -> Type:
         if node in enclosing:  # an alias that contains itself
             return Scalar.UNKNOWN
@@ -102,7 +109,7 @@ class Describer:
 
         match node:
             case AnnotatedNode():
-                return _with_limits(inner(node.inner), _stored_limits(node))
+                return self._constrained(inner(node.inner), node)
             case nodes.Wrapper():
                 return inner(node.inner)
             case nodes.Union():
@@ -112,13 +119,29 @@ class Describer:
             case Model() | records.Record():
                 return self._reference_to(node)
             case nodes.Items() if node.is_fixed:
-                items = (Field(str(position), inner(item)) for position, item in enumerate(node.items))
-                return Object(tuple(items), is_positional=True)
+                return self._of_tuple(map(inner, node.items))
             case nodes.Items():
                 return Items(inner(node.items[0]), is_set=issubclass(node.cls, abc.Set))
             case nodes.Entries():
                 return Entries(inner(node.key), inner(node.item))
-        return _of_leaf(node)
+        return self._of_leaf(node)
+
+    def _of_tuple(self, items: Iterable[Type]) -> Object:
+        return Object(tuple(Field(str(position), item) for position, item in enumerate(items)), is_positional=True)
+
+    def _constrained(self, inner: Type, node: AnnotatedNode) -> Type:
+        """Outside models, stored data loads even if it violates pydantic's constraints."""
+        enforced = (one for one in node.metadata if node.in_model or isinstance(one, msgspec.Meta))
+        return _with_stored_limits(inner, dict(_limits_in(enforced)))
+
+    def _of_leaf(self, node: nodes.Node) -> Type:
+        if node.cls is typing.Literal:
+            return _of_literal(typing.get_args(node.annotation))
+        if isinstance(node, nodes.Untyped) or not isinstance(node.cls, type):
+            return Scalar.ANY
+        if issubclass(node.cls, enum.Enum):
+            return Choice({name: json_of(member.value) for name, member in node.cls.__members__.items()})
+        return scalar_of(node.cls)
 
     def _reference_to(self, node: Model | records.Record) -> Reference:
         # A dataclass has one node for each enclosing model. They differ if a model gives it aliases or constraints.
@@ -153,6 +176,41 @@ class Describer:
         )
 
 
+class CallDescriber(Describer):
+    """Describes the annotations of arguments and results. Calls are validated more strictly than stored data."""
+
+    def __init__(self) -> None:
+        super().__init__(WITHOUT_VALUES)
+
+    def _tree_of(self, annotation: object) -> nodes.Node:
+        return node_of(annotation)
+
+    def _of_tuple(self, items: Iterable[Type]) -> Object:
+        return replace(super()._of_tuple(items), rejects_unknown=True)
+
+    def _constrained(self, inner: Type, node: AnnotatedNode) -> Type:
+        return with_limits(inner, dict(_limits_in(node.metadata, (*_LIMITS, "tz"))))
+
+    def _of_leaf(self, node: nodes.Node) -> Type:
+        if (leaf := super()._of_leaf(node)) is not Scalar.OTHER:
+            return leaf
+        name = f"a reference to {node.cls.contract().kind!r}" if is_grain_class(node.cls) else node.cls.__name__
+        return Limited(leaf, {NAME_LIMIT: name})
+
+    def _of_class(self, node: Model | records.Record) -> Object:
+        if isinstance(node, Model):
+            rejects_unknown = node.extra == "forbid"
+        else:
+            rejects_unknown = node.struct.forbid_unknown_fields if node.struct else issubclass(node.cls, tuple)
+        return replace(super()._of_class(node), rejects_unknown=rejects_unknown)
+
+    def _of_field(self, owner: nodes.Node, field: records.Field) -> Field:
+        """Inside a model, pydantic also enforces a `Field(gt=0)` that is the default of a dataclass's field."""
+        described = super()._of_field(owner, field)
+        limits = dict(_limits_in([field.info])) if owner.in_model else {}
+        return replace(described, type=with_limits(described.type, limits))
+
+
 def _keys_of(owner: nodes.Node, field: records.Field) -> tuple[str, ...]:
     """The key under which a field is written, then pydantic's aliases, and then its name if that is read too."""
     keys = [field.keys[0]]
@@ -175,39 +233,22 @@ def _union_of(types: Iterable[Type], *, is_optional: bool) -> Union:
     return Union((*members, Scalar.NONE) if is_optional else tuple(members))
 
 
-def _of_leaf(node: nodes.Node) -> Type:
-    if node.cls is typing.Literal:
-        return _of_literal(typing.get_args(node.annotation))
-    if isinstance(node, nodes.Untyped) or not isinstance(node.cls, type):
-        return Scalar.ANY
-    if issubclass(node.cls, enum.Enum):
-        return Choice({name: json_of(member.value) for name, member in node.cls.__members__.items()})
-    return scalar_of(node.cls)
-
-
 def _of_literal(values: Iterable[object]) -> Choice:
     return Choice({str(value): value for value in map(json_of, values)})
 
 
-def _stored_limits(node: AnnotatedNode) -> dict[str, str]:
-    """Outside models, stored data loads even if it violates pydantic's constraints."""
-    return dict(_limits_in(one for one in node.metadata if node.in_model or isinstance(one, msgspec.Meta)))
-
-
-def _limits_in(metadata: Iterable[Any]) -> Iterator[tuple[str, str]]:
+def _limits_in(metadata: Iterable[Any], names: Sequence[str] = _LIMITS) -> Iterator[tuple[str, str]]:
     for one in metadata:
         if api.is_field_info(one):
-            yield from _limits_in(one.metadata)
+            yield from _limits_in(one.metadata, names)
             continue
-        for name in _LIMITS:
+        for name in names:
             if (limit := getattr(one, name, None)) is not None:
                 yield name, str(getattr(limit, "pattern", limit))  # a pattern may be compiled
 
 
-def _with_limits(inner: Type, limits: dict[str, str]) -> Type:
+def _with_stored_limits(inner: Type, limits: dict[str, str]) -> Type:
     """Pydantic's own types get no limits, because its versions define them in different ways."""
-    if not limits or inner in (Scalar.NONE, Scalar.OTHER):
-        return inner
     if isinstance(inner, Union):
-        return Union(tuple(_with_limits(member, limits) for member in inner.members))
-    return Limited(inner.type, inner.limits | limits) if isinstance(inner, Limited) else Limited(inner, limits)
+        return Union(tuple(_with_stored_limits(member, limits) for member in inner.members))
+    return inner if inner is Scalar.OTHER else with_limits(inner, limits)

@@ -23,6 +23,7 @@ from collections.abc import (
     Iterator,
     Mapping,
 )
+from dataclasses import replace
 from functools import cached_property, partialmethod
 from typing import TYPE_CHECKING, Any, Final
 
@@ -35,9 +36,18 @@ from dbgrains.core.grains.reentrancy import turn_mode
 from dbgrains.core.grains.streams import STREAM_MESSAGES
 from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
-from dbgrains.model.contract import ContractShape, MethodShape, ParameterShape, decorator_differences, differences
+from dbgrains.model.contract import (
+    ContractShape,
+    ContractTypes,
+    MethodShape,
+    MethodTypes,
+    ParameterShape,
+    decorator_differences,
+    differences,
+)
 from dbgrains.model.identity import check_name
 from dbgrains.serialization import annotations as typed
+from dbgrains.serialization.description import CallDescriber
 from dbgrains.util.failure_text import summary_of
 from dbgrains.util.introspection import annotations_of, class_scope, signature, type_hints
 
@@ -91,9 +101,8 @@ class GrainContract:
         known = {method: methods[method.full_name] for method in self.methods.values() if method.full_name in methods}
         if not known:
             return {}
-        here = ContractShape(self.kind, tuple(method.shape() for method in known))
-        there = ContractShape(self.kind, tuple(method.shape() for method in known.values()))
-        if found := differences(here, there):
+        # Without their types, which reveal more differences: applications that have those must still start.
+        if found := differences(self._schemas_of(known), self._schemas_of(known.values())):
             raise ConfigError(
                 f"{self.owner}: kind {self.kind!r} is defined twice in this process: {'; '.join(found)} (here: this "
                 "class; there: the registered class). Use one class for both, or give one of them a different "
@@ -137,12 +146,34 @@ class GrainContract:
     @cached_property
     def shape(self) -> ContractShape:
         """The signatures as plain data, which `differences` compares."""
-        return ContractShape(self.kind, tuple(method.shape() for method in self.methods.values()))
+        return replace(self._schemas, types=_types_of(self.methods.values()))
 
     @cached_property
     def fingerprint(self) -> str:
         """A hash of `shape`, which is the same in every process."""
-        return self.shape.fingerprint
+        return self._schemas.fingerprint
+
+    @cached_property
+    def _schemas(self) -> ContractShape:
+        """`shape` without its types, which a member does not need in order to start."""
+        return self._schemas_of(self.methods.values())
+
+    def _schemas_of(self, methods: Iterable[GrainMethod]) -> ContractShape:
+        return ContractShape(self.kind, tuple(method.shape() for method in methods))
+
+
+def _types_of(methods: Iterable[GrainMethod]) -> ContractTypes | None:
+    """None if an annotation cannot be described. The methods of generated code have only schemas."""
+    describer, described = CallDescriber(), dict[str, MethodTypes]()
+    try:
+        for method in methods:
+            if isinstance(method.arguments, TypedArguments):
+                parameters = tuple(describer.type_of(one.annotation) for one in method.arguments.parameters)
+                result = method.result.annotation if isinstance(method.result, TypedValue) else None
+                described[method.name] = MethodTypes(parameters, describer.type_of(result))
+    except Exception:  # noqa: BLE001 - evaluating an annotation can raise anything
+        return None
+    return ContractTypes(described, describer.classes)
 
 
 def snake_case(name: str) -> str:

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import re
+from collections import Counter
+from contextlib import suppress
 from typing import Any
 
+import msgspec
 import pytest
 
 from dbgrains import Cluster, ClusterConfig, Grain, KindsDiffer, Outcome, SerializationError, UnknownMessageTypeError
 from dbgrains.extensions.versioning.plugin import Versioning
 from dbgrains.management.member.operator import DescribeMember, MemberDescription, ask_member
 from dbgrains.model.contract import differences
+from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.support.clusters import LEASE
 from tests.integration.support.typed_grains import caller_in
+from tests.support.contract_edits import EDITS, kind_with
 from tests.support.waiting import until
 
 
@@ -73,6 +79,34 @@ def test_contracts_reveal_incompatibilities():
     assert [text.partition(":")[0] for text in differences(Old.contract().shape, New.contract().shape)] == [
         "cart.total"
     ]
+
+
+async def _arrives_intact(data: object, written: Any, read: Any) -> bool:
+    """Call a grain that takes a `read` with a `written`. True also if `data` is no value of `written`."""
+    try:
+        value = AnnotationCodec(written).decode(msgspec.msgpack.encode(data))
+    except ValueError:
+        return True
+    async with caller_in("client", [kind_with(read)]) as caller:
+        with suppress(SerializationError):
+            return _values_in(await caller.grain(kind_with(written), "c", timeout=1).put(value)) >= _values_in(
+                repr(value)
+            )
+    return False
+
+
+def _values_in(text: str) -> Counter[str]:
+    """The numbers and strings in a `repr`, and the names of a point's or an enum's members."""
+    return Counter(re.findall(r"[xy]=\d|[A-Z]+: \d|'\w+'|\b\d+\b", text))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("edit", EDITS.values(), ids=list(EDITS))
+async def test_reported_edits_are_those_that_harm_calls(edit):
+    forward = await _arrives_intact(edit.data, edit.old, edit.new)
+    backward = await _arrives_intact(edit.data, edit.new, edit.old)
+
+    assert (forward and backward) == (not edit.difference)
 
 
 async def test_plain_actor_kind_is_not_typed():

@@ -16,11 +16,13 @@ from google.protobuf.struct_pb2 import Struct
 from google.protobuf.wrappers_pb2 import Int64Value, StringValue
 
 from dbgrains import Grain, oneway
+from dbgrains.core.grains import contract as contract_module
 from dbgrains.core.grains.codec import shape_of
 from dbgrains.core.grains.protobuf import message_shape
 from dbgrains.model.contract import ContractShape, differences, mismatch
 from dbgrains.workflows.runs.run_grain import run_class
 from tests.released.packages import PREVIOUS, environment_of, unpack
+from tests.support.contract_edits import EDITS, kind_with
 
 
 def shape(*methods: Any) -> ContractShape:
@@ -172,7 +174,7 @@ class Painted:
         (Line, ""),
         (Line | None, "is Item here and Line or null there"),
         (Other, "at .parts[...].sku is string here and integer there"),
-        (Painted, "at .colour is one of 'blue', 'red' or null here and one of 'red' or null there"),
+        (Painted, "at .colour may be 'blue' here only"),
         (int, "is Item here and integer there"),
     ],
     ids=str,
@@ -218,6 +220,87 @@ def test_runs_are_compatible_with_previous_release(tmp_path):
     printed = subprocess.check_output([sys.executable, "-c", program], env=environment_of(unpack(PREVIOUS, tmp_path)))
 
     assert differences(run_class("order.fulfil").contract().shape, ContractShape.from_plain(json.loads(printed))) == ()
+
+
+def sent(contract: ContractShape) -> ContractShape:
+    return ContractShape.from_plain(json.loads(json.dumps(contract.plain())))
+
+
+@pytest.mark.parametrize("edit", EDITS.values(), ids=list(EDITS))
+def test_edit_of_a_type_is_judged(edit):
+    before, after = kind_with(edit.old).contract().shape, kind_with(edit.new).contract().shape
+    expected = (f"cart.put: argument 'item' {edit.difference}",) if edit.difference else ()
+
+    assert differences(before, after) == differences(before, sent(after)) == expected
+    assert len(differences(after, before)) == len(expected)
+
+
+def test_equal_fingerprints_may_have_differences():
+    edit = EDITS["renumbered enum"]
+    before, after = kind_with(edit.old).contract(), kind_with(edit.new).contract()
+
+    assert before.fingerprint == after.fingerprint == after.shape.fingerprint
+    assert differences(before.shape, after.shape)
+
+
+def test_fingerprint_describes_no_types(monkeypatch):
+    monkeypatch.delattr(contract_module, "CallDescriber")
+
+    assert kind_with(Item).contract().fingerprint
+
+
+def test_contract_has_no_default_values():
+    login = msgspec.defstruct("Login", [("password", str, "hunter2")])
+
+    types = kind_with(login).contract().shape.plain()["types"]
+
+    assert types["classes"]["Login"]["fields"] == [{"name": "password", "type": "str", "default": {}}]
+
+
+def test_unknown_types_are_compared_by_their_schemas():
+    later = kind_with(str).contract().shape.plain()
+    later["types"]["methods"]["put"]["parameters"] = [{"is": "of a later release"}]
+
+    found = differences(kind_with(int).contract().shape, ContractShape.from_plain(later))
+
+    assert found == ("cart.put: argument 'item' is integer here and string there",)
+
+
+@pytest.mark.parametrize("name", ["renumbered enum", "renamed optional field", "required field in a model's union"])
+def test_second_class_of_a_kind_is_rejected_only_for_its_schemas(name):
+    first, second = kind_with(EDITS[name].old).contract(), kind_with(EDITS[name].new).contract()
+
+    assert second.known_from({"cart.put": first.methods["put"]})
+
+
+_COMPARE_IN_RELEASE = """
+import json, sys
+from dbgrains.model.contract import ContractShape, differences
+from tests.support.contract_edits import EDITS, kind_with
+
+results = {}
+for name, plain in json.load(sys.stdin).items():
+    old, new = (kind_with(annotation).contract().shape for annotation in EDITS[name][:2])
+    assert ContractShape.from_plain(plain) == new, name
+    results[name] = old.plain(), old.fingerprint, bool(differences(old, new))
+print(json.dumps(results))
+"""
+
+
+@pytest.mark.thorough
+def test_contracts_are_exchanged_with_release_without_types(tmp_path):
+    new = {name: kind_with(edit.new).contract().shape for name, edit in EDITS.items()}
+    plains = json.dumps({name: contract.plain() for name, contract in new.items()})
+
+    printed = subprocess.check_output(
+        [sys.executable, "-c", _COMPARE_IN_RELEASE],
+        input=plains.encode(),
+        env=environment_of(unpack("0.8.0", tmp_path)),
+    )
+
+    for name, (plain, fingerprint, is_reported) in json.loads(printed).items():
+        assert kind_with(EDITS[name].old).contract().fingerprint == fingerprint, name
+        assert bool(differences(ContractShape.from_plain(plain), new[name])) == is_reported, name
 
 
 def test_mismatch_names_a_constraint():
