@@ -39,7 +39,7 @@ class Notices:
             self._warn_of_kind("member is near a limit", hosted, usage, "their number has grown")
         if not named and usage.limit is Limit.MEMORY:
             text = (
-                f"{self._node.activator.count:,} grains are active, and no large kind has grown in number, so eviction "
+                f"no large kind has grown in number (active grains: {self._node.activator.count:,}), so eviction "
                 "does not help. Look for growing states, other data in the process, or other processes"
             )
             self._warn("member is near a limit", usage, text)

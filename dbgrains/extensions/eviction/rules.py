@@ -3,11 +3,12 @@
 Only a *new* grain causes evictions: one that takes its kind to a higher number than before. `Pace` says how many.
 
 1. A member starts to evict when it is full, and its usage has risen by another step.
-2. Each new grain then evicts one old grain, whose memory it can reuse. That stops the growth.
+2. Each new grain then replaces an old one, whose memory it can reuse. That stops the growth.
 3. It evicts a second one while the usage moves. If that rises, replacing was not enough. If it falls, evicting helps.
-4. A member that has had to evict a tenth of its grains goes on below the threshold, until the usage reaches its goal,
-   or stops moving. New grains may be much larger than the old ones, so each evicts as many as the goal takes. That
-   also applies once memory is about to run out.
+4. A member that has replaced a tenth of its grains goes on below the threshold, until the usage reaches its goal or
+   stops moving.
+5. Once it has reached the goal, eviction is known to free memory. From then on, new grains evict as many as it takes to
+   return there, because they may be much larger than the old ones.
 
 Rule 3 keeps a member from evicting everything for a usage that cannot fall: Python returns the memory of small objects
 only in whole megabytes, and something else may hold most of it.
@@ -42,8 +43,8 @@ ROOM_MIN: Final = 0.005
 SHRINK_PER_STEP: Final = 0.05
 """The fraction of its grains that a member gives up on trial, and again for each step that the usage moves."""
 
-GOAL_FROM_EVICTED: Final = 0.1
-"""Of the grains. A member that needs fewer evictions has only had a spike."""
+GOAL_FROM_REPLACED: Final = 0.1
+"""Of the grains. A member that has replaced fewer has only had a spike."""
 
 UNFREED_FRACTION: Final = 0.02
 """Evicted grains that are still in memory are worth a full collection once they are this fraction of the grains."""
@@ -85,48 +86,61 @@ class _Round:
         self.shrunk = max(0, self.shrunk + grains.evicted - grains.new)
 
     def allowance(self, usage: Usage, grains: Grains) -> int:
-        """How many more grains may be evicted without a replacement."""
+        """How many more grains may be evicted without a replacement.
+
+        That is `SHRINK_PER_STEP` of them on trial, and the same share of the rest for each step that usage has moved.
+        """
         steps = (self.highest - self.lowest) / (STEP * (1 - usage.full_at))
         kept_fraction: float = (1 - SHRINK_PER_STEP) ** (1 + steps)
         return max(0, ceil(grains.active - kept_fraction * (grains.active + self.shrunk)))
 
 
+@dataclass(slots=True)
+class _Churn:
+    """What a member has learnt since it first had to evict. It forgets that when it has room again."""
+
+    replaced: int = 0
+    has_reached_goal: bool = False
+
+
 class Pace:
-    """Applies the four rules to one limit."""
+    """Applies the five rules to one limit."""
 
     def __init__(self) -> None:
         self._used_when_full: float | None = None
         self._round: _Round | None = None
-        self._evictions = 0
+        self._churn = _Churn()
 
     def update(self, usage: Usage, grains: Grains) -> Plan | None:
         """Record a check. Returns None if the member need not evict."""
+        rise = self._record_rise(usage, grains)
+        seeks_goal = self._churn.replaced > GOAL_FROM_REPLACED * grains.active
         if not usage.is_near:
-            self._evictions = 0
+            self._churn, seeks_goal = _Churn(), False
         if usage.used <= usage.goal:
             self._round = None
+            self._churn.has_reached_goal |= seeks_goal
         elif self._round is not None:
             self._round.record(usage, grains)
 
-        rise = self._record_rise(usage, grains)
+        has_risen = rise > STEP or self._churn.has_reached_goal
         # A pause is known only after a full collection, and the next one would come too late.
-        is_needed = usage.is_full and (usage.limit is Limit.PAUSE or rise > STEP)
-        seeks_goal = usage.used > usage.goal and self._evictions > GOAL_FROM_EVICTED * grains.active
-        if not (is_needed or seeks_goal):
+        is_needed = usage.is_full and (has_risen or usage.limit is Limit.PAUSE)
+        if not (is_needed or (seeks_goal and usage.used > usage.goal)):
             return None
-
         self._round = self._round or _Round(usage.used, usage.used)
         allowance = self._round.allowance(usage, grains)
         if not (is_needed or allowance):
-            self._evictions = 0
+            self._churn.replaced = 0  # usage has stopped moving, so give up the goal
             return None
+        self._churn.replaced += grains.new
+        extra_per_new_grain = ceil(min(self._wanted_extra(usage, grains), allowance) / max(grains.new, 1))
+        return Plan(usage, 1 + extra_per_new_grain, is_needed=is_needed, is_urgent=rise >= URGENT_RISE)
 
-        is_urgent, wanted = rise >= URGENT_RISE, float(grains.new)
-        if usage.limit is Limit.MEMORY and (is_urgent or seeks_goal):
-            wanted = max(wanted, (usage.used - usage.goal) * grains.active)
-        per_new_grain = 1 + ceil(min(wanted, allowance) / max(grains.new, 1))
-        self._evictions += per_new_grain * grains.new
-        return Plan(usage, per_new_grain, is_needed=is_needed, is_urgent=is_urgent)
+    def _wanted_extra(self, usage: Usage, grains: Grains) -> float:
+        """How many grains to evict besides those that are replaced, by rules 3 and 5."""
+        is_effective = usage.limit is Limit.MEMORY and self._churn.has_reached_goal
+        return max(grains.new, (usage.used - usage.goal) * grains.active if is_effective else 0)
 
     def _record_rise(self, usage: Usage, grains: Grains) -> float:
         """How much of its room the member has used since the first new grain found its memory full."""

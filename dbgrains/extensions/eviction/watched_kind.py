@@ -66,4 +66,4 @@ class WatchedKind:
             return f"none can be evicted: {self.candidates.reasons_to_stay}"
         if self._kept == rules.KEPT_AT_LAST:
             return f"a kind keeps its last {self._kept:,}"
-        return f"a kind keeps {self._kept:,} until memory is about to run out"
+        return f"a kind keeps up to {self._kept:,} until memory is about to run out"

@@ -216,7 +216,7 @@ async def test_growth_without_new_grains_gets_only_a_warning_that_names_no_kind(
     assert warnings_in(logs) == ["member is near a limit"]
     line = warning(logs, "member is near a limit")
     assert (line["amount"], line.get("kind")) == ("420 of 512 MB", None)
-    assert re.match(r"3\d grains are active", line["help"])
+    assert re.search(r"active grains: 3\d", line["help"])
 
 
 async def test_grains_beside_a_constant_model_get_only_a_warning(container):
@@ -354,4 +354,4 @@ async def test_few_large_grains_are_evicted_only_as_a_last_resort(container, mon
             await container.use(used_mb)
 
     assert warnings_in(logs) == ["evicting idle grains" if evicts else "cannot evict grains"]
-    assert evicts or "keeps 1,000 until memory is about to run out" in logs[-1]["help"]
+    assert evicts or "keeps up to 1,000 until memory is about to run out" in logs[-1]["help"]

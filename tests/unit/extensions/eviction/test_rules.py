@@ -115,10 +115,10 @@ def test_number_falls_while_states_grow(returns_memory):
     assert member.peak_bytes < 512 * MB
 
 
-@pytest.mark.parametrize(("small_checks", "large_per_check"), [(0, 1), (1_000, 1), (1_000, 8)])
-def test_new_grains_that_are_much_larger_than_the_old_ones(small_checks, large_per_check):
+@pytest.mark.parametrize("large_per_check", [1, 8])
+def test_new_grains_that_are_much_larger_than_the_old_ones(large_per_check):
     member = Member(200 * KB, active=2_000)
-    member.run(small_checks, new=10)
+    member.run(1_000, new=10)
 
     for _ in range(128 // large_per_check):
         member.other_bytes += large_per_check * 2 * MB  # the excess of the large grains, which are evicted last
@@ -166,6 +166,16 @@ def test_eviction_ends_with_a_spike():
     member.run(100, new=10)
 
     assert member.evicted == evicted == 20
+
+
+def test_high_spike_beside_a_model_costs_few_grains():
+    member = Member(2 * KB, other_bytes=437 * MB, active=4_000)
+
+    for spike_mb in (*range(0, 60, 2), *[0] * 200):
+        member.other_bytes = (437 + spike_mb) * MB
+        member.check(new=1)
+
+    assert member.evicted < 30
 
 
 def test_member_with_room_again_fills_up_to_its_threshold():
