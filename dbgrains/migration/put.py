@@ -6,7 +6,9 @@ repeating a request is harmless.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from decimal import Decimal
+from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -22,9 +24,21 @@ if TYPE_CHECKING:
 
 encode_states: Final = msgspec.json.Encoder(decimal_format="number").encode
 
-_decode_states: Final = msgspec.json.Decoder(float_hook=Decimal).decode
+decode_states: Final = msgspec.json.Decoder(float_hook=Decimal).decode
+
+CHANGED_VERSION: Final = "it has changed since version"
+"""Starts a reason to skip a grain, also in the reply of a member of 0.8.0."""
 
 log = get_logger(__name__)
+
+
+class Basis(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The stored bytes from which the command has worked out the change of one state."""
+
+    digest: bytes
+    """See `digest_of_stored`. For a map, it covers only the entries that change."""
+    result: bytes | None = None
+    """The new bytes of a `State`. If the owner finds the same basis, it need not convert the JSON again."""
 
 
 class PutState(EditState, frozen=True, tag=True):
@@ -38,18 +52,26 @@ class PutState(EditState, frozen=True, tag=True):
     """The version that the grain must have: 0 for a new grain, and None for any."""
     fingerprint: str
     asked_by: str
+    bases: dict[str, Basis] = msgspec.field(default_factory=dict)
+    requires_bases: bool = False
+    """True if each state must still have its basis, whatever the grain's version. 0.8.0 ignores this."""
 
     async def apply(self, cell: GrainCell, cls: type, grain: GrainBase | None) -> bool | str:
         from dbgrains.migration.json_state.states import states_of  # members start without the JSON modules
         from dbgrains.migration.repair import Repair
 
         async with locked_state(cell, cls, grain, self.fingerprint) as locked:
-            repair = Repair(locked, states_of(cls, cell))
-            reply = await repair.apply(_decode_states(self.states), self.removed, self.version)
+            repair = Repair(self, locked, states_of(cls, cell))
+            reply = await repair.apply()
         if reply is True:
             grain_log = log.bind(kind=self.kind, identity=self.identity, asked_by=self.asked_by[:NAME_LENGTH_MAX])
             grain_log.info("state changed for an operator", states=repair.changed, version=locked.version)
         return reply
+
+
+def digest_of_stored(payloads: Mapping[bytes, bytes | None], *, is_new: bool) -> bytes:
+    """A digest of entries or items by their keys, or of a value under the empty key, and of `is_new`."""
+    return blake2b(msgspec.msgpack.encode([is_new, sorted(payloads.items())]), digest_size=16).digest()
 
 
 def reason_to_skip(expected: int | None, stored: int) -> str:
@@ -60,4 +82,9 @@ def reason_to_skip(expected: int | None, stored: int) -> str:
         return "its line has a version, but it is not stored: it was deleted, or this is another database"
     if not expected:
         return "it already exists, and its line has no version"
-    return f"it has changed since version {expected}"
+    return f"{CHANGED_VERSION} {expected}"
+
+
+def conflict_in(names: list[str]) -> str:
+    """The reason to skip a grain whose edited states are no longer those that were read."""
+    return f"conflict: you have edited {' and '.join(names)}, which has changed since its line was read"

@@ -13,9 +13,10 @@ from itertools import chain
 from typing import Any, TypeAlias
 
 from dbgrains.serialization import pydantic_api as api
-from dbgrains.serialization.models import DEFAULTS, METADATA, Model
-from dbgrains.serialization.nodes import NODES_MAX, Entries, Items, Node, Untyped
+from dbgrains.serialization.models import DEFAULTS, Model
+from dbgrains.serialization.nodes import NODES_MAX, Entries, Items, Node
 from dbgrains.serialization.records import Field, Record
+from dbgrains.serialization.union_members import input_keys, members_for
 from dbgrains.serialization.writer_source import put
 
 FieldId: TypeAlias = tuple[type, str]
@@ -42,11 +43,6 @@ def fields_read_by_name(node: Node) -> dict[str, Field]:
         return {}  # a call omits an unset field, so its name would be that of an extra
     taken = {key for field in node.fields for key in input_keys(field)}
     return {field.name: field for field in node.fields if field.name not in taken}
-
-
-def input_keys(field: Field) -> list[str | int]:
-    """The keys under which pydantic looks for a field."""
-    return [field.keys[0], *(api.alias_choices(field.info) if field.info else ())]
 
 
 def fields_with_only_name(node: Node, plain: dict[Any, Any]) -> Iterator[Field]:
@@ -132,30 +128,6 @@ def rewritten(
 
 
 def _reader_of(tree: Node, plain: Any) -> Node | None:
-    """The member of a union to which `plain` belongs, by its tags or else by its keys. None if that is ambiguous."""
-    nodes = tree.alternatives
-    for is_candidate in (_has_shape_and_tags, _knows_all_keys):
-        if len(nodes) > 1:
-            nodes = [node for node in nodes if is_candidate(node, plain)]
-    return nodes[0] if len(nodes) == 1 else None
-
-
-def _has_shape_and_tags(node: Node, plain: Any) -> bool:
-    if isinstance(node, Untyped) or (isinstance(node, Model) and node.is_root):
-        return True
-    if isinstance(plain, list):
-        return node.wire_type == "array"
-    if not isinstance(node, Model | Record):
-        return isinstance(node, Entries)
-    for field in node.fields:
-        tag = plain.get(field.keys[0], plain.get(field.name))
-        if tag is not None and field.literals and tag not in [getattr(one, "value", one) for one in field.literals]:
-            return False
-    return True
-
-
-def _knows_all_keys(node: Node, plain: Any) -> bool:
-    if isinstance(plain, list) or not isinstance(node, Model | Record) or (isinstance(node, Model) and node.is_root):
-        return True
-    known = METADATA | {key for field in node.fields for key in (field.name, *input_keys(field))}
-    return known.issuperset(plain) or api.config_of(node.cls).get("extra") == "allow"
+    """The member of a union to which `plain` belongs. None if that is ambiguous."""
+    members = members_for(plain, tree.alternatives)
+    return members[0] if len(members) == 1 else None

@@ -18,6 +18,7 @@ import msgspec
 from dbgrains.model.types import GENERATED_DEFAULT, UNKNOWN_DEFAULT, Default
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotations import field_names, is_typed_dict
+from dbgrains.serialization.field_options import declaration_of
 from dbgrains.serialization.plain import packed, plain_of
 from dbgrains.serialization.records import hides_value
 from dbgrains.util.introspection import code_of, uses_only_literals
@@ -73,7 +74,7 @@ class Defaults:
         """For a dataclass, model, Struct, attrs class, NamedTuple or TypedDict. None if the field is required."""
         if is_typed_dict(cls):
             return None if name in cls.__required_keys__ else UNKNOWN_DEFAULT
-        declared = _declaration(cls, name)
+        declared = declaration_of(cls, name)
         default = getattr(declared, "default", dataclasses.MISSING)
         factory = getattr(declared, "default_factory", None)
         if type(default).__name__ == "Factory":  # of attrs or msgspec
@@ -111,22 +112,6 @@ def _is_required(declared: Any, default: object) -> bool:
     return default is dataclasses.MISSING or default is msgspec.NODEFAULT or is_attrs_nothing
 
 
-def _declaration(cls: Any, name: str) -> Any:
-    """An object with the `default` of a field, and the other options that its library has."""
-    if api.is_model(cls):
-        return cls.model_fields[name]
-    if dataclasses.is_dataclass(cls):
-        field = cls.__dataclass_fields__[name]
-        return field.default if api.is_field_info(field.default) else field
-    if hasattr(cls, "__attrs_attrs__"):
-        return next(field for field in cls.__attrs_attrs__ if field.name == name)
-    if issubclass(cls, msgspec.Struct):
-        defaults = dict(zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False))
-    else:
-        defaults = cls._field_defaults
-    return dataclasses.field(default=defaults.get(name, dataclasses.MISSING))
-
-
 def _is_secret(declared: object) -> bool:
     """A field of a secret type may have a plain string as its default."""
     has_secret_type = "Secret" in str(getattr(declared, "annotation", None) or getattr(declared, "type", ""))
@@ -134,7 +119,7 @@ def _is_secret(declared: object) -> bool:
 
 
 def _public_fields(value: object, names: list[str]) -> Iterator[tuple[str, object]]:
-    return ((name, getattr(value, name, None)) for name in names if not _is_secret(_declaration(type(value), name)))
+    return ((name, getattr(value, name, None)) for name in names if not _is_secret(declaration_of(type(value), name)))
 
 
 def _digests(value: Any, path: str = "") -> Iterator[tuple[str, str]]:

@@ -76,6 +76,8 @@ class Describer:
     def __init__(self, defaults: Defaults) -> None:
         self.defaults = defaults
         self.classes: dict[str, Object] = {}
+        self.nodes: dict[str, nodes.Node] = {}
+        """The node of each class, by its name."""
         self._names: dict[Hashable, str] = {}
         self._undescribed = deque[tuple[str, Model | records.Record]]()
         """A queue, because classes may nest deeper than the stack."""
@@ -149,6 +151,7 @@ class Describer:
         identity = (node.cls, repr(node.annotation), is_validated, tuple(field.keys for field in node.fields))
         if identity not in self._names:
             name = self._names[identity] = self.add_class(node.cls.__name__, Object(())).name
+            self.nodes[name] = node
             self._undescribed.append((name, node))
         return Reference(self._names[identity])
 

@@ -18,13 +18,13 @@ from dbgrains.serialization.aliases import (
     fields_read_by_name,
     fields_with_only_name,
     has_aliases,
-    input_keys,
     rewritten,
     with_aliases,
 )
 from dbgrains.serialization.models import Model
 from dbgrains.serialization.nodes import NODES_MAX, Node
 from dbgrains.serialization.records import Field, Record
+from dbgrains.serialization.union_members import input_keys
 
 
 class Reading(NamedTuple):

@@ -22,7 +22,14 @@ def with_written_keys(tree: Node, plain: Any) -> Any:
     Another of its keys would otherwise be kept as an unknown field, and its stale value would be read by a version of
     the class that prefers that key. A name that loading ignores stays, because an older version may still use it.
     """
-    return rewritten(tree, plain, _change, lambda _: True)
+    return rewritten(tree, plain, _change, _has_other_keys)
+
+
+@lru_cache(maxsize=NODES_MAX)
+def _has_other_keys(tree: Node) -> bool:
+    """True if a field in this type can be read from another key than the one that is written."""
+    fields = (field for node in tree.walk() if isinstance(node, Model | Record) for field in node.fields if field.info)
+    return has_aliases(tree) or any(key != field.keys[0] for field in fields for key in api.plain_aliases(field.info))
 
 
 def _change(position: Node, node: Node, plain: Any) -> Any:

@@ -1,6 +1,7 @@
 """Bytes and digests are stored and compared, so a value must keep those that it had in 0.6.0."""
 
 import os
+import re
 import subprocess
 import sys
 
@@ -11,6 +12,8 @@ from tests.released.packages import ROOT, environment_of, unpack
 pytestmark = pytest.mark.slow
 
 COUNT = 150
+
+ERROR = re.compile(r"'\w+Error'")
 
 
 def outcomes_in(tree, seed):
@@ -25,5 +28,9 @@ def outcomes_in(tree, seed):
 def test_random_values_keep_their_bytes_and_digests(seed, tmp_path):
     released = outcomes_in(unpack("0.6.0", tmp_path), seed)
 
-    assert outcomes_in(ROOT, seed) == released
-    assert sum("Error" not in line for line in released) > COUNT / 5
+    current = outcomes_in(ROOT, seed)
+
+    for before, now in zip(released, current, strict=True):
+        has_become_encodable = ERROR.fullmatch(before) and not ERROR.fullmatch(now)
+        assert now == before or has_become_encodable
+    assert sum("Error" not in line for line in released) > len(released) / 2

@@ -179,4 +179,5 @@ if __name__ == "__main__":
     draw = random.Random(seed)
     for number in range(count):
         case = random_record(draw) if number % 3 else random_nesting(draw)
-        sys.stdout.write(re.sub(r" at 0x\w+", "", ascii(outcomes(*case))) + "\n")
+        for one in outcomes(*case):
+            sys.stdout.write(re.sub(r" at 0x\w+", "", ascii(one)) + "\n")

@@ -104,8 +104,8 @@ class Site:
         address, file = self.address(cls), io.BytesIO("\n".join(map(json.dumps, lines)).encode())
         self.differences = {}
         async with reading(backend_for(address, "")) as backend:
-            result = await put_states(backend, address, file, Options(**options), self.differences.__setitem__)
-        return result.changed, result.unchanged, result.reasons
+            self.result = await put_states(backend, address, file, Options(**options), self.differences.__setitem__)
+        return self.result.changed, self.result.unchanged, self.result.reasons
 
 
 def found(result):

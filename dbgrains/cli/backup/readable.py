@@ -17,7 +17,7 @@ from dbgrains.cli.backup.file_format import LINE_MB_MAX, MB, ExportedGrain
 from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.management.member.json_form import JsonForm
 from dbgrains.migration.json_state.states import StateJson, states_of
-from dbgrains.state.access.declared import DeclaredMap, DeclaredValue
+from dbgrains.state.access.declared import DeclaredValue
 from dbgrains.util.failure_text import summary_of
 
 _LINE_BYTES_MAX: Final = LINE_MB_MAX * MB - len("\r\n")
@@ -40,7 +40,7 @@ class Readable:
         """The first part of a grain names all its states. Each other part has only its own entries and items."""
         converter = _PartConverter(part, self._program)
         for state in self._states_of(part.kind):
-            if is_first or (not isinstance(state.declared, DeclaredValue) and state.declared.name in part.maps):
+            if is_first or (state.is_collection and state.declared.name in part.maps):
                 converter.add(state)
         if converter.errors:
             self.invalid[f"{part.kind}/{part.identity}"] = None
@@ -71,10 +71,10 @@ class _PartConverter:
     def add(self, state: StateJson) -> None:
         try:
             content = self._content_of(state)
-            self.readable[state.attribute] = self._form.of(content)
-            self._contents[state.attribute] = content
+            self.readable[state.name] = self._form.of(content)
+            self._contents[state.name] = content
         except Exception as error:  # noqa: BLE001 - such as an undefined type, which must not fail a backup
-            self.readable[state.attribute], self.errors[state.attribute] = None, summary_of(error)
+            self.readable[state.name], self.errors[state.name] = None, summary_of(error)
 
     def line(self) -> ExportedGrain:
         return msgspec.structs.replace(self._part, readable=dict(self.readable), errors=self.errors)
@@ -91,20 +91,20 @@ class _PartConverter:
     def _content_of(self, state: StateJson) -> object:
         declared, entries = state.declared, self._part.maps.get(state.declared.name, ())
         if isinstance(declared, DeclaredValue):
-            payload = state.payload_in(StoredValues(self._part.version, self._part.values))
-            return declared.new_default() if payload is None else self._load(state, payload, state.attribute)
-        if isinstance(declared, DeclaredMap):
-            return {
-                state.loaded_key(key): self._load(state, payload, state.path_of(state.name_of_key(key)))
-                for key, payload in entries
-            }
-        return [self._load(state, payload, state.path_of(position)) for position, (_, payload) in enumerate(entries)]
+            payload = declared.payload_in(StoredValues(self._part.version, self._part.values))
+            return declared.new_default() if payload is None else self._load(state, payload, state.name)
+        if state.keys is None:
+            return [self._load(state, payload, f"{state.name}[{index}]") for index, (_, payload) in enumerate(entries)]
+        return {
+            state.keys.loaded(key): self._load(state, payload, f"{state.name}[{state.keys.name_of(key)!r:.80}]")
+            for key, payload in entries
+        }
 
     def _load(self, state: StateJson, payload: bytes, path: str) -> object:
         """Return the value. If it does not load, record the error, and return its stored form."""
         try:
             return state.declared.codec.decode(payload, self._program)
         except Exception:  # noqa: BLE001 - a validator may raise anything
-            stored = state.read(payload)
+            stored = state.converter.read(payload)
             self.errors[path] = stored.error
-            return state.json_of(stored, masks=True)
+            return stored.masked

@@ -109,13 +109,10 @@ async def _find_values(
     """Like `_find`, with the JSON of one state of each grain. Its secrets are masked."""
     from dbgrains.cli.state.get import class_of  # other searches start faster without these
     from dbgrains.migration.json_state.states import states_of
-    from dbgrains.state.access.declared import DeclaredValue
 
     assert address.program is not None
     cls: Any = class_of(address.program, asked.kind)
-    states = {
-        name: one for name, one in states_of(cls, address.program).items() if isinstance(one.declared, DeclaredValue)
-    }
+    states = {name: one for name, one in states_of(cls, address.program).items() if not one.is_collection}
     if attribute not in states:
         raise ConfigError(f"--values: got {attribute!r:.80}; expected one of the States {', '.join(states)}")
     try:
@@ -130,7 +127,7 @@ async def _find_values(
             size = min(limit - len(found), PAGE) if limit else PAGE
             page = await search.page(size, after=after, values=cast("State[object]", getattr(cls, attribute)))
             found += (grain.cluster_identity.identity for grain in page.items)
-            shown += map(states[attribute].json_of_value, page.values)
+            shown += map(states[attribute].converter.masked_json_of, page.values)
             if not (after := page.next or ""):
                 break
     return found, shown, after

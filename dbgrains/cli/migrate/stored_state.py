@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Collection
 from typing import Final
 
@@ -19,9 +20,13 @@ from dbgrains.migration.schemas.schema import Role, Subject
 from dbgrains.model.identity import ClusterIdentity, is_system_kind, key_form
 from dbgrains.state.access.declared import fingerprint_of
 from dbgrains.state.session import check_complete
+from dbgrains.util.tasks import new_task
 
 KEYS_MAX: Final = 1000
 """Entries that are rewritten concurrently."""
+
+_SEND_S: Final = 0.001
+"""The time for a request to leave, before the scan occupies the event loop again."""
 
 
 class StateScan:
@@ -40,18 +45,25 @@ class StateScan:
         self._state_checks = {kind: StateCheck(check, kind, goals) for kind in application_kinds(check.program)}
         self._unsent: list[RewriteState] = []
         self._unsent_key_count = 0
+        self._writing: asyncio.Task[None] | None = None
+        """The request that the members work on while the scan goes on."""
         self.grains = self.writes = 0
         self.stored_kinds: set[str] = set()
         """The kinds with stored state, apart from the library's own."""
 
     async def run(self, backend: ExportBackend) -> None:
         show_progress = progress_reporter("grains checked" if self._sender is None else "grains migrated")
-        async for batch in scan_grains(backend, "", self._collections_to_read):
-            for grain in batch:
-                await self._visit(await self._with_unrecorded_collections(backend, grain))
-                self.grains += 1
-                show_progress(self.grains)
-        await self._send()
+        try:
+            async for batch in scan_grains(backend, "", self._collections_to_read):
+                for grain in batch:
+                    await self._visit(await self._with_unrecorded_collections(backend, grain))
+                    self.grains += 1
+                    show_progress(self.grains)
+            await self._send()
+            await self._wait_for_writes()
+        finally:
+            if self._writing is not None:
+                self._writing.cancel()
 
     def _collections_to_read(self, grain: ClusterIdentity) -> Collection[str] | None:
         """None skips a grain that the program cannot check. If it is an application's, it is still counted."""
@@ -106,6 +118,7 @@ class StateScan:
             await self._send()
 
     async def _send(self) -> None:
+        """Start the request for the unsent edits, after the previous one has ended."""
         edits, self._unsent, self._unsent_key_count = self._unsent, [], 0
         if not edits or self._is_dry_run:
             return
@@ -114,7 +127,17 @@ class StateScan:
                 "some values must be rewritten, but no command can reach the member of a cluster without a provider. "
                 "Run the service without lookup=SingleNodeIdentityLookup() for the migration"
             )
-        for edit, result in zip(edits, await self._sender.send(edits), strict=True):
+        await self._wait_for_writes()
+        self._writing = new_task(self._write(self._sender, edits), name="dbgrains migrate")
+        await asyncio.sleep(_SEND_S)
+
+    async def _wait_for_writes(self) -> None:
+        if (writing := self._writing) is not None:
+            await writing
+            self._writing = None
+
+    async def _write(self, sender: EditSender, edits: list[RewriteState]) -> None:
+        for edit, result in zip(edits, await sender.send(edits), strict=True):
             self.writes += result.is_changed
             if result.error:
                 self._report_failure(edit, result.error)

@@ -16,8 +16,10 @@ from dbgrains.cli.commands.export_commands import backend_for
 from dbgrains.cli.observer import PROGRAM_VARIABLE, Address
 from dbgrains.cli.options import AsJson, grain_named, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, counted, say, show_json
-from dbgrains.cli.state.get import Line, Selection, get_states
-from dbgrains.cli.state.put import Options, Result, put_states
+from dbgrains.cli.state.get import Selection, get_states
+from dbgrains.cli.state.lines import Line
+from dbgrains.cli.state.put import Options, put_states
+from dbgrains.cli.state.result import Result, print_result
 from dbgrains.errors import ConfigError
 from dbgrains.util.visible_text import one_line_of_json
 
@@ -42,13 +44,13 @@ def state(
     ] = None,
     secrets: Annotated[bool, typer.Option("--secrets", help="Show secrets and unknown fields unmasked.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="put: only show the differences.")] = False,
-    force: Annotated[bool, typer.Option("--force", help="put: write whatever version a grain has.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="put: write whole lines, even over later changes.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Read stored state as JSON lines, or repair and load grains from such a file.
 
     `get` reads the database, and activates nothing. `put` validates the whole file, and then has a running member write
-    each grain. It exits with 1 if it has skipped a grain that changed since its line's version. Both need --program.
+    what was edited. It exits with 1 if it has skipped a grain because of a conflict. Both need --program.
     """
     if address.program is None:
         raise typer.BadParameter(f"which classes? Give --program MODULE:CLUSTER, or set {PROGRAM_VARIABLE}")
@@ -117,19 +119,10 @@ def _put(address: Address, path: str, options: Options, *, as_json: bool) -> NoR
                 return await put_states(backend, address, file, options, show)
 
     result = carry_out(run, as_json=as_json)
+    if not result.line_count:
+        say(f"Warning: {'standard input' if path == '-' else path} is empty, so nothing was written.", stderr=True)
     if as_json:
-        show_json(msgspec.to_builtins(result) | ({"changes": differences} if options.is_dry_run else {}))
+        show_json(result.as_json() | ({"changes": differences} if options.is_dry_run else {}))
     else:
-        _print(result, is_dry_run=options.is_dry_run)
+        print_result(result, is_dry_run=options.is_dry_run)
     sys.exit(EXIT_PROBLEM_FOUND if result.skipped else EXIT_GOOD)
-
-
-def _print(result: Result, *, is_dry_run: bool) -> None:
-    for grain, reason in result.reasons.items():
-        say(f"Skipped {grain}: {reason}", stderr=True)
-    if result.skipped:
-        more = result.skipped - len(result.reasons)
-        advice = "Get these grains again and repeat your edit, or pass --force to overwrite them."
-        say(f"{more:,} more were skipped. {advice}" if more else advice, stderr=True)
-    skipped = f", {result.skipped:,} skipped" if result.skipped else ""
-    say(f"{result.changed:,} {'to change' if is_dry_run else 'changed'}, {result.unchanged:,} unchanged{skipped}")

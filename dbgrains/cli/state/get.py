@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from typing import Final, NamedTuple
-
-import msgspec
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.cli.backup.databases import ExportBackend
 from dbgrains.cli.backup.scan import Page, ScannedGrain, read_grains, scan_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
+from dbgrains.cli.state.lines import Digests, Line, StateDigest, digest_of
 from dbgrains.errors import ConfigError
-from dbgrains.migration.json_state.states import grain_json, states_of
-from dbgrains.migration.json_state.to_json import Json
+from dbgrains.migration.json_state.states import StateJson, states_of
+from dbgrains.migration.json_state.to_json import ABSENT
 from dbgrains.migration.schemas.program import application_kinds
 from dbgrains.model.identity import grain_name, key_form
-from dbgrains.state.access.declared import DeclaredValue
 from dbgrains.state.session import check_complete
 
 ATTEMPTS: Final = 5
@@ -37,17 +35,11 @@ class Selection(NamedTuple):
         return f"kind {self.kind!r}" + (f" with the prefix {self.prefix!r}" if self.prefix else "")
 
 
-class Line(msgspec.Struct, omit_defaults=True):
-    grain: str
-    version: int
-    state: dict[str, Json]
-    errors: dict[str, str] = {}
-
-
 class _Read(NamedTuple):
     grain: ScannedGrain
     entries: Mapping[str, Page]
     is_consistent: bool = True
+    """False if the grain was written between the reads of its values and of its entries."""
 
 
 def class_of(program: Cluster, kind: str) -> type:
@@ -64,15 +56,29 @@ async def get_states(
 ) -> None:
     """Pass each stored grain of the selection to `write`, in no particular order."""
     states = states_of(class_of(program, selection.kind), program).values()
-    collections = [one.declared.name for one in states if not isinstance(one.declared, DeclaredValue)]
+    collections = [state.declared.name for state in states if state.is_collection]
     count, show_progress = 0, progress_reporter("grains read")
     async for batch in _batches(backend, selection, collections):
-        async for grain, entries, is_consistent in _with_entries(backend, batch, collections):
-            name = grain_name(grain.identity.kind, grain.identity.identity)
-            check_complete(name, grain.stored)
-            state, errors = grain_json(states, grain.stored, entries, masks=masks)
-            write(Line(name, grain.stored.version, state, errors if is_consistent else errors | {"": _KEPT_CHANGING}))
-        show_progress(count := count + len(batch))
+        async for read in _with_entries(backend, batch, collections):
+            write(_line_of(read, states, masks=masks))
+        count += len(batch)
+        show_progress(count)
+
+
+def _line_of(read: _Read, states: Iterable[StateJson], *, masks: bool) -> Line:
+    name = grain_name(read.grain.identity.kind, read.grain.identity.identity)
+    check_complete(name, read.grain.stored)
+    digests = Digests(digest_of(name), {})
+    line = Line(name, read.grain.stored.version, {}, {}, digests)
+    for state in states:
+        content = state.content_of(read.grain.stored, read.entries.get(state.declared.name, ()))
+        if (shown := content.json(masks=masks)) is not ABSENT:
+            line.state[state.name] = shown
+            digests.state[state.name] = str(StateDigest.of(shown, state.declared.version))
+            line.errors |= {path: value.error for path, value in content.values() if value.error}
+    if not read.is_consistent:
+        line.errors[""] = _KEPT_CHANGING
+    return line
 
 
 async def _batches(
@@ -90,16 +96,20 @@ async def _with_entries(
     backend: ExportBackend, batch: list[ScannedGrain], collections: Collection[str]
 ) -> AsyncIterator[_Read]:
     """Small grains are read together, and large ones one at a time. A grain that was deleted meanwhile is omitted."""
+    small, large = [], []
     for grain in batch:
-        if grain.is_whole or not collections:
+        if grain.is_whole or not collections:  # one read has got everything
             yield _Read(grain, grain.first_pages)
-    others = [grain for grain in batch if collections and not grain.is_whole]
-    small = (_read(backend, grain, collections) for grain in others if not grain.has_more_pages)
-    for found in filter(None, await asyncio.gather(*small)):
-        yield found
-    for grain in others:
-        if grain.has_more_pages and (large := await _read(backend, grain, collections)) is not None:
-            yield large
+        elif grain.has_more_pages:
+            large.append(grain)
+        else:
+            small.append(grain)
+    for read in await asyncio.gather(*(_read(backend, grain, collections) for grain in small)):
+        if read is not None:
+            yield read
+    for grain in large:
+        if (read := await _read(backend, grain, collections)) is not None:
+            yield read
 
 
 async def _read(backend: ExportBackend, grain: ScannedGrain, collections: Collection[str]) -> _Read | None:

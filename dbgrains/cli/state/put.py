@@ -1,12 +1,9 @@
-"""`dbgrains state put`: validates a whole file, and then sends each line to the owner of its grain.
-
-The requests wait in an anonymous temporary file, so the input may be large, or a pipe.
-"""
+"""`dbgrains state put`: validates a whole file, and then sends the changes of each line to the owner of its grain."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from functools import cache, partial
+from itertools import chain
 from tempfile import TemporaryFile
 from typing import IO, Final, NamedTuple
 
@@ -14,29 +11,22 @@ import msgspec
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.cli.backup.databases import ExportBackend
-from dbgrains.cli.backup.scan import BATCH_SIZE, ScannedGrain, name_digest, read_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
 from dbgrains.cli.migrate.edit_sender import WRITES_MAX, EditSender
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import who_asks
-from dbgrains.cli.state.get import class_of
-from dbgrains.cli.state.json_file import Item, read_objects
-from dbgrains.cli.state.line_check import GivenLine, LineCheck, parse_line
+from dbgrains.cli.state.differences import differences_of
+from dbgrains.cli.state.file_check import FileCheck
+from dbgrains.cli.state.json_file import read_objects
+from dbgrains.cli.state.line_plan import LinePlan
+from dbgrains.cli.state.requests import RequestBuilder
+from dbgrains.cli.state.result import Result
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import ClusterStateError, ConfigError, DbgrainsError
-from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.migration.json_state.from_json import InvalidJsonError
-from dbgrains.migration.json_state.states import StateJson, states_of
-from dbgrains.migration.put import PutState, reason_to_skip
-from dbgrains.model.identity import grain_name, key_form
-from dbgrains.state.access.declared import DeclaredValue, fingerprint_of
-from dbgrains.state.session import check_complete
-
-MISTAKES_MAX: Final = 1000
-"""The validation stops after this many."""
-
-REASONS_MAX: Final = 1000
-"""Skipped grains that are named."""
+from dbgrains.migration.put import CHANGED_VERSION, PutState, decode_states
+from dbgrains.migration.service import EditResult
+from dbgrains.model.identity import grain_name
+from dbgrains.state.access.declared import fingerprint_of
 
 BATCH_BYTES_MAX: Final = 1_000_000
 
@@ -45,6 +35,11 @@ _ENVELOPE_BYTES: Final = 8192
 
 _SIZE_BYTES: Final = 4
 
+_OLD_MEMBER: Final = (
+    "it has changed during the put, and a member of 0.8.0 cannot tell in which state. Repeat the put, or upgrade the "
+    "members"
+)
+
 
 class Options(NamedTuple):
     forces: bool = False
@@ -52,21 +47,38 @@ class Options(NamedTuple):
     masks: bool = True
 
 
-class Result(msgspec.Struct):
-    """The output of `--json`."""
+class _Pending(msgspec.Struct, array_like=True):
+    request: PutState
+    fields: list[str]
+    """What the request is expected to change."""
 
-    changed: int = 0
-    unchanged: int = 0
-    skipped: int = 0
-    reasons: dict[str, str] = {}
-    """The reason for each of the first skipped grains."""
 
-    def add(self, grain: str, *, is_changed: bool, reason: str) -> None:
-        self.changed += is_changed and not reason
-        self.unchanged += not is_changed and not reason
-        self.skipped += bool(reason)
-        if reason and len(self.reasons) < REASONS_MAX:
-            self.reasons[grain] = reason
+class _Spool:
+    """Keeps the pending requests in a temporary file, so that the input may be large, or a pipe."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self.kinds: set[str] = set()
+        self.count = 0
+
+    def add(self, pending: _Pending) -> None:
+        data = msgspec.msgpack.encode(pending)
+        self._file.write(len(data).to_bytes(_SIZE_BYTES) + data)
+        self.kinds.add(pending.request.kind)
+        self.count += 1
+
+    def batches(self, bytes_max: int) -> Iterator[list[_Pending]]:
+        """A request above `bytes_max` is a batch of its own."""
+        self._file.seek(0)
+        batch, batch_bytes = list[_Pending](), 0
+        while size := int.from_bytes(self._file.read(_SIZE_BYTES)):
+            if len(batch) == WRITES_MAX or (batch and batch_bytes + size > bytes_max):
+                yield batch
+                batch, batch_bytes = [], 0
+            batch.append(msgspec.msgpack.decode(self._file.read(size), type=_Pending))
+            batch_bytes += size
+        if batch:
+            yield batch
 
 
 async def put_states(
@@ -79,154 +91,74 @@ async def put_states(
             "`state put` writes through a member, and no command can reach the member of a cluster without a provider. "
             "Run the service without lookup=SingleNodeIdentityLookup() for it"
         )
-    with TemporaryFile() as requests:
-        check = _FileCheck(backend, address.program, options, show, requests)
-        await check.run(read_objects(file))
-        if options.is_dry_run or not check.count:
-            return check.expected
-        requests.seek(0)
-        return await _send(address, requests, check)
+    with TemporaryFile() as spool_file:
+        put = _Put(address.program, options, _Spool(spool_file), show)
+        await FileCheck(backend, address.program, forces=options.forces).run(read_objects(file), put.add)
+        await put.send(address)
+    return put.result
 
 
-class _FileCheck:
+class _Put:
     def __init__(
-        self,
-        backend: ExportBackend,
-        program: Cluster,
-        options: Options,
-        show: Callable[[str, list[str]], None],
-        requests: IO[bytes],
+        self, program: Cluster, options: Options, spool: _Spool, show: Callable[[str, list[str]], None]
     ) -> None:
-        self._backend, self._options, self._show, self._requests = backend, options, show, requests
-        self._class_of = cache(partial(class_of, program))
-        self._states_of: Callable[[str], dict[str, StateJson]] = cache(
-            lambda kind: states_of(self._class_of(kind), program)
-        )
+        self._program, self._options, self._spool, self._show = program, options, spool, show
         remote = RemoteConfig() if program.remote is None else program.remote.config
-        self.bytes_max = remote.message_bytes_max - _ENVELOPE_BYTES
-        self._asked_by = who_asks()
-        self._lines: dict[bytes, int] = {}
-        """The line of each grain, by the digest of its name."""
-        self._mistakes: list[tuple[int, str]] = []
-        self.kinds: set[str] = set()
-        self.expected = Result()
-        """The result if no grain changes meanwhile."""
-        self.skipped = Result()
-        """The lines that get no request."""
+        self._bytes_max = remote.message_bytes_max - _ENVELOPE_BYTES
+        self._builder = RequestBuilder(forces=options.forces, bytes_max=self._bytes_max, asked_by=who_asks())
+        self.result = Result()
 
-    @property
-    def count(self) -> int:
-        return len(self._lines)
-
-    async def run(self, items: Iterator[Item]) -> None:
-        show_progress = progress_reporter("lines checked")
-        while len(self._mistakes) < MISTAKES_MAX and (batch := _next_batch(items)):
-            lines = [(item.line, line) for item in batch if (line := self._parse(item)) is not None]
-            wanted = {key_form(line.grain.kind, line.grain.identity): self._collections_in(line) for _, line in lines}
-            stored = {grain.identity: grain for grain in await read_grains(self._backend, wanted)}
-            for number, line in lines:
-                try:
-                    await self._check(line, stored.get(line.grain))
-                except InvalidJsonError as error:
-                    self._add_mistakes(number, error, f" ({line.name})")
-            show_progress(self.count)
-        if self._mistakes:
-            texts = [text for _, text in sorted(self._mistakes, key=lambda one: one[0])[:MISTAKES_MAX]]
-            more = ["There may be more mistakes."] * (len(texts) == MISTAKES_MAX)
-            raise ConfigError("\n".join(["Nothing was written. Correct the file:", *texts, *more]))
-
-    def _parse(self, item: Item) -> GivenLine | None:
-        if type(item.value) is dict and "dbgrains_export" in item.value:
-            raise ConfigError("this file is an export. Use `dbgrains import` for it")
-        try:
-            if item.mistake:
-                raise InvalidJsonError([("", item.mistake)])
-            line = parse_line(item.value)
-            self._states_of(line.grain.kind)
-            if (digest := name_digest(line.name)) in self._lines:
-                raise ConfigError(f"{line.name} is also in line {self._lines[digest]}")
-        except InvalidJsonError as error:
-            self._add_mistakes(item.line, error)
-        except ConfigError as error:
-            self._add_mistakes(item.line, InvalidJsonError([("grain", str(error))]))
-        else:
-            self._lines[digest] = item.line
-            self.kinds.add(line.grain.kind)
-            return line
-        return None
-
-    def _add_mistakes(self, number: int, error: InvalidJsonError, grain: str = "") -> None:
-        for path, reason in error.mistakes[:MISTAKES_MAX]:
-            self._mistakes.append((number, ": ".join(filter(None, (f"line {number}{grain}", path, reason)))))
-
-    def _collections_in(self, line: GivenLine) -> list[str]:
-        states = self._states_of(line.grain.kind)
-        return [
-            states[name].declared.name
-            for name in line.state
-            if name in states and not isinstance(states[name].declared, DeclaredValue)
-        ]
-
-    async def _check(self, line: GivenLine, grain: ScannedGrain | None) -> None:
-        stored = StoredValues(0, {}) if grain is None else grain.stored
-        check_complete(line.name, stored)
-        entries = {} if grain is None else {name: await grain.entries(name) for name in self._collections_in(line)}
-        version = None if self._options.forces else line.version
-        reason = reason_to_skip(version, stored.version)
-        try:
-            check = LineCheck(self._states_of(line.grain.kind), line.state, stored, entries)
-        except InvalidJsonError:
-            if not (reason and line.version):
-                raise
-            # Its masks and invalid values belong to an earlier version, and must not keep the other lines from a put.
-            self.expected.add(line.name, is_changed=True, reason=reason)
-            self.skipped.add(line.name, is_changed=True, reason=reason)
+    def add(self, plan: LinePlan) -> None:
+        """Count a line that needs no member, or keep its request for `send`. Raises InvalidJsonError."""
+        result = self.result
+        result.left_alone.update(plan.left_alone)
+        result.force_would_overwrite.update(plan.fields_that_force_overwrites())
+        if plan.reason_to_skip:
+            result.add_skipped(plan.line.name, plan.reason_to_skip)
             return
-        states = check.encoded_states(self.bytes_max)
-        self.expected.add(line.name, is_changed=check.is_changed, reason=reason if check.is_changed else "")
-        if not self._options.is_dry_run:
-            kind, fingerprint = line.grain.kind, fingerprint_of(self._class_of(line.grain.kind))
-            request = PutState(kind, line.grain.identity, states, check.removed, version, fingerprint, self._asked_by)
-            data = msgspec.msgpack.encode(request)
-            self._requests.write(len(data).to_bytes(_SIZE_BYTES) + data)
-        elif check.is_changed and not reason:
-            self._show(line.name, check.differences(masks=self._options.masks))
+        cls: type | None = self._program.kinds[plan.line.grain.kind].class_with_states
+        request = self._builder.build(plan, fingerprint_of(cls))  # a dry run reports its mistakes too
+        fields = [path for change in plan.changes.values() for path in change.fields()]
+        if not plan.changes and (plan.uses_digests or self._options.is_dry_run):
+            result.unchanged += 1
+        elif self._options.is_dry_run:
+            result.add_changed(fields)
+            texts = (differences_of(change, masks=self._options.masks) for change in plan.changes.values())
+            self._show(plan.line.name, list(chain.from_iterable(texts)))
+        else:
+            self._spool.add(_Pending(request, fields))
 
+    async def send(self, address: Address) -> None:
+        if not self._spool.count:
+            return
+        line_count = self.result.line_count + self._spool.count
+        show_progress = progress_reporter(f"of {line_count:,} grains written or compared")
+        async with observing(address) as observer:
+            for kind in self._spool.kinds:  # before the first write
+                observer.check_hosted(kind)
+            sender = EditSender(observer)
+            for batch in self._spool.batches(min(self._bytes_max, BATCH_BYTES_MAX)):
+                for pending, reply in zip(batch, await self._send_batch(sender, batch), strict=True):
+                    self._count_reply(pending, reply)
+                show_progress(self.result.line_count)
 
-def _next_batch(items: Iterator[Item]) -> list[Item]:
-    batch, size = list[Item](), 0
-    while len(batch) < BATCH_SIZE and size < BATCH_BYTES_MAX and (item := next(items, None)) is not None:
-        batch.append(item)
-        size += item.size
-    return batch
+    async def _send_batch(self, sender: EditSender, batch: list[_Pending]) -> list[EditResult]:
+        try:
+            return await sender.send([pending.request for pending in batch])
+        except DbgrainsError as error:
+            if not self.result.changed:
+                raise
+            raise ClusterStateError(f"stopped after {self.result.changed:,} changes: {error}") from error
 
-
-async def _send(address: Address, requests: IO[bytes], check: _FileCheck) -> Result:
-    result, show_progress = check.skipped, progress_reporter(f"of {check.count:,} grains written or compared")
-    async with observing(address) as observer:
-        for kind in check.kinds:
-            observer.check_hosted(kind)
-        sender = EditSender(observer)
-        for batch in _batches(requests, min(check.bytes_max, BATCH_BYTES_MAX)):
-            try:
-                replies = await sender.send(batch)
-            except DbgrainsError as error:
-                if not result.changed:
-                    raise
-                raise ClusterStateError(f"stopped after {result.changed:,} changes: {error}") from error
-            for edit, reply in zip(batch, replies, strict=True):
-                result.add(grain_name(edit.kind, edit.identity), is_changed=reply.is_changed, reason=reply.error)
-            show_progress(result.changed + result.unchanged + result.skipped)
-    return result
-
-
-def _batches(requests: IO[bytes], bytes_max: int) -> Iterator[list[PutState]]:
-    batch, total = list[PutState](), 0
-    while size := int.from_bytes(requests.read(_SIZE_BYTES)):
-        if len(batch) == WRITES_MAX or (batch and total + size > bytes_max):
-            yield batch
-            batch, total = [], 0
-        batch.append(msgspec.msgpack.decode(requests.read(size), type=PutState))
-        total += size
-    if batch:
-        yield batch
+    def _count_reply(self, pending: _Pending, reply: EditResult) -> None:
+        request, result = pending.request, self.result
+        if reply.error:
+            is_from_old_member = request.requires_bases and reply.error.startswith(CHANGED_VERSION)
+            result.add_skipped(
+                grain_name(request.kind, request.identity), _OLD_MEMBER if is_from_old_member else reply.error
+            )
+            result.has_late_conflicts = True
+        elif reply.is_changed:  # if that is unexpected, the owner had a pending save, which this has replaced
+            result.add_changed(pending.fields or decode_states(request.states).keys())
+        else:
+            result.unchanged += 1

@@ -50,7 +50,7 @@ class MessageCheck:
         """Encode a message in a cluster without connections, where nothing else would."""
         cls = message.__class__
         # dbgrains registers its own messages only if the cluster has connections.
-        if issubclass(cls, CallMessage | ReplyMessage) or cls.__module__.startswith("dbgrains."):
+        if issubclass(cls, CallMessage | ReplyMessage) or str(cls.__module__).startswith("dbgrains."):
             self.finished.add(cls)
             return
         self._counts[cls] = count = self._counts.get(cls, 0) + 1

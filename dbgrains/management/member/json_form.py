@@ -13,6 +13,9 @@ from enum import Enum
 from itertools import islice
 from typing import Any, Final
 
+from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.field_options import hidden_fields
+
 ITEMS_MAX: Final = 50
 TEXT_MAX: Final = 1_000
 DEPTH_MAX: Final = 12
@@ -29,13 +32,15 @@ _OVERHEAD_CHARACTERS: Final = 8
 
 class JsonForm:
     """Converts values that are displayed together, with a total budget of `characters`. None truncates nothing,
-    or only bytes with `shortens_bytes`.
+    or only bytes with `shortens_bytes`. `hides_secrets` hides all fields that `dbgrains state get` masks, and not only
+    those with `repr=False`.
     """
 
-    def __init__(self, characters: int | None, *, shortens_bytes: bool = False) -> None:
+    def __init__(self, characters: int | None, *, shortens_bytes: bool = False, hides_secrets: bool = False) -> None:
         limits = (sys.maxsize,) * 4 if characters is None else (characters, ITEMS_MAX, TEXT_MAX, DEPTH_MAX)
         self._characters_left, self._items_max, self._text_max, self._depth_max = limits
         self._bytes_max = (TEXT_MAX if shortens_bytes else self._text_max) // 4
+        self._hides_secrets = hides_secrets
         self.is_shortened = False
 
     def of(self, value: Any, depth: int = 0) -> Any:
@@ -54,7 +59,7 @@ class JsonForm:
             return self._bytes(value)
         if depth >= self._depth_max or self._characters_left <= 0:
             return self._truncated()
-        fields = _fields_of(value)
+        fields = _fields_without_secrets(value) if self._hides_secrets else _fields_of(value)
         if fields is not None:
             return self._object(fields, len(fields), depth)
         if isinstance(value, Mapping):
@@ -113,6 +118,15 @@ class JsonForm:
 def _fields_of(value: object) -> list[tuple[str, object]] | None:
     """Names and values of the fields of a Struct, a dataclass or a pydantic model; None for other values."""
     return None if (names := _shown_names(type(value))) is None else list(_read(value, names))
+
+
+def _fields_without_secrets(value: Any) -> list[tuple[str, object]] | None:
+    """Like `_fields_of`. It also covers attrs classes, whose text might have a secret."""
+    cls: Any = type(value)
+    if isinstance(value, tuple) or (names := field_names(cls)) is None:
+        return None
+    hidden = hidden_fields(cls)
+    return list(_read(value, {name: name not in hidden for name in names}))
 
 
 def _shown_names(cls: type) -> Mapping[str, bool] | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
@@ -10,11 +10,11 @@ from typing import Any
 
 from dbgrains.model.types import (
     ITEM,
-    Choice,
     Entries,
     Field,
     Items,
     Object,
+    Reference,
     Scalar,
     Type,
     TypeGraph,
@@ -22,8 +22,10 @@ from dbgrains.model.types import (
     without_limits,
 )
 from dbgrains.serialization.defaults import DIGESTED
-from dbgrains.serialization.description import json_of
 from dbgrains.serialization.models import DEFAULTS, METADATA
+from dbgrains.serialization.nodes import Node
+from dbgrains.serialization.tree import node_of
+from dbgrains.serialization.union_members import members_for
 
 
 @dataclass(frozen=True)
@@ -65,16 +67,16 @@ class Dropped(Difference):
     """The fields in `beside` whose default has the type of the stored value."""
 
 
-def differences(graph: TypeGraph, stored: object, loaded: object) -> set[Difference]:
-    """`graph` is the type that has written `loaded`."""
-    return set(_Comparison(graph).compare(graph.root, stored, loaded, graph.path))
+class Comparison:
+    """`graph` is the type that has written the loaded values. `nodes` has the serializer's node for its classes."""
 
+    def __init__(self, graph: TypeGraph, nodes: Mapping[str, Node]) -> None:
+        self._graph, self._nodes = graph, nodes
 
-class _Comparison:
-    def __init__(self, graph: TypeGraph) -> None:
-        self._graph = graph
+    def differences(self, stored: object, loaded: object) -> set[Difference]:
+        return set(self._compare(self._graph.root, stored, loaded, self._graph.path))
 
-    def compare(
+    def _compare(
         self, declared: Type, stored: Any, loaded: Any, path: str, field: Field | None = None
     ) -> Iterator[Difference]:
         """`field` is given if the values are those of a field."""
@@ -86,7 +88,7 @@ class _Comparison:
             yield from self._of_object(one, *objects, self._graph.path_of(member, path))
         elif (pairs := _paired_items(one, stored, loaded)) is not None:
             for before, after in pairs:
-                yield from self.compare(_item_type(one), before, after, path + ITEM)
+                yield from self._compare(_item_type(one), before, after, path + ITEM)
         elif not _is_same_number(stored, loaded):
             yield (
                 Changed(path) if field is None else Changed(path, (field.name, *field.keys), _is_default(loaded, field))
@@ -107,7 +109,7 @@ class _Comparison:
                 continue
             if stored_key != loaded_key:
                 yield Rekeyed(field_path)
-            yield from self.compare(field.type, stored[stored_key], loaded[loaded_key], field_path, field)
+            yield from self._compare(field.type, stored[stored_key], loaded[loaded_key], field_path, field)
         yield from filled
         for key, value in unread.items():
             similar = tuple(one for one in filled if loaded[one.key] is None or type(loaded[one.key]) is type(value))
@@ -117,26 +119,23 @@ class _Comparison:
                 yield Dropped(f"{path}.{key}", str(key), tuple(filled), similar)
 
     def _writer_of(self, loaded: object, members: tuple[Type, ...]) -> Type:
-        """The member of a union that has written `loaded`."""
+        """The member of a union that has written `loaded`. That matters only for an object or a collection."""
+        if len(members) == 1 or not isinstance(loaded, dict | list):
+            return members[0]
+        by_node = {node: member for member in members if (node := self._node_of(member)) is not None}
+        candidates = [by_node[node] for node in members_for(loaded, list(by_node))] or members
+        return next((member for member in candidates if isinstance(without_limits(member), Reference)), candidates[0])
 
-        def fitness(member: Type) -> tuple[bool, bool]:
-            one = self._graph.resolve(member)
-            is_array = isinstance(one, Items) or (isinstance(one, Object) and one.is_positional)
-            if not isinstance(loaded, dict):
-                return is_array, False
-            is_class = isinstance(one, Object) and not is_array
-            return isinstance(one, Entries) or (isinstance(one, Object) and is_class and _fits(loaded, one)), is_class
-
-        return members[0] if len(members) == 1 else max(members, key=fitness)
-
-
-def _fits(loaded: dict[Any, Any], one: Object) -> bool:
-    """True if `loaded` has only keys of this class, and its tags."""
-    plain = _with_defaults(loaded)
-    if not plain.keys() <= {key for field in one.fields for key in field.keys}:
-        return False
-    choices = {field.key: field.type for field in one.fields if isinstance(field.type, Choice)}
-    return all(json_of(plain[key]) in choice.values.values() for key, choice in choices.items() if key in plain)
+    def _node_of(self, member: Type) -> Node | None:
+        """A node with the shape of `member`. None for a scalar."""
+        match without_limits(member):
+            case Reference(name=name):
+                return self._nodes[name]
+            case Entries():
+                return node_of(dict)
+            case Items() | Object():
+                return node_of(list)
+        return None
 
 
 def _as_dicts(one: Object, stored: object, loaded: object) -> tuple[dict[Any, Any], dict[Any, Any]] | None:

@@ -30,8 +30,7 @@ class ProgramCheck:
 
     def values_of(self, subject: Subject) -> ValueCheck:
         if subject not in self._value_checks:
-            review, abandoned = self.review.by_kind[subject.kind], self.review.record.abandoned
-            self._value_checks[subject] = ValueCheck(subject, review, abandoned)
+            self._value_checks[subject] = ValueCheck(subject, self.review)
         return self._value_checks[subject]
 
     def without_accepted(self, verdict: Verdict) -> Verdict:

@@ -8,7 +8,7 @@ from functools import cache, partial
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING
 
-from dbgrains.migration.checks.differences import Changed, Difference, Dropped, differences
+from dbgrains.migration.checks.differences import Changed, Comparison, Difference, Dropped
 from dbgrains.migration.schemas.risks import Cause, Risk
 from dbgrains.migration.schemas.schema import Subject
 from dbgrains.serialization.plain import unpacked
@@ -24,7 +24,7 @@ class UpgradeCheck:
     def __init__(self, check: ProgramCheck, subject: Subject, state: DeclaredState) -> None:
         self._check, self._subject, self._state = check, subject, state
         self._history = check.review.record.histories[subject.kind]
-        self._graph = check.review.schemas[subject.kind].graph_of(subject)
+        self._comparison = Comparison(check.review.schemas[subject.kind].graph_of(subject), check.review.nodes)
         self._cached_gaps_from = cache(self._gaps_from)
 
     def risks_of(self, payload: bytes, unread: Collection[str]) -> Iterator[Risk]:
@@ -60,7 +60,7 @@ class UpgradeCheck:
         _, before = split_version(payload)
         with suppress(Exception):  # also if a step has no plain form, as for `bytes`
             for function, after in self._state.codec.upgrade_results(payload, self._check.program):
-                found += [(function, one) for one in differences(self._graph, unpacked(before), unpacked(after))]
+                found += [(function, one) for one in self._comparison.differences(unpacked(before), unpacked(after))]
                 before = after
         return found
 

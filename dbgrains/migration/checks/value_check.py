@@ -11,10 +11,10 @@ from contextlib import suppress
 from functools import cache
 from typing import NamedTuple
 
-from dbgrains.migration.checks.differences import Changed, Difference, Dropped, Filled, differences
+from dbgrains.migration.checks.differences import Changed, Comparison, Difference, Dropped, Filled
 from dbgrains.migration.load_errors import reason_of
 from dbgrains.migration.schemas.losses import question, renamed
-from dbgrains.migration.schemas.review import Review
+from dbgrains.migration.schemas.program_review import ProgramReview
 from dbgrains.migration.schemas.risks import Cause, Risk, conversion_advice
 from dbgrains.migration.schemas.schema import Role, Subject
 from dbgrains.model.types import TypeGraph
@@ -43,11 +43,12 @@ class Verdict(NamedTuple):
 
 
 class ValueCheck:
-    """For the values of one subject. `abandoned` is that of the record."""
+    """For the values of one subject."""
 
-    def __init__(self, subject: Subject, review: Review, abandoned: Collection[str]) -> None:
-        self._subject, self._review, self._abandoned = subject, review, abandoned
-        self._risks = [risk for risk in review.risks if risk.subject == subject]
+    def __init__(self, subject: Subject, program: ProgramReview) -> None:
+        self._subject, self._review = subject, program.by_kind[subject.kind]
+        self._abandoned, self._nodes = program.record.abandoned, program.nodes
+        self._risks = [risk for risk in self._review.risks if risk.subject == subject]
         self._cached_risks_of = cache(self._risks_of)
 
     def recorded_risks(self, path: str, *causes: Cause) -> list[Risk]:
@@ -55,7 +56,7 @@ class ValueCheck:
 
     def judge(self, trial: Trial) -> Verdict:
         try:
-            found = _differences_in(trial)
+            found = _differences_in(trial, Comparison(trial.graph, self._nodes))
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             keys = {
                 key for described in trial.graph.classes.values() for field in described.fields for key in field.keys
@@ -108,14 +109,14 @@ def unreadable(subject: Subject, reason: str) -> Risk:
     return Risk(subject, subject.path, Cause.UNREADABLE, f"it does not load: {reason}", advice)
 
 
-def _differences_in(trial: Trial) -> set[Difference]:
+def _differences_in(trial: Trial, comparison: Comparison) -> set[Difference]:
     """Raises what loading does."""
     loaded = trial.reload()
     if loaded == trial.stored:
         return set()
     with suppress(TypeError):  # a dict whose keys are objects has no plain form
-        found = differences(trial.graph, trial.parse(trial.stored), trial.parse(loaded))
+        found = comparison.differences(trial.parse(trial.stored), trial.parse(loaded))
         if any(isinstance(one, Changed) for one in found):  # some fields differ each time, such as an encrypted one
-            found -= differences(trial.graph, trial.parse(loaded), trial.parse(trial.reload()))
+            found -= comparison.differences(trial.parse(loaded), trial.parse(trial.reload()))
         return found
     return set()

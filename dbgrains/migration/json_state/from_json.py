@@ -7,245 +7,175 @@ model are unset. The class validates the result afterwards. It would ignore a mi
 from __future__ import annotations
 
 import datetime
+import re
 from base64 import b64decode
-from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from decimal import Decimal
-from itertools import cycle
 from typing import Any, Final
 
 import msgspec
-from google.protobuf.message import Message
 
+from dbgrains.migration.json_state.item_matching import match_items
 from dbgrains.migration.json_state.messages import message_from_json
+from dbgrains.migration.json_state.mistakes import EXACT_INT_MAX, Mistakes, unknown_name
 from dbgrains.migration.json_state.positions import UNTYPED, Fields, Position
 from dbgrains.migration.json_state.to_json import (
+    ABSENT,
     MASK,
     TAGS,
     Json,
     comparable,
+    comparable_forms,
     in_json_order,
     is_tagged,
     key_to_json,
-    to_json,
 )
 from dbgrains.serialization.models import NOT_SET
 from dbgrains.serialization.plain import unpacked
-from dbgrains.util.spelling import did_you_mean
-
-ABSENT: Final[Any] = object()
-"""Marks a position in which nothing is stored."""
-
-_EXACT_MAX: Final = 2**53
-"""Tools such as jq round larger ints."""
-
-_FLOAT_MAX: Final = 2**1023
 
 _NO_SECRET: Final = (
     "this mask matches no single stored secret, as in a new grain or a reordered list. Write the value itself; "
     "`dbgrains state get --secrets` shows it"
 )
 
-
 _FORMER_FIELD: Final = (
     ". A removed field can stay only where it is stored: delete it from the line, or from all grains with `dbgrains "
     "migrate --erase-removed`. `dbgrains export` copies it"
 )
 
-
-class InvalidJsonError(ValueError):
-    """Each of its `mistakes` has a path such as `data.lines[2].price`, and a reason that quotes no value."""
-
-    def __init__(self, mistakes: Sequence[tuple[str, str]]) -> None:
-        super().__init__("; ".join(f"{path}: {reason}" for path, reason in mistakes))
-        self.mistakes = mistakes
+_OFFSET_WITHOUT_MINUTES: Final = re.compile(r":\d\d(\.\d+)?[+-]\d\d$")
+"""The end of a time as PostgreSQL and DuckDB print it."""
 
 
-class Mistakes:
-    """Collects the InvalidJsonError of each `with` block."""
-
-    def __init__(self) -> None:
-        self._found: list[tuple[str, str]] = []
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, _cls: object, error: BaseException | None, _traceback: object) -> bool:
-        if isinstance(error, InvalidJsonError):
-            self._found += error.mistakes
-        return isinstance(error, InvalidJsonError)
-
-    def raise_all(self) -> None:
-        if self._found:
-            raise InvalidJsonError(self._found)
-
-
-def from_json(at: Position, given: Json, stored: Any, path: str) -> Any:
-    """The plain form of `given`, which replaces `stored`. Raises InvalidJsonError."""
-    reader = _Reader(has_secret=at.has_secret)
-    plain = reader.read(at, given, stored, path)
-    if reader.mistakes:
-        raise InvalidJsonError(reader.mistakes)
+def from_json(position: Position, given: Json, stored: Any, path: str) -> Any:
+    """The plain form of `given`, which replaces `stored`, or `ABSENT`. Raises InvalidJsonError with all mistakes."""
+    reader = _Reader(has_secret=position.has_secret)
+    plain = reader.read(position, given, stored, path)
+    reader.mistakes.raise_all()
     return plain
 
 
-def with_unknown_fields(at: Position, loaded: Any, source: Any) -> Any:
-    """`loaded` is the plain form of what the class has read from `source`. Add the fields that it has ignored.
-
-    A save can only match list items by their content. Here they still have their positions.
-    """
-    if type(loaded) is dict and type(source) is dict and (fields := at.fields(loaded)) is not None:
-        known = {key: with_unknown_fields(fields.position(key), item, source.get(key)) for key, item in loaded.items()}
-        return known | {key: item for key, item in source.items() if key not in known and fields.ignores(key)}
-    is_same_list = type(loaded) is list and type(source) is list and len(loaded) == len(source) and not at.is_set
-    if is_same_list and (positions := at.items(len(loaded))) is not None:
-        return list(map(with_unknown_fields, positions, loaded, source))
-    return loaded
-
-
-def forms_of(at: Position, stored: Any) -> set[Hashable]:
-    """The `comparable` JSON of a plain form, with and without masks."""
-    return {comparable(to_json(at, stored, masks=masks)) for masks in (True, False)}
-
-
-def stored_positions(at: Position, given: Sequence[Json], stored: Sequence[Iterable[Hashable]]) -> list[int | None]:
-    """For each given item of a list, the position of the stored item that it stands for. `stored` has their `forms_of`.
-
-    Items have no identity, and a wrong pair would give one item the secret of another. So an item with a masked secret
-    gets a position only if the list leaves no doubt: no item has moved and only this one was edited, or the item is
-    unchanged, unique, and still in order.
-    """
-    by_form = defaultdict[Hashable, dict[int, None]](dict)
-    for position, forms in enumerate(stored):
-        for form in forms:
-            by_form[form][position] = None
-    matches = [by_form.get(comparable(item), {}) for item in given]
-    is_masked = list(map(_has_mask, given))
-    is_secret = [masked and at.has_secret for masked in is_masked]
-    found: list[int | None] = []
-    if len(given) >= len(stored) and all(position in one for position, one in enumerate(matches) if one):
-        edited = {position for position in range(len(stored)) if not matches[position]}
-        for position in range(len(stored)):
-            may_be_new = len(given) > len(stored) and not is_masked[position]
-            is_doubtful = position in edited and (may_be_new or (is_secret[position] and len(edited) > 1))
-            found.append(None if is_doubtful else position)
-        return found + [None] * (len(given) - len(stored))
-    unique = [next(iter(one)) for one in matches if len(one) == 1]
-    is_in_order = unique == sorted(set(unique))
-    candidates = {id(one): cycle(one) for one in matches}
-    for one, secret in zip(matches, is_secret, strict=True):
-        is_doubtful = secret and (len(one) > 1 or not is_in_order)
-        found.append(None if is_doubtful else next(candidates[id(one)], None))
-    return found
-
-
-def check_not_rounded(given: Json, stored: Callable[[], Iterable[object]], path: str) -> None:
-    """Raise InvalidJsonError if `given` has a number that is one of the `stored` ints after a trip through a float."""
-    if not (numbers := set(_large_numbers(given))):
-        return
-    exact = {one for one in _large_numbers(list(stored())) if -_FLOAT_MAX < one < _FLOAT_MAX}
-    if (numbers - exact) & {Decimal(repr(float(one))) for one in exact}:
-        reason = "a tool seems to have rounded a large integer, as jq does before 1.7. Edit the file with another one"
-        raise InvalidJsonError([(path, reason)])
-
-
-def _large_numbers(value: Any) -> Iterator[int | Decimal]:
-    if type(value) in (dict, list, tuple):
-        for item in value.values() if type(value) is dict else value:
-            yield from _large_numbers(item)
-    elif type(value) in (int, Decimal) and not -_EXACT_MAX <= value <= _EXACT_MAX:
-        yield value
-
-
-def unknown_name(name: object, known: Iterable[str], what: str, advice: str = "") -> str:
-    """The reason for a name that is not `what`, such as "a field of Ticket". `advice` is for one that is no typo."""
-    known = list(known)
-    hint = did_you_mean(name, known, otherwise=f"it has {', '.join(known[:20])}{advice}")
-    return f"this is not {what}; {hint}"
-
-
-def _has_mask(value: Json) -> bool:
-    if type(value) in (dict, list):
-        return any(map(_has_mask, value.values() if type(value) is dict else value))
-    return bool(value == MASK)
-
-
 class _Reader:
-    """Collects all mistakes of one value."""
+    """Each method takes the position in the type, the JSON that is given there, the stored plain form, and the path."""
 
     def __init__(self, *, has_secret: bool) -> None:
         self._has_secret = has_secret
         """If so, a mask is no text in any position, because an edit may have moved it there."""
-        self.mistakes: list[tuple[str, str]] = []
+        self.mistakes = Mistakes()
 
-    def read(self, at: Position, given: Json, stored: Any, path: str) -> Any:
-        is_message = issubclass(at.string_means, Message) and given is not None and not is_tagged(given)
-        if type(given) is list and not is_message:
-            return self._array(at, given, stored, path)
-        if type(given) is dict and not is_message and (not is_tagged(given) or "$map" in given):
-            return self._object(at, given, stored, path)
-        if stored is not ABSENT and comparable(given) in forms_of(at, stored):
-            return stored
+    def read(self, position: Position, given: Json, stored: Any, path: str) -> Any:
+        is_simple = type(given) in (str, int, bool) and (stored is ABSENT or type(stored) is type(given))
+        if is_simple and position.keeps_scalars and given != MASK:  # a shortcut for most values
+            return given
+        if position.message_class is None:
+            if type(given) is list:
+                return self._array(position, given, stored, path)
+            if type(given) is dict and (not is_tagged(given) or "$map" in given):
+                return self._object(position, given, stored, path)
         try:
-            if given == MASK and (self._has_secret or at.has_secret):
-                raise ValueError(_NO_SECRET)
-            return message_from_json(at.string_means, given, stored) if is_message else _scalar(at, given)
+            return self._leaf(position, given, stored)
         except ValueError as error:
-            self.mistakes.append((path, str(error)))
+            self.mistakes.add(path, str(error))
             return None
 
-    def _array(self, at: Position, given: list[Json], stored: Any, path: str) -> list[Any]:
-        positions = at.items(len(given)) or [UNTYPED] * len(given)
-        old = in_json_order(at, stored) if type(stored) is list else []
-        if len(set(positions)) > 1:  # a tuple, whose positions identify its items
-            found = [index if index < len(old) else None for index in range(len(given))]
-        else:
-            found = stored_positions(positions[0], given, [forms_of(positions[0], one) for one in old]) if given else []
+    def _leaf(self, position: Position, given: Json, stored: Any) -> Any:
+        """A scalar, a mask or a Protobuf message. Raises ValueError."""
+        if stored is not ABSENT and comparable(given) in comparable_forms(position, stored):
+            return stored
+        if given == MASK and (self._has_secret or position.has_secret):
+            raise ValueError(_NO_SECRET)
+        if position.message_class is not None and given is not None and not is_tagged(given):
+            return message_from_json(position.message_class, given, stored)
+        return _scalar(position, given)
+
+    def _array(self, position: Position, given: list[Json], stored: Any, path: str) -> list[Any]:
+        positions = position.items(len(given)) or [UNTYPED] * len(given)
+        stored_items = _stored_items_for(
+            given, positions, in_json_order(position, stored) if type(stored) is list else []
+        )
         return [
-            self.read(inner, item, ABSENT if index is None else old[index], f"{path}[{number}]")
-            for number, (inner, item, index) in enumerate(zip(positions, given, found, strict=True))
+            self.read(positions[index], item, stored_items[index], f"{path}[{index}]")
+            for index, item in enumerate(given)
         ]
 
-    def _object(self, at: Position, given: dict[str, Json], stored: Any, path: str) -> dict[Any, Any]:
-        fields = at.fields(given) or UNTYPED.fields(given)
+    def _object(self, position: Position, given: dict[str, Json], stored: Any, path: str) -> dict[Any, Any]:
+        fields = position.fields(given) or UNTYPED.fields(given)
         assert fields is not None
-        old: dict[Any, Any] = stored if type(stored) is dict else {}
-        if (before := at.fields(old)) is not None and fields.classes and set(before.classes).isdisjoint(fields.classes):
-            old = {}  # it had another class of a union
-        pairs = given["$map"] if is_tagged(given) else [list(pair) for pair in given.items()]
-        if type(pairs) is not list or any(type(pair) is not list or len(pair) != 2 for pair in pairs):
-            self.mistakes.append((path, "expected a $map with a list of [key, value] pairs"))
-            return {}
+        old = _stored_object(position, fields, stored)
         stored_keys = {comparable(key_to_json(fields, key)): key for key in old}
-        unknown = [key for key in old if not fields.knows(key)]
-        found: dict[Any, Any] = {}
-        for name, item in pairs:
-            inner = f"{path}.{name}" if fields.classes else f"{path}[{name!r:.80}]"
-            key = stored_keys[form] if (form := comparable(name)) in stored_keys else self._key(fields, name, inner)
-            if key in found:
-                self.mistakes.append((inner, "this key occurs twice"))
-            elif key not in old and (not fields.knows(key) or fields.is_metadata(key)):
-                what = f"a field of {fields.classes[0].cls.__name__}"
-                self.mistakes.append((inner, unknown_name(name, map(str, fields.keys), what, _FORMER_FIELD)))
-            elif item == MASK and unknown and key not in old:  # the operator has renamed a masked unknown field
-                self.mistakes.append((inner, _NO_SECRET))
+        read: dict[Any, Any] = {}
+        for name, item in self._pairs_of(given, path):
+            item_path = f"{path}.{name}" if fields.classes else f"{path}[{name!r:.80}]"
+            key = stored_keys.get(comparable(name), ABSENT)
+            key = self._new_key(fields, name, item_path) if key is ABSENT else key
+            if key in read:
+                self.mistakes.add(item_path, "this key occurs twice")
+            elif key not in old and (reason := _reason_against_new(fields, key, item, old)):
+                self.mistakes.add(item_path, reason)
             else:
-                found[key] = self.read(fields.position(key), item, old.get(key, ABSENT), inner)
-        kept = {*fields.generated, *(() if fields.rejects_unknown else unknown)}
-        result = {key: found.get(key, value) for key, value in old.items() if key in found or key in kept} | found
-        if fields.classes and type(unset := old.get(NOT_SET)) is list:
-            keys = {name: fields.keys.get(name, name) for name in unset}
-            result[NOT_SET] = [name for name, key in keys.items() if result.get(key, ABSENT) == old.get(key)]
-        return result
+                read[key] = self.read(fields.position(key), item, old.get(key, ABSENT), item_path)
+        return _with_omitted_fields(fields, read, old)
 
-    def _key(self, fields: Fields, name: Json, path: str) -> Hashable:
-        if type(name) is str and name in fields.keys:
-            return fields.keys[name]  # type: ignore[no-any-return]
-        if type(name) is str and fields.key.is_int:
+    def _pairs_of(self, given: dict[str, Json], path: str) -> list[Any]:
+        """The name and the JSON of each field or entry. In a `$map`, a name may be any JSON."""
+        if not is_tagged(given):
+            return list(given.items())
+        pairs = given["$map"]
+        if type(pairs) is list and all(type(pair) is list and len(pair) == 2 for pair in pairs):
+            return pairs
+        self.mistakes.add(path, "expected a $map with a list of [key, value] pairs")
+        return []
+
+    def _new_key(self, fields: Fields, name: Json, path: str) -> Hashable:
+        """The key in the plain form for a name that is not stored."""
+        if type(name) is str and name in fields.keys_by_name:
+            return fields.keys_by_name[name]
+        if type(name) is str and fields.key_position.is_int:
             with suppress(ValueError):  # the class rejects it
                 return int(name)
-        return _hashable(self.read(fields.key, name, ABSENT, path))
+        return _hashable(self.read(fields.key_position, name, ABSENT, path))
+
+
+def _stored_items_for(given: list[Json], positions: list[Position], stored: Sequence[Any]) -> list[Any]:
+    """For each given item, the stored one that it replaces, or `ABSENT`."""
+    is_tuple = len(set(positions)) > 1  # its indexes identify its items
+    if is_tuple or not (given and stored):
+        return [stored[index] if index < len(stored) else ABSENT for index in range(len(given))]
+    forms = [comparable_forms(positions[0], item) for item in stored]
+    indexes = match_items(given, forms, has_secret=positions[0].has_secret)
+    return [ABSENT if index is None else stored[index] for index in indexes]
+
+
+def _stored_object(position: Position, fields: Fields, stored: Any) -> dict[Any, Any]:
+    """`stored` if it is an object of the class that has these `fields`, and otherwise an empty one."""
+    if type(stored) is not dict:
+        return {}
+    stored_fields = position.fields(stored)
+    is_other_class = stored_fields and fields.classes and set(stored_fields.classes).isdisjoint(fields.classes)
+    return {} if is_other_class else stored
+
+
+def _reason_against_new(fields: Fields, key: Any, item: Json, old: dict[Any, Any]) -> str:
+    """Why an object cannot gain this key. Empty if it can."""
+    if not fields.knows(key) or fields.is_metadata(key):
+        what = f"a field of {fields.classes[0].cls.__name__}"
+        return unknown_name(key, map(str, fields.keys_by_name), what, _FORMER_FIELD)
+    is_renamed_mask = item == MASK and not all(map(fields.knows, old))  # an unknown field is masked, too
+    return _NO_SECRET if is_renamed_mask else ""
+
+
+def _with_omitted_fields(fields: Fields, read: dict[Any, Any], old: dict[Any, Any]) -> dict[Any, Any]:
+    """An omitted field gets its default, except for a generated or an unknown one. The stored order stays."""
+
+    def stays(key: object) -> bool:
+        return key in read or key in fields.generated or not (fields.knows(key) or fields.rejects_unknown)
+
+    result = {key: value for key, value in old.items() if stays(key)} | read
+    if fields.classes and type(unset_names := old.get(NOT_SET)) is list:  # a model's field is set once it is edited
+        keys = {name: fields.keys_by_name.get(name, name) for name in unset_names}
+        result[NOT_SET] = [name for name, key in keys.items() if result.get(key, ABSENT) == old.get(key)]
+    return result
 
 
 def _hashable(plain: Any) -> Hashable:
@@ -254,19 +184,21 @@ def _hashable(plain: Any) -> Hashable:
     return tuple(map(_hashable, plain)) if type(plain) is list else plain
 
 
-def _scalar(at: Position, given: Json) -> Any:
+def _scalar(position: Position, given: Json) -> Any:
     """Raises ValueError."""
     if is_tagged(given):
         ((tag, text),) = given.items()
         return _parsed(TAGS[tag], text)
-    if type(given) is str and (at.string_means is bytes or at.string_means is float):
-        return _parsed(at.string_means, given)
-    if type(given) is Decimal:
-        if at.takes_decimal:
-            return str(given)
-        is_whole = at.is_int and abs(given) <= _EXACT_MAX and given == int(given)  # pandas writes 5.0
-        return int(given) if is_whole else float(given)
-    return given
+    if type(given) is str and position.string_means in (bytes, float):
+        return _parsed(position.string_means, given)
+    if type(given) is str and position.is_time and _OFFSET_WITHOUT_MINUTES.search(given):
+        return f"{given}:00"
+    if type(given) is not Decimal:
+        return given
+    if position.takes_decimal:
+        return str(given)
+    is_whole = position.is_int and abs(given) <= EXACT_INT_MAX and given == int(given)  # pandas writes 5.0
+    return int(given) if is_whole else float(given)
 
 
 def _parsed(cls: type, text: Any) -> Any:
@@ -291,3 +223,4 @@ _PARSERS: Final[dict[type, tuple[Callable[[Any], Any], str]]] = {
     float: (float, 'a number, "NaN", "Infinity" or "-Infinity"'),
     object: (_from_msgpack, "MessagePack in base64"),
 }
+"""By class, how to parse its string, and what an error says is expected."""

@@ -36,17 +36,33 @@ def message_from_json(cls: type[Message], given: object, stored: object) -> byte
 def _keep_unknown_fields(stored: Message, message: Message) -> None:
     """Move the unknown fields of `stored` to `message`. A changed item of a list or map loses them, as in a save."""
     for field, value in stored.ListFields():
-        new = getattr(message, field.name)
-        if isinstance(value, Message):
-            if message.HasField(field.name):
+        if field.message_type is not None and (new := _value_of(message, field)) is not None:
+            if isinstance(value, Message):
                 _keep_unknown_fields(value, new)
-        elif field.message_type is not None:
-            keys = value.keys() & new.keys() if hasattr(value, "keys") else range(min(len(value), len(new)))
-            for key in keys:
-                if isinstance(value[key], Message) and _has_same_fields(value[key], new[key]):
-                    new[key].CopyFrom(value[key])
-        stored.ClearField(field.name)
-    message.MergeFrom(stored)
+            else:
+                _restore_unchanged_items(value, new)
+        _clear(stored, field)
+    message.MergeFrom(stored)  # only the unknown fields are left
+
+
+def _clear(message: Message, field: Any) -> None:
+    if field.is_extension:
+        message.ClearExtension(field)
+    else:
+        message.ClearField(field.name)
+
+
+def _value_of(message: Message, field: Any) -> Any:
+    """The value of a field or an extension. None if it is not set."""
+    return next((value for one, value in message.ListFields() if one.number == field.number), None)
+
+
+def _restore_unchanged_items(stored: Any, new: Any) -> None:
+    """For a repeated field or a map, replace each unchanged message by the stored one, with its unknown fields."""
+    is_map = hasattr(stored, "keys")
+    for key in stored.keys() & new.keys() if is_map else range(min(len(stored), len(new))):
+        if isinstance(stored[key], Message) and _has_same_fields(stored[key], new[key]):
+            new[key].CopyFrom(stored[key])
 
 
 def _has_same_fields(one: Message, other: Message) -> bool:

@@ -14,7 +14,6 @@ from decimal import Decimal
 from typing import Any, Final, TypeAlias
 
 import msgspec
-from google.protobuf.message import Message
 
 from dbgrains.migration.json_state.messages import message_to_json
 from dbgrains.migration.json_state.positions import UNTYPED, Fields, Position
@@ -25,6 +24,9 @@ Json: TypeAlias = Any
 """Dicts with string keys, lists and scalars. A number with a fraction is a `Decimal` if it was parsed."""
 
 MASK: Final = "**********"
+
+ABSENT: Final[Any] = object()
+"""Stands for the plain form or the JSON in a position that has no value."""
 
 TAGS: Final[Mapping[str, type]] = {
     "$bytes": bytes,
@@ -41,30 +43,34 @@ _INT_BITS_MAX: Final = 4096
 """Python does not convert much longer ints to text."""
 
 
-def to_json(at: Position, plain: Any, *, masks: bool) -> Json:
+def to_json(position: Position, plain: Any, *, masks: bool) -> Json:
     """With `masks`, each secret and each unknown field is replaced by `MASK`."""
     if plain is None:
         return None
-    if masks and at.is_secret:
+    if masks and position.is_secret:
         return MASK
     if type(plain) is dict:
-        if (fields := at.fields(plain)) is not None:
+        if (fields := position.fields(plain)) is not None:
             return _object(fields, plain, masks=masks)
     elif type(plain) in (list, tuple):
-        if (positions := at.items(len(plain))) is not None:
-            items = in_json_order(at, plain)
+        if (positions := position.items(len(plain))) is not None:
+            items = in_json_order(position, plain)
             return [to_json(inner, item, masks=masks) for inner, item in zip(positions, items, strict=True)]
-    elif at.has_scalars and type(plain) is not msgspec.Raw:
-        return _scalar(at, plain)
-    # The type does not describe this value, so any part of it may be one of that type's secrets.
-    if masks and at.has_secret:
+    elif position.has_scalars and type(plain) is not msgspec.Raw:
+        return _scalar(position, plain)
+    return _undescribed(position, plain, masks=masks)
+
+
+def _undescribed(position: Position, plain: Any, *, masks: bool) -> Json:
+    """The JSON of a value without the shape of its type. Any part of it may be one of that type's secrets."""
+    if masks and position.has_secret:
         return MASK
     return to_json(UNTYPED, plain, masks=masks) if type(plain) in (dict, list, tuple) else _scalar(UNTYPED, plain)
 
 
-def in_json_order(at: Position, items: Sequence[Any]) -> Sequence[Any]:
+def in_json_order(position: Position, items: Sequence[Any]) -> Sequence[Any]:
     """Sort the items of a set, whose stored order differs between processes."""
-    if not at.is_set:
+    if not position.is_set:
         return items
     try:
         return sorted(items) if {type(item) for item in items} <= {int, float, str} else sorted(items, key=repr)
@@ -73,9 +79,12 @@ def in_json_order(at: Position, items: Sequence[Any]) -> Sequence[Any]:
 
 
 def key_to_json(fields: Fields, key: object) -> Json:
-    if key in fields.names:
-        return fields.names[key]
-    return str(key) if type(key) is int and fields.key.is_int else to_json(fields.key, key, masks=False)
+    """The name of a field, or the JSON of a dict's key. An int becomes a string if the type has only ints."""
+    if key in fields.names_by_key:
+        return fields.names_by_key[key]
+    return (
+        str(key) if type(key) is int and fields.key_position.is_int else to_json(fields.key_position, key, masks=False)
+    )
 
 
 def is_tagged(value: Json) -> bool:
@@ -93,7 +102,21 @@ def comparable(value: Json) -> Hashable:
     return float(value) if type(value) is Decimal else value
 
 
+def comparable_forms(position: Position, plain: Any) -> set[Hashable]:
+    """The `comparable` JSON of a plain form, with and without masks."""
+    masked = to_json(position, plain, masks=True)
+    exact = [to_json(position, plain, masks=False)] if mask_count(masked) else []
+    return set(map(comparable, [masked, *exact]))
+
+
+def mask_count(value: Json) -> int:
+    if type(value) is dict:
+        return sum(map(mask_count, value.values()))
+    return sum(map(mask_count, value)) if type(value) is list else int(value == MASK)
+
+
 def _object(fields: Fields, plain: Mapping[Any, object], *, masks: bool) -> Json:
+    """A JSON object if the keys allow that, and otherwise a `$map`."""
     pairs = [
         [key_to_json(fields, key), to_json(fields.position(key), value, masks=masks)]
         for key, value in plain.items()
@@ -103,14 +126,14 @@ def _object(fields: Fields, plain: Mapping[Any, object], *, masks: bool) -> Json
     return found if len(found) == len(pairs) and not is_tagged(found) else {"$map": pairs}
 
 
-def _scalar(at: Position, plain: Any) -> Json:
+def _scalar(position: Position, plain: Any) -> Json:
     cls = type(plain)
     if cls is bool or (cls is int and plain.bit_length() <= _INT_BITS_MAX) or (cls is float and math.isfinite(plain)):
         return plain
-    if cls is str and (plain.isascii() or plain.encode(errors="ignore").decode() == plain):
+    if cls is str and (plain.isascii() or plain.encode(errors="ignore").decode() == plain):  # no lone surrogate
         return plain
-    if cls is bytes and issubclass(at.string_means, Message):
-        return message_to_json(at.string_means, plain)
+    if cls is bytes and position.message_class is not None:
+        return message_to_json(position.message_class, plain)
     if cls is bytes:
         text = b64encode(plain).decode()
     elif cls is datetime.datetime:
@@ -119,4 +142,4 @@ def _scalar(at: Position, plain: Any) -> Json:
         text = str(Decimal(plain))  # NaN, Infinity or -Infinity
     else:
         return {"$msgpack": b64encode(packed(plain, dump)).decode()}
-    return text if at.string_means is cls else {_TAG_OF[cls]: text}
+    return text if position.string_means is cls else {_TAG_OF[cls]: text}

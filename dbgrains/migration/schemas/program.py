@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -16,6 +16,7 @@ from dbgrains.migration.schemas.schema import MESSAGES, Form, Layout, Role, Sche
 from dbgrains.model.types import UNKNOWN_DEFAULT, Default, Field, Object, Scalar
 from dbgrains.serialization.defaults import DIGESTED, Defaults
 from dbgrains.serialization.description import Describer, scalar_of
+from dbgrains.serialization.nodes import Node
 from dbgrains.state.access.declared import DeclaredList, DeclaredMap, DeclaredState, DeclaredValue, declared_states
 from dbgrains.util.failure_text import summary_of
 
@@ -29,6 +30,8 @@ class Description(NamedTuple):
     """By kind."""
     failures: dict[Subject, str]
     """The reason for each subject that could not be described."""
+    nodes: Mapping[str, Node]
+    """The serializer's node for each class of the schemas."""
 
 
 def describe(program: CoreCluster, defaults: Defaults = DIGESTED) -> Description:
@@ -40,7 +43,8 @@ def describe(program: CoreCluster, defaults: Defaults = DIGESTED) -> Description
         except Exception as error:  # noqa: BLE001 - such as a name in an annotation that is not defined yet
             layout, failures[subject] = Layout(subject, Scalar.UNKNOWN), summary_of(error)
         layouts[subject.kind].append(layout)
-    return Description({kind: Schema(kind, its, describer.classes) for kind, its in layouts.items()}, failures)
+    schemas = {kind: Schema(kind, its_layouts, describer.classes) for kind, its_layouts in layouts.items()}
+    return Description(schemas, failures, describer.nodes)
 
 
 def with_settings(schema: Schema, settings: Collection[str]) -> Schema:

@@ -18,7 +18,7 @@ class ProgramReview:
     def __init__(self, description: Description, record: Record) -> None:
         self.record = record
         self.schemas = {kind: with_settings(schema, record.settings) for kind, schema in description.schemas.items()}
-        self.failures = description.failures
+        self.failures, self.nodes = description.failures, description.nodes
         self.unrecorded_kinds = {kind for kind in self.schemas if not record.has_states(kind)}
         record.add(self.schemas)
         self.by_kind = {kind: Review(record.histories[kind], schema) for kind, schema in self.schemas.items()}

@@ -11,7 +11,14 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.errors import ClusterStateError
 from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import KeyRange, MapWrite, StoredValues, is_last_page
-from dbgrains.state.access.declared import DeclaredList, DeclaredMap, DeclaredState, DeclaredValue, fingerprint_of
+from dbgrains.state.access.declared import (
+    DeclaredList,
+    DeclaredMap,
+    DeclaredState,
+    DeclaredValue,
+    declared_states,
+    fingerprint_of,
+)
 from dbgrains.state.commit.changes import Changes, ListChange
 from dbgrains.state.declaration import indexes_of, new_session, storage_key_of
 from dbgrains.state.deletion.expiry import postpone_expiry
@@ -41,10 +48,12 @@ class LockedState:
 
     # --- reading ------------------------------------------------------------------------------------------
 
-    @property
-    def has_pending_saves(self) -> bool:
-        """True if a background task has called `save_later` since `stored` was read."""
-        return self._session.has_pending_saves
+    def unsaved_values(self) -> list[DeclaredValue]:
+        """The states on which a background task has called `save_later` since `stored` was read."""
+        if not self._session.has_pending_saves:
+            return []
+        values = (state for state in declared_states(self._cls).values() if isinstance(state, DeclaredValue))
+        return [state for state in values if (memory := self._memory_of(state)) and memory.has_pending_save]
 
     @property
     def version(self) -> int:

@@ -137,5 +137,5 @@ def _field_of(what: str, owner: Node, name: str, path: str) -> Field:
 
 
 def _standard_class(cls: Any) -> Any:
-    is_of_pydantic = isinstance(cls, type) and cls.__module__.startswith("pydantic.")
+    is_of_pydantic = isinstance(cls, type) and str(cls.__module__).startswith("pydantic.")
     return _PYDANTIC_MARKERS.get(cls.__name__, cls) if is_of_pydantic else cls

@@ -19,7 +19,7 @@ VALUE_CHARACTERS_MAX: Final = 100_000
 
 
 def timeline_of(history: History, now: datetime) -> Timeline:
-    status, form = history.status, JsonForm(VALUE_CHARACTERS_MAX)
+    status, form = history.status, JsonForm(VALUE_CHARACTERS_MAX, hides_secrets=True)
     arguments, result = form.of(history.arguments), form.of(history.result)
     rows = sorted(_rows(history), key=lambda row: row.periods[0].started_at)
     shown = rows[-ROWS_MAX:]

@@ -1,4 +1,6 @@
-"""The schema record of 0.8.0, and members of that release beside the current record."""
+"""The schema record of 0.8.0, and members of that release with the current record and commands."""
+
+import json
 
 import pytest
 import redis
@@ -98,3 +100,17 @@ def test_migration_through_an_old_member(app, old):
     with redis.from_url(app.url) as client:
         assert not any(name.startswith(b"schema ") for name in client.hkeys("{dg:shop:dbgrains.schema}"))
     assert app.start(cleaned, environment=old) == []
+
+
+def test_put_through_an_old_member(app, old):
+    app.start(release(), fills="ada", environment=old)
+    lines = [app.state(release(), "get", "account/ada", environment=one)[1] for one in (None, old)]
+
+    with app.running(release(), fills="ada", environment=old):  # the same values, in another write
+        assert app.state(release(), "put", "-", given=lines[0].replace(": 100", ": 7")) == (
+            0,
+            "1 changed, 0 unchanged\n",
+        )
+        assert app.state(release(), "put", "-", given=lines[1].replace(": 100", ": 8"))[0] == 1
+
+    assert json.loads(app.state(release(), "get", "account/ada")[1])["state"]["limit"] == 7

@@ -66,6 +66,13 @@ class Application:
         done = subprocess.run(command, env=os.environ | (environment or {}), capture_output=True, check=False)
         return done.returncode, json.loads(done.stdout)
 
+    def state(self, source, *arguments, given="", environment=None):
+        """Returns the exit code and the output of `dbgrains state`."""
+        command = [sys.executable, "-m", "dbgrains", "state", *arguments, "--program", self._file_of(source)]
+        options = {"env": os.environ | (environment or {}), "capture_output": True, "text": True}
+        done = subprocess.run(command, input=given, check=False, **options)
+        return done.returncode, done.stdout
+
     def _file_of(self, source):
         self._count += 1
         file = Path(self._folder, f"release{self._count}.py")

@@ -12,6 +12,7 @@ from uuid import UUID, uuid4
 
 import msgspec
 import pytest
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.descriptor_pb2 import DescriptorProto
 from hypothesis import assume, given
 from hypothesis import strategies as st
@@ -32,9 +33,12 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from dbgrains import State, StateMap
-from dbgrains.migration.json_state.from_json import InvalidJsonError
-from dbgrains.migration.json_state.states import NOTHING, states_of
+from dbgrains.interfaces.state_store import StoredValues
+from dbgrains.migration.json_state.contents import ValueContent
+from dbgrains.migration.json_state.mistakes import InvalidJsonError
+from dbgrains.migration.json_state.states import states_of
 from dbgrains.migration.json_state.to_json import MASK
+from dbgrains.migration.json_state.values import NOTHING
 from tests.support.migration import grain_with
 
 
@@ -95,7 +99,7 @@ def state_of(annotation):
 
 
 def stored(state, value):
-    return state.read(state.declared.codec.encode(value))
+    return state.converter.read(state.declared.codec.encode(value))
 
 
 def through_text(value):
@@ -103,12 +107,18 @@ def through_text(value):
 
 
 def shown(state, found, *, masks=True):
-    return through_text(state.json_of(found, masks=masks))
+    return through_text(found.masked if masks else found.exact)
+
+
+def replacement(state, given, before):
+    """None if `given` changes nothing."""
+    after = ValueContent(state.name, state.converter, before).replaced_by(given).value
+    return None if after is before else after
 
 
 def put(state, given, before=NOTHING):
     """The value after a put; `before` itself if nothing changes."""
-    found = state.replace_value(given, before, is_new=before is NOTHING) or before
+    found = replacement(state, given, before) or before
     return None if found.payload is None else state.declared.codec.decode(found.payload)
 
 
@@ -178,8 +188,8 @@ def test_json_of_any_value_converts_back(data):
     value = state.declared.codec.decode(one.payload)
 
     assert not one.error
-    assert state.replace_value(shown(state, one), one, is_new=False) is None
-    assert state.replace_value(shown(state, one, masks=False), one, is_new=False) is None
+    assert replacement(state, shown(state, one), one) is None
+    assert replacement(state, shown(state, one, masks=False), one) is None
     assert put(state, shown(state, one, masks=False)) == value
     try:
         replaced = put(state, shown(state, one, masks=False), other)
@@ -195,7 +205,7 @@ def test_key_of_any_map_converts_back(data):
     state = states_of(grain_with(entries=StateMap(annotation, int)), None)["entries"]
     key = state.declared.key_codec.encode(data.draw(keys))
 
-    assert list(state.replace_entries({state.name_of_key(key): 1}, {})) == [key]
+    assert list(state.content_of(StoredValues(1, {})).replaced_by({state.keys.name_of(key): 1}).entries) == [key]
 
 
 NOON = datetime(2026, 12, 24, 12, tzinfo=UTC)
@@ -314,14 +324,14 @@ class Login(BaseModel):
 
 def test_invalid_value_is_shown_as_stored_and_can_be_repaired():
     old, state = state_of(OldLogin), state_of(Login)
-    before = state.read(stored(old, OldLogin(email="nobody", password="hunter2", recovery="words")).payload)
+    before = state.converter.read(stored(old, OldLogin(email="nobody", password="hunter2", recovery="words")).payload)
 
     assert shown(state, before) == {"email": "nobody", "password": MASK, "recovery": MASK}
     assert "email Value error, *** has no at sign" in before.error
-    assert state.replace_value(shown(state, before), before, is_new=False) is None
+    assert replacement(state, shown(state, before), before) is None
     with pytest.raises(InvalidJsonError, match=r"value\.hint: this mask"):
         put(state, {"email": "a@b", "password": MASK, "hint": MASK}, before)
-    after = state.replace_value({"email": "a@b", "password": MASK}, before, is_new=False)
+    after = replacement(state, {"email": "a@b", "password": MASK}, before)
 
     assert old.declared.codec.decode(after.payload) == OldLogin(email="a@b", password="hunter2", recovery="words")
 
@@ -329,7 +339,10 @@ def test_invalid_value_is_shown_as_stored_and_can_be_repaired():
 def test_value_of_another_type_is_masked_if_the_declared_one_has_secrets():
     payload = stored(state_of(list[str]), ["hunter2"]).payload
 
-    assert [shown(state, state.read(payload)) for state in (state_of(Login), state_of(int))] == [MASK, ["hunter2"]]
+    assert [shown(state, state.converter.read(payload)) for state in (state_of(Login), state_of(int))] == [
+        MASK,
+        ["hunter2"],
+    ]
 
 
 @dataclass
@@ -393,9 +406,9 @@ class OldLine:
 def test_list_items_keep_a_removed_field(edit, expected):
     state = state_of(list[Line])
     old = [OldLine(sku, str(number)) for number, sku in enumerate("abb")]
-    before = state.read(stored(state_of(list[OldLine]), old).payload)
+    before = state.converter.read(stored(state_of(list[OldLine]), old).payload)
 
-    after = state.replace_value(edit(shown(state, before)), before, is_new=False)
+    after = replacement(state, edit(shown(state, before)), before)
 
     assert [one["sku"] + one.get("color", "") for one in shown(state, after, masks=False)] == expected
 
@@ -418,7 +431,7 @@ class Converted(BaseModel):
 @pytest.mark.parametrize("cls", [Renamed, Converted])
 def test_former_name_of_a_field_does_not_undo_an_edit(cls):
     state = state_of(cls)
-    before = state.read(stored(state_of(OldLine), OldLine("a", "5")).payload)
+    before = state.converter.read(stored(state_of(OldLine), OldLine("a", "5")).payload)
 
     assert shown(state, before) == {"price": "5", "sku": "a"}
     assert put(state, {"price": "7", "sku": "a"}, before).price == "7"
@@ -436,11 +449,11 @@ def to_cents(old: Money) -> Money:
 
 def test_value_whose_upgrade_fails_is_repaired_in_either_version():
     state = states_of(grain_with(value=State(Money, upgrade=to_cents)), None)["value"]
-    before = state.read(stored(state_of(Money), Money(25, "eur")).payload)
+    before = state.converter.read(stored(state_of(Money), Money(25, "eur")).payload)
 
     assert shown(state, before) == {"$version": 1, "$value": {"amount": 25, "currency": "eur"}}
     assert before.error.startswith("its upgrade from version 1 fails with KeyError")
-    assert state.replace_value(shown(state, before), before, is_new=False) is None
+    assert replacement(state, shown(state, before), before) is None
     assert put(state, {"$version": 1, "$value": {"amount": 25, "currency": "EUR"}}, before) == Money(2500, "EUR")
     assert put(state, {"amount": 2500, "currency": "EUR"}, before) == Money(2500, "EUR")
 
@@ -464,3 +477,23 @@ def test_message_keeps_its_unknown_fields():
     assert put(state, {"name": "b"}, before).SerializeToString() == b"\n\x01b" + unknown
     with pytest.raises(InvalidJsonError, match="nme"):
         put(state, {"nme": "b"}, before)
+
+
+def test_message_with_an_extension_and_without_a_module_is_repaired():
+    file = descriptor_pb2.FileDescriptorProto(name="stop.proto", package="transit", syntax="proto2")
+    message = file.message_type.add(name="Stop")
+    message.field.add(name="delay", number=1, type=5, label=1)
+    message.extension_range.add(start=100, end=200)
+    file.extension.add(name="next", number=100, type=11, type_name=".transit.Stop", label=1, extendee=".transit.Stop")
+    descriptor = descriptor_pool.DescriptorPool().AddSerializedFile(file.SerializeToString())
+    cls, extension = (
+        message_factory.GetMessageClass(descriptor.message_types_by_name["Stop"]),
+        descriptor.extensions_by_name["next"],
+    )
+    state, value = state_of(cls), cls(delay=1)
+    value.Extensions[extension].delay = 2
+    before = stored(state, value)
+
+    after = put(state, shown(state, before) | {"delay": 3}, before)
+
+    assert (after.delay, after.Extensions[extension].delay) == (3, 2)

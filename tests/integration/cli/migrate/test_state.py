@@ -51,6 +51,11 @@ def fill(count):
     return action
 
 
+def without_digests(line):
+    """As 0.8.0 prints it."""
+    return {key: value for key, value in line.items() if key != "digests"}
+
+
 async def seen(grain):
     token = grain.data.value.token
     notes = {key: note async for key, note in grain.notes.items()}
@@ -66,7 +71,7 @@ async def test_get_shows_complete_state_of_one_tenant_and_activates_nothing(site
     large, small = await site.get(Ticket, prefix="acme:")
 
     state = {"data": {"title": "Printer", "token": MASK}, "status": "new", "notes": {"0": "note 0"}, "log": ["line 0"]}
-    assert small == {"grain": "ticket/acme:1", "version": 1, "state": state}
+    assert without_digests(small) == {"grain": "ticket/acme:1", "version": 1, "state": state}
     assert large["state"]["log"] == [f"line {number}" for number in range(450)]
     assert len(large["state"]["notes"]) == 450
     assert await site.get(Ticket, prefix="acme:*") == [large]
@@ -93,7 +98,7 @@ async def test_put_is_one_write_that_the_next_call_and_search_see(site, is_activ
         with capture_logs() as logs:
             assert [await site.put(Ticket, line) for _ in range(2)] == [(1, 0, {}), (0, 1, {})]
 
-        assert (await site.get(Ticket))[0] == line | {"version": 2}
+        assert without_digests((await site.get(Ticket))[0]) == without_digests(line) | {"version": 2}
         assert await cluster.find(Ticket, Ticket.status == "open").count() == 1
         await inside(cluster, Ticket, "1", lambda grain: grain.log.append("last"))
         expected = "Scanner", "hunter2", "open", {0: "note 0", 2: "two", 5: "five"}, ["line 2", "new", "last"]
@@ -108,7 +113,7 @@ async def test_grain_that_differs_from_its_version_is_skipped_unless_forced(site
     async with site.running(Ticket) as cluster:
         for identity in ("changed", "exists", "deleted"):
             await inside(cluster, Ticket, identity, fill(1))
-        lines = [one | {"state": {"status": "closed"}} for one in await site.get(Ticket)]
+        lines = [without_digests(one) | {"state": {"status": "closed"}} for one in await site.get(Ticket)]
         with_mask = lines[1] | {"state": {"data": {"token": MASK}}}
         del lines[2]["version"]
         await inside(cluster, Ticket, "changed", lambda grain: grain.status.save("open"))
@@ -259,7 +264,7 @@ async def test_pending_save_is_stored_before_the_versions_are_compared(site):
         (line,) = await site.get(Meter)
         await meter.count("x", 600)
 
-        assert await site.put(Meter, line) == (0, 0, {"meter/a": "it has changed since version 1"})
+        assert await site.put(Meter, without_digests(line)) == (0, 0, {"meter/a": "it has changed since version 1"})
         await meter.count("x", 600)
         assert await site.put(Meter, line, forces=True) == (1, 0, {})
         assert await meter.read() == {"x": 1}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import enum
 import uuid
 from collections import deque
@@ -9,13 +10,14 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from decimal import Decimal
 from types import SimpleNamespace
-from typing import Any
+from typing import Annotated, Any
 
+import attrs
 import msgspec
 import pydantic
 import pytest
 
-from dbgrains.management.member.json_form import ITEMS_MAX, JsonForm
+from dbgrains.management.member.json_form import HIDDEN, ITEMS_MAX, JsonForm
 
 
 class Color(enum.Enum):
@@ -111,3 +113,29 @@ def test_cyclic_value_terminates():
 def test_omitted_items_are_counted():
     assert JsonForm(10_000).of(list(range(ITEMS_MAX + 1000)))[-1] == "… and 1,000 more"
     assert JsonForm(10_000).of({str(n): n for n in range(ITEMS_MAX + 1000)})["…"] == "… and 1,000 more"
+
+
+class Login(pydantic.BaseModel):
+    user: str = "ada"
+    token: str = pydantic.Field("hunter2", exclude=True)
+
+
+@attrs.define
+class Card:
+    number: str = attrs.field(default="4111", repr=False)
+
+
+@dataclasses.dataclass
+class Wallet:
+    login: Login
+    card: Card
+    pin: Annotated[str, pydantic.Field(exclude=True)] = "0815"
+
+
+def test_operators_see_no_field_that_state_get_masks():
+    wallet = Wallet(Login(), Card())
+
+    shown = JsonForm(1000, hides_secrets=True).of(wallet)
+
+    assert shown == {"login": {"user": "ada", "token": HIDDEN}, "card": {"number": HIDDEN}, "pin": HIDDEN}
+    assert JsonForm(None).of(wallet)["login"]["token"] == "hunter2", "an export keeps its form"

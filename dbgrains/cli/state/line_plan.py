@@ -1,0 +1,133 @@
+"""LinePlan: decides what one line of a file changes in its grain, or why it must be skipped.
+
+With digests, three things are compared for each state: what was read, what the line says, and what is stored. Without
+them, the line replaces its states if the grain still has the line's version. A grain is written whole or not at all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from dbgrains.cli.backup.scan import Page
+from dbgrains.cli.state.lines import GivenLine, StateDigest, digest_of
+from dbgrains.interfaces.state_store import StoredValues
+from dbgrains.migration.json_state.contents import Content
+from dbgrains.migration.json_state.mistakes import InvalidJsonError, Mistakes, unknown_name
+from dbgrains.migration.json_state.states import StateJson
+from dbgrains.migration.json_state.to_json import ABSENT, mask_count
+from dbgrains.migration.put import conflict_in, reason_to_skip
+
+_EDITED_SECRET: Final = (
+    "conflict: you have replaced or removed a mask in {}, and the grain has changed since its line was read, so that "
+    "secret may have too. With `get --secrets`, the digests cover it"
+)
+
+
+class StoredGrain(NamedTuple):
+    values: StoredValues
+    entries: Mapping[str, Page]
+    """The entries of the maps and lists that the line has, by their stored names."""
+
+
+class Change(NamedTuple):
+    before: Content
+    after: Content
+
+    def fields(self) -> set[str]:
+        """The paths of the changed fields, or the name of the state as a whole."""
+        return self.before.fields_differing_from(self.after.json(masks=False)) or {self.before.name}
+
+
+class LinePlan:
+    """Raises InvalidJsonError with all mistakes of the line."""
+
+    def __init__(self, line: GivenLine, states: Mapping[str, StateJson], stored: StoredGrain, *, forces: bool) -> None:
+        self.line, self.states, self.stored = line, states, stored
+        self._contents = {
+            name: state.content_of(stored.values, stored.entries.get(state.declared.name, ()))
+            for name, state in states.items()
+            if name in line.state
+        }
+        self.uses_digests = line.digests is not None and bool(line.version and stored.values.version) and not forces
+        self.changes: dict[str, Change] = {}
+        self.reason_to_skip = ""
+        self.left_alone: list[str] = []
+        """The states that were not edited, and have changed since they were read."""
+        if self.uses_digests:
+            self._plan_by_digests(line.digests or {})
+        else:
+            self._plan_by_version(None if forces else line.version)
+
+    def fields_that_force_overwrites(self) -> set[str]:
+        """The stored fields that this plan keeps, and that `--force` would replace by the line's."""
+        kept = self._contents if self.reason_to_skip else self.left_alone
+        return {path for name in kept for path in self._contents[name].fields_differing_from(self.line.state[name])}
+
+    def _plan_by_version(self, version: int | None) -> None:
+        reason = reason_to_skip(version, self.stored.values.version)
+        try:
+            self._convert(list(self.line.state))
+        except InvalidJsonError:
+            if not (reason and self.line.version):
+                raise
+            # Its masks and invalid values belong to an earlier version, and must not keep the other lines from a put.
+            self.reason_to_skip = reason
+        else:
+            self.reason_to_skip = reason if self.changes else ""
+
+    def _plan_by_digests(self, digests: Mapping[str, StateDigest]) -> None:
+        edited, conflicts = [], []
+        for name, given in self.line.state.items():
+            digest = digests.get(name)
+            if digest is not None and digest.content == digest_of(given):
+                if name in self._contents and not self._has_content(name, digest):
+                    self.left_alone.append(name)
+            elif name not in self._contents or self._is_as_read(name, digest):
+                edited.append(name)
+            elif not self._is_already_stored(name):
+                conflicts.append(name)
+        self._convert(edited)
+        if conflicts:
+            self.reason_to_skip = conflict_in(conflicts)
+        elif secrets := [name for name in self.changes if self._may_overwrite_newer_secret(name, digests.get(name))]:
+            self.reason_to_skip = _EDITED_SECRET.format(" and ".join(secrets))
+
+    def _convert(self, names: list[str]) -> None:
+        """Add the changes that the line makes to these states."""
+        mistakes = Mistakes()
+        for name in names:
+            with mistakes:
+                if (before := self._contents.get(name)) is None:
+                    raise InvalidJsonError.at(name, unknown_name(name, self.states, "a state of this kind"))
+                if (after := before.replaced_by(self.line.state[name])) is not before:
+                    self.changes[name] = Change(before, after)
+        mistakes.raise_all()
+
+    def _has_content(self, name: str, digest: StateDigest) -> bool:
+        """True if the stored state has the JSON that was read, with or without `--secrets`."""
+        forms = (self._contents[name].json(masks=masks) for masks in (True, False))
+        return any(form is not ABSENT and digest_of(form) == digest.content for form in forms)
+
+    def _is_as_read(self, name: str, digest: StateDigest | None) -> bool:
+        """A state that was added to the line has no digest, so only the grain's version can tell."""
+        version = self.stored.values.version
+        if digest is None:
+            return version == self.line.version
+        is_recreated = version < self.line.version
+        is_converted = digest.type_version != f"v{self.states[name].declared.version}"
+        return not (is_recreated or is_converted) and self._has_content(name, digest)
+
+    def _is_already_stored(self, name: str) -> bool:
+        """True if the edit changes nothing, as when a put is repeated."""
+        with suppress(InvalidJsonError):  # its masks belong to what was read
+            return self._contents[name].replaced_by(self.line.state[name]) is self._contents[name]
+        return False
+
+    def _may_overwrite_newer_secret(self, name: str, digest: StateDigest | None) -> bool:
+        """A digest of masked JSON stays the same if only a secret changes. That is harmless while its mask stays."""
+        if digest is None or self.stored.values.version == self.line.version:
+            return False
+        masked = self._contents[name].json(masks=True)
+        return mask_count(self.line.state[name]) < mask_count(masked) and digest.content == digest_of(masked)

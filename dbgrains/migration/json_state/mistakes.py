@@ -1,0 +1,83 @@
+"""InvalidJsonError, and the checks of an operator's JSON that need no type."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from decimal import Decimal
+from typing import Final, NamedTuple
+
+from dbgrains.util.spelling import did_you_mean
+
+EXACT_INT_MAX: Final = 2**53
+"""Tools such as jq round larger ints."""
+
+NAMES_LISTED_MAX: Final = 20
+
+_FLOAT_MAX: Final = 2**1023
+
+
+class Mistake(NamedTuple):
+    path: str
+    """Such as `data.lines[2].price`."""
+    reason: str
+    """Never quotes a value, which may be a secret."""
+
+
+class InvalidJsonError(ValueError):
+    def __init__(self, mistakes: Sequence[Mistake]) -> None:
+        super().__init__("; ".join(f"{path}: {reason}" for path, reason in mistakes))
+        self.mistakes = mistakes
+
+    @classmethod
+    def at(cls, path: str, reason: str) -> InvalidJsonError:
+        return cls([Mistake(path, reason)])
+
+
+class Mistakes:
+    """Collects the InvalidJsonError of each `with` block, so that an operator sees all mistakes at once."""
+
+    def __init__(self) -> None:
+        self._found: list[Mistake] = []
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _cls: object, error: BaseException | None, _traceback: object) -> bool:
+        if isinstance(error, InvalidJsonError):
+            self._found += error.mistakes
+        return isinstance(error, InvalidJsonError)
+
+    def add(self, path: str, reason: str) -> None:
+        self._found.append(Mistake(path, reason))
+
+    def raise_all(self) -> None:
+        if self._found:
+            raise InvalidJsonError(self._found)
+
+
+def unknown_name(name: object, known: Iterable[str], what: str, advice: str = "") -> str:
+    """The reason for a name that is not `what`, such as "a field of Ticket". `advice` is for one that is no typo."""
+    known = list(known)
+    hint = did_you_mean(name, known, otherwise=f"it has {', '.join(known[:NAMES_LISTED_MAX])}{advice}")
+    return f"this is not {what}; {hint}"
+
+
+def check_not_rounded(given: object, stored: Sequence[object], path: str) -> None:
+    """Raise InvalidJsonError if `given` has a number that is one of the `stored` ints after a trip through a float."""
+    if not (stored_ints := {one for one in _large_numbers(list(stored)) if -_FLOAT_MAX < one < _FLOAT_MAX}):
+        return
+    rounded = {Decimal(repr(float(one))) for one in stored_ints}
+    if any(number in rounded and number not in stored_ints for number in _large_numbers(given)):
+        reason = "a tool seems to have rounded a large integer, as jq does before 1.7. Edit the file with another one"
+        raise InvalidJsonError.at(path, reason)
+
+
+def _large_numbers(value: object) -> Iterator[int | Decimal]:
+    pending = [value]
+    for one in pending:  # grows during the loop
+        if type(one) is dict:
+            pending += one.values()
+        elif type(one) is list or type(one) is tuple:
+            pending += one
+        elif (type(one) is int or type(one) is Decimal) and not -EXACT_INT_MAX <= one <= EXACT_INT_MAX:
+            yield one

@@ -1,0 +1,232 @@
+"""ValueConverter: converts the bytes of one value, entry or item to JSON, and JSON to the bytes that replace them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Hashable
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, Final
+
+import msgspec
+
+from dbgrains.errors import StorageUnavailableError
+from dbgrains.migration.json_state.from_json import from_json
+from dbgrains.migration.json_state.mistakes import InvalidJsonError, Mistake
+from dbgrains.migration.json_state.positions import UNTYPED, Position, position_of
+from dbgrains.migration.json_state.to_json import ABSENT, Json, comparable, mask_count, to_json
+from dbgrains.migration.load_errors import innermost, reason_of
+from dbgrains.serialization.defaults import DIGESTED
+from dbgrains.serialization.nodes import MismatchError
+from dbgrains.serialization.written_keys import with_written_keys
+from dbgrains.state.access.declared import DeclaredState, DeclaredValue
+from dbgrains.state.encoding.versioned import split_version
+
+_VERSION, _VALUE = "$version", "$value"
+
+_PYDANTIC_MISTAKE: Final = re.compile(r"(?:\n(\S.*))?\n  (.*)")
+"""A field and its message, in the format of `error_text`."""
+
+
+@dataclass(eq=False)
+class Value:
+    """A value, entry or item that is stored, or is going to be."""
+
+    position: Position
+    payload: bytes | None
+    """None for a default, which is not stored."""
+    plain: Any
+    error: str = ""
+    """The reason why it does not load."""
+    old_version: int = 0
+    """The version of `plain`, if its upgrade has failed. The JSON names it, because a put must run that upgrade."""
+    is_canonical: bool = False
+    """True if loading and saving it gives the same bytes, so that it has no unknown fields."""
+
+    @cached_property
+    def exact(self) -> Json:
+        return self._json(masks=False) if mask_count(self.masked) else self.masked
+
+    @cached_property
+    def masked(self) -> Json:
+        return self._json(masks=True)
+
+    @cached_property
+    def forms(self) -> set[Hashable]:
+        """The `comparable` form of each JSON that stands for this value."""
+        if self.plain is ABSENT:
+            return set()
+        return {comparable(self.masked)} if self.masked is self.exact else {*map(comparable, (self.masked, self.exact))}
+
+    def _json(self, *, masks: bool) -> Json:
+        if self.plain is ABSENT:
+            return ABSENT
+        found = to_json(self.position, self.plain, masks=masks)
+        return {_VERSION: self.old_version, _VALUE: found} if self.old_version else found
+
+
+NOTHING: Final = Value(UNTYPED, None, ABSENT)
+
+
+class ValueConverter:
+    """`caller` is the cluster or activation on whose behalf the grain references in the values would call."""
+
+    def __init__(self, state: DeclaredState, caller: object) -> None:
+        self._state, self._caller = state, caller
+
+    @cached_property
+    def position(self) -> Position:
+        return position_of(self._state.codec.node)
+
+    @cached_property
+    def default(self) -> Value:
+        """The value of a `State` that is not stored. `NOTHING` if that differs each time."""
+        state = self._state
+        assert isinstance(state, DeclaredValue)
+        if state.default_factory is not None and DIGESTED.of_factory(state.default_factory).is_generated:
+            return NOTHING
+        return self._unstored(state.new_default())
+
+    def masked_json_of(self, loaded: object) -> Json:
+        """For an object of the application. None if it cannot be encoded."""
+        return None if (value := self._unstored(loaded)) is NOTHING else value.masked
+
+    def is_valid(self, payload: bytes) -> bool:
+        """True if the bytes of a `State` load, and fit its indexes."""
+        assert isinstance(self._state, DeclaredValue)
+        try:
+            self._state.check_indexable(self._state.codec.decode(payload, self._caller))
+        except Exception:  # noqa: BLE001 - a validator may raise anything
+            return False
+        return True
+
+    def _unstored(self, loaded: object) -> Value:
+        """`NOTHING` if the object cannot be encoded."""
+        if loaded is None:
+            return Value(self.position, None, None)
+        packed = self._state.codec.pack(loaded)
+        return NOTHING if packed is None else Value(self.position, None, self._plain_of(packed))
+
+    def read(self, payload: bytes) -> Value:
+        """A value as it loads, with its unknown fields. As it is stored if it does not load, or differs each time."""
+        try:
+            reloaded = self._reload(payload)
+            if reloaded == payload:
+                return Value(self.position, payload, self._plain_of(payload), is_canonical=True)
+            if _version_of(reloaded) != _version_of(payload):  # an upgrade leaves no unknown fields
+                plain = self._plain_of(reloaded)
+            elif self._reload(payload) == reloaded:
+                plain = _with_unknown_fields(self.position, self._plain_of(reloaded), self._plain_of(payload))
+            else:
+                plain = self._plain_of(payload)
+        except Exception as error:  # noqa: BLE001 - a validator may raise anything
+            return self._unloadable(payload, error)
+        return Value(self.position, payload, plain)
+
+    def replace(self, stored: Value, given: Json, path: str) -> Value:
+        """Validate and encode `given`. Returns `stored` itself if that is equal, and then it need not be valid.
+
+        Raises InvalidJsonError.
+        """
+        if stored.forms and comparable(given) in stored.forms:
+            return stored
+        self._check_version(stored, path)
+        version, given = self._split_version(given)
+        plain = from_json(self.position, given, stored.plain, path)
+        payload = self._encode(plain, version, stored, path)
+        if stored.payload is not None and version == self._state.version and not stored.is_canonical:
+            payload = self._keep_unknown_fields(payload, plain, stored)
+        new = Value(self.position, payload, self._plain_of(payload))
+        return stored if stored.forms and are_equal(new.exact, stored.exact) else new
+
+    def _reload(self, payload: bytes) -> bytes:
+        codec = self._state.codec
+        return codec.pack(codec.decode(payload, self._caller)) or payload
+
+    def _plain_of(self, payload: bytes) -> Any:
+        codec = self._state.codec
+        try:
+            return with_written_keys(codec.node, codec.unpack_plain(payload))
+        except (ValueError, TypeError, RecursionError):  # it is damaged, or has objects as keys
+            _, body = split_version(payload)
+            return msgspec.Raw(body)
+
+    def _unloadable(self, payload: bytes, error: Exception) -> Value:
+        version, reason = _version_of(payload), reason_of(error, payload, self._plain_of)
+        if not any(step >= version for step in self._state.upgrades):
+            return Value(self.position, payload, self._plain_of(payload), reason)
+        reason = f"its upgrade from version {version} fails with {type(error.__cause__ or error).__name__}: {reason}"
+        return Value(self.position, payload, self._plain_of(payload), reason, old_version=version)
+
+    def _check_version(self, stored: Value, path: str) -> None:
+        """Only newer code may replace a value of a newer version."""
+        try:
+            self._state.codec.check_known(_version_of(stored.payload or b""))
+        except StorageUnavailableError as error:
+            raise InvalidJsonError.at(path, str(error)) from None
+
+    def _split_version(self, given: Json) -> tuple[int, Json]:
+        """The version of the JSON, which is the current one unless it names another, and the JSON without that."""
+        current = self._state.version
+        if type(given) is dict and given.keys() == {_VERSION, _VALUE} and given[_VERSION] in range(1, current):
+            return int(given[_VERSION]), given[_VALUE]
+        return current, given
+
+    def _encode(self, plain: Any, version: int, stored: Value, path: str) -> bytes:
+        """Let the class load and save `plain`, which validates and upgrades it."""
+        state, codec = self._state, self._state.codec
+        try:
+            value = codec.decode(codec.pack_plain(plain, version), self._caller)
+            payload, loaded = codec.encode_and_load(value, self._caller, bytes_max=len(stored.payload or b""))
+        except Exception as error:  # noqa: BLE001 - a validator may raise anything
+            raise InvalidJsonError(_mistakes_in(error, plain, path)) from None
+        try:
+            if isinstance(state, DeclaredValue):
+                state.check_indexable(loaded)
+        except ValueError as error:
+            raise InvalidJsonError.at(path, str(error)) from None
+        return payload
+
+    def _keep_unknown_fields(self, payload: bytes, given_plain: Any, stored: Value) -> bytes:
+        """Add the unknown fields that a save would keep, and then those of edited items, which a save would lose."""
+        codec = self._state.codec
+        payload = codec.with_unknown_fields(payload, stored.payload or b"") or payload
+        if stored.old_version:
+            return payload
+        known = self._plain_of(payload)
+        complete = _with_unknown_fields(self.position, known, given_plain)
+        return payload if complete == known else codec.pack_plain(complete, self._state.version)
+
+
+def are_equal(one: Json, other: Json) -> bool:
+    """For JSON that was converted from plain forms. Python's own comparison is faster, but takes 1 for true."""
+    return one == other and comparable(one) == comparable(other)
+
+
+def _version_of(payload: bytes) -> int:
+    version, _ = split_version(payload)
+    return version
+
+
+def _with_unknown_fields(position: Position, loaded: Any, source: Any) -> Any:
+    """`loaded` is the plain form of what the class has read from `source`. Add the fields that it has ignored.
+
+    A save can only match list items by their content. Here they still have their indexes.
+    """
+    if type(loaded) is type(source) is dict and (fields := position.fields(loaded)) is not None:
+        known = {key: _with_unknown_fields(fields.position(key), item, source.get(key)) for key, item in loaded.items()}
+        return known | {key: item for key, item in source.items() if key not in known and fields.ignores(key)}
+    is_same_list = type(loaded) is type(source) is list and len(loaded) == len(source) and not position.is_set
+    if is_same_list and (positions := position.items(len(loaded))) is not None:
+        return list(map(_with_unknown_fields, positions, loaded, source))
+    return loaded
+
+
+def _mistakes_in(error: BaseException, plain: object, path: str) -> list[Mistake]:
+    """Split a validation error by field. Pydantic lists all mistakes, and msgspec only the first."""
+    mismatch = MismatchError(innermost(error))
+    by_field = _PYDANTIC_MISTAKE.findall(mismatch.text) or [("", mismatch.text or type(error).__name__)]
+    return [
+        Mistake(path + mismatch.path + (field and f".{field}"), reason_of(ValueError(text), b"", lambda _: plain))
+        for field, text in by_field
+    ]

@@ -1,0 +1,258 @@
+"""`dbgrains state put` compares what was read, what the file says, and what is stored."""
+
+import asyncio
+import json
+from copy import deepcopy
+from datetime import UTC, datetime, time
+from random import Random
+
+import pytest
+from pydantic import BaseModel, SecretStr
+
+from dbgrains import Grain, State, StateList, StateMap
+from dbgrains.cli.migrate.edit_sender import EditSender
+from tests.support.migration import grain_with, inside
+
+pytestmark = pytest.mark.timeout(120)
+
+
+class Profile(BaseModel):
+    city: str = ""
+    rate: float = 1.0
+    pin: SecretStr | None = None
+    tags: dict[str, int] = {}
+
+
+def account_with(**options):
+    return grain_with(
+        profile=State(Profile, default_factory=Profile),
+        cents=State(int, default=0, **options),
+        notes=StateMap(str, str),
+        log=StateList(str, maxlen=9),
+    )
+
+
+Account = account_with()
+
+
+async def fill(grain):
+    grain.profile.value, grain.cents.value = Profile(city="Rom", pin="0815", tags={"vip": 1}), 5
+    await grain.notes.put("first", "a")
+    await grain.log.append("opened")
+
+
+def pay(grain):
+    grain.cents.value += 100
+
+
+def edited(line, **profile):
+    copy = deepcopy(line)
+    copy["state"]["profile"] |= profile
+    return copy
+
+
+async def state_of(site, identity="a", cls=Account):
+    [line] = await site.get(cls, identity, masks=False)
+    return line["state"]
+
+
+@pytest.fixture
+async def cluster(site):
+    async with site.running(Account) as cluster:
+        await inside(cluster, Account, "a", fill)
+        yield cluster
+
+
+async def test_unedited_state_is_left_alone_and_named(site, cluster):
+    [line] = await site.get(Account)
+    await inside(cluster, Account, "a", pay)
+
+    assert await site.put(Account, edited(line, city="Rome")) == (1, 0, {})
+
+    result = site.result
+    assert (result.fields, result.left_alone) == ({"profile.city": 1}, {"cents": 1})
+    assert result.force_would_overwrite == {"cents": 1}
+    state = await state_of(site)
+    assert (state["profile"]["city"], state["profile"]["pin"], state["cents"]) == ("Rome", "0815", 105)
+    assert await site.put(Account, edited(line, city="Rome")) == (0, 1, {}), "a repeated put"
+
+
+async def test_original_file_undoes_a_repair_only_with_force(site, cluster):
+    [line] = await site.get(Account)
+    await site.put(Account, edited(line, city="Rome"))
+
+    assert await site.put(Account, line) == (0, 1, {})
+    assert (site.result.left_alone, site.result.force_would_overwrite) == ({"profile": 1}, {"profile.city": 1})
+    assert await site.put(Account, line, forces=True) == (1, 0, {})
+    assert (await state_of(site))["profile"]["city"] == "Rom"
+
+
+async def test_conflict_writes_nothing_of_its_grain(site, cluster):
+    [line] = await site.get(Account)
+    await inside(cluster, Account, "a", pay)
+    line["state"]["cents"] = 6
+
+    changed, _, reasons = await site.put(Account, edited(line, city="Rome"))
+
+    assert (changed, "conflict: you have edited cents" in reasons["account/a"]) == (0, True)
+    assert site.result.force_would_overwrite == {"cents": 1, "profile.city": 1}
+    assert (await state_of(site))["profile"]["city"] == "Rom"
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "meanwhile", "is_conflict"),
+    [
+        ("cents", 6, pay, True),
+        ("log", [], pay, False),
+        ("log", [], lambda grain: grain.log.append("paid"), True),
+        ("notes", {"first": "b"}, lambda grain: grain.notes.put("second", "c"), False),
+        ("notes", {}, lambda grain: grain.notes.put("first", "c"), True),
+        ("cents", 6, lambda grain: grain.forget(), True),
+    ],
+)
+async def test_owner_finds_a_change_after_the_command_has_read(
+    site, cluster, monkeypatch, name, given, meanwhile, is_conflict
+):
+    [line] = await site.get(Account)
+    line["state"][name], send = given, EditSender.send
+
+    async def send_after_a_call(self, edits):
+        await inside(cluster, Account, "a", meanwhile)
+        return await send(self, edits)
+
+    monkeypatch.setattr(EditSender, "send", send_after_a_call)
+    changed, _, reasons = await site.put(Account, line)
+
+    assert (changed, bool(reasons)) == (not is_conflict, is_conflict)
+    assert "force_would_overwrite" not in site.result.as_json()
+
+
+async def test_recreated_grain_is_not_overwritten(site, cluster):
+    await inside(cluster, Account, "a", lambda grain: grain.log.append("used"))
+    [line] = await site.get(Account)
+    await inside(cluster, Account, "a", lambda grain: grain.forget())
+    await inside(cluster, Account, "a", fill)
+
+    assert list((await site.put(Account, edited(line, city="Rome")))[2]) == ["account/a"]
+
+
+async def test_converted_state_is_not_overwritten(site):
+    async with site.running(Account) as cluster:
+        await inside(cluster, Account, "a", fill)
+        await inside(cluster, Account, "empty", lambda grain: grain.cents.save(0))
+    full, empty = await site.get(Account)
+    empty["state"]["cents"] = 5
+
+    async with site.running(upgraded := account_with(upgrade=lambda dollars: 100 * dollars)):
+        changed, _, reasons = await site.put(upgraded, edited(full, city="Rome"), empty)
+
+    assert (changed, list(reasons)) == (1, ["account/empty"])
+    assert (await state_of(site, cls=upgraded))["cents"] == 500
+
+
+async def test_digest_does_not_depend_on_a_masked_secret(site, cluster):
+    [before], [exact] = await site.get(Account), await site.get(Account, masks=False)
+    await inside(cluster, Account, "a", lambda grain: setattr(grain.profile.value, "pin", SecretStr("4711")))
+    [after] = await site.get(Account)
+    assert after["digests"] == before["digests"]
+
+    for line in (before, exact):
+        assert (await site.put(Account, edited(line, pin="0000")))[0] == 0
+    assert await site.put(Account, edited(before, city="Rome")) == (1, 0, {})
+    assert (await state_of(site))["profile"]["pin"] == "4711"
+    assert await site.put(Account, edited((await site.get(Account))[0], pin="0000")) == (1, 0, {})
+
+
+async def test_copy_under_another_name_follows_its_version(site, cluster):
+    await inside(cluster, Account, "b", pay)
+    [line] = await site.get(Account, "a", masks=False)
+
+    assert await site.put(Account, line | {"grain": "account/b"}, line | {"grain": "account/c", "version": 0}) == (
+        2,
+        0,
+        {},
+    )
+    assert await state_of(site, "b") == await state_of(site, "c") == line["state"]
+
+
+async def test_line_that_a_tool_has_rewritten_is_no_edit(site, cluster):
+    [line] = await site.get(Account)
+    await inside(cluster, Account, "a", lambda grain: setattr(grain.profile.value, "city", "Oslo"))
+    line = json.loads(json.dumps(line, sort_keys=True).replace("1.0", "1"))
+    line["digests"]["state"]["of_another_line"], line["state"]["cents"] = None, 6
+
+    assert await site.put(Account, line) == (1, 0, {})
+
+
+async def test_changed_fields_name_no_key_or_value(site, cluster):
+    [line] = await site.get(Account)
+    line["state"] |= {"notes": {"ada@example.org": "b"}, "log": ["closed"]}
+
+    await site.put(Account, edited(line, tags={"vip": 2}), {"grain": "account/new", "state": {"cents": 1}})
+
+    assert site.result.fields == {"profile.tags[]": 1, "notes[]": 1, "log[]": 1, "cents": 1}
+
+
+async def test_offset_without_minutes(site):
+    class Shift(BaseModel):
+        starts: datetime | None = None
+
+    cls = grain_with(shift=State(Shift), due=State(datetime), opens=State(time), text=State(str))
+    at = "2027-03-01 09:00:00.5+00"
+    async with site.running(cls) as cluster:
+        state = {"shift": {"starts": at}, "due": at, "opens": "09:00:00+00", "text": at}
+        await site.put(cls, {"grain": "account/a", "state": state})
+        seen = await inside(cluster, cls, "a", lambda grain: [getattr(grain, name).value for name in state])
+
+    moment = datetime(2027, 3, 1, 9, 0, 0, 500_000, UTC)
+    assert seen == [Shift(starts=moment), moment, time(9, tzinfo=UTC), at]
+
+
+class Board(Grain):
+    """Calls change `hits`, and sometimes `both`. Repairs change `title`, and sometimes `both`."""
+
+    hits = State(int, default=0)
+    title = State(int, default=0)
+    both = State(dict[str, int], default_factory=dict)
+
+    async def hit(self, touches_both: bool, within: float) -> None:
+        self.hits.value += 1
+        await self.hits.save() if within < 0.02 else self.hits.save_later(within=within)
+        if touches_both:
+            self.both.value["calls"] += 1
+            self.both.save_later(within=within)
+
+
+@pytest.mark.slow
+async def test_edits_beside_calls_and_pending_saves_lose_no_acknowledged_change(site, seed):
+    random, done, conflicts = Random(seed), asyncio.Event(), 0
+    expected = {f"board/{n}": {"hits": 0, "title": 0, "both": {"calls": 0, "repairs": 0}} for n in range(12)}
+
+    async def call(name):
+        board = cluster.grain(Board, name.partition("/")[2], timeout=30)
+        while not done.is_set():
+            touches_both = random.random() < 0.1
+            await board.hit(touches_both, 0.001 + random.random() / 10)
+            expected[name]["hits"] += 1
+            expected[name]["both"]["calls"] += touches_both
+            await asyncio.sleep(random.expovariate(50))
+
+    async with site.running(Board) as cluster:
+        await site.put(Board, *({"grain": name, "state": state} for name, state in expected.items()))
+        callers = asyncio.gather(*map(call, expected))
+        while conflicts < 10 or sum(state["both"]["repairs"] for state in expected.values()) < 10:
+            lines = await site.get(Board)
+            touched = {line["grain"] for line in lines if random.random() < 0.5}
+            for line in lines:
+                line["state"]["title"] += 1
+                line["state"]["both"]["repairs"] += line["grain"] in touched
+            _, _, reasons = await site.put(Board, *lines)
+            assert reasons.keys() <= touched, "a busy counter is no conflict"
+            conflicts += len(reasons)
+            for name in expected.keys() - reasons.keys():
+                expected[name]["title"] += 1
+                expected[name]["both"]["repairs"] += name in touched
+        done.set()
+        await callers
+
+    assert {line["grain"]: line["state"] for line in await site.get(Board)} == expected
