@@ -126,10 +126,11 @@ class StateCheck:
         """Check a value as the type that reads it first, and then its upgrade, if it has an old version."""
         subject, program = self._subject(state.name), self._check.program
         version, stored = split_version(payload)
-        reader = state.codec.reader_of(version)
+        reader, upgrades = state.codec.reader_of(version), self._upgrades[state.name]
+        effects = upgrades.run(payload)
 
         def reload() -> bytes:
-            if version != state.version:
+            if version != state.version and effects is None:
                 state.codec.decode(payload, program)  # raises if the version is too new, or an upgrade function fails
             return reader.pack(reader.decode(stored, program))
 
@@ -137,7 +138,7 @@ class StateCheck:
         verdict = self._check.values_of(subject).judge(Trial(stored, reload, graph, unpacked, version))
         if version == state.version:
             return verdict
-        risks = [*verdict.risks, *self._upgrades[state.name].risks_of(payload, unread=verdict.removed)]
+        risks = [*verdict.risks, *upgrades.risks_of(version, effects or [], unread=verdict.removed)]
         keeps_unknown_fields = self._schema.layouts[subject].first_upgrade(version) is None
         return Verdict(risks, is_outdated=True, removed=verdict.removed if keeps_unknown_fields else ())
 

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 from functools import cache, partial
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 from dbgrains.migration.checks.differences import Changed, Comparison, Difference, Dropped
 from dbgrains.migration.schemas.risks import Cause, Risk
@@ -19,6 +18,9 @@ from dbgrains.util.introspection import code_of
 if TYPE_CHECKING:
     from dbgrains.migration.checks.program_check import ProgramCheck
 
+Effects: TypeAlias = list[tuple[Upgrade, Difference]]
+"""What each upgrade function has done to one value."""
+
 
 class UpgradeCheck:
     def __init__(self, check: ProgramCheck, subject: Subject, state: DeclaredState) -> None:
@@ -27,13 +29,12 @@ class UpgradeCheck:
         self._comparison = Comparison(check.review.schemas[subject.kind].graph_of(subject), check.review.nodes)
         self._cached_gaps_from = cache(self._gaps_from)
 
-    def risks_of(self, payload: bytes, unread: Collection[str]) -> Iterator[Risk]:
+    def risks_of(self, version: int, effects: Effects, unread: Collection[str]) -> Iterator[Risk]:
         """For a value of an old version. `unread` has the paths that the first function's parameter lacks."""
-        version, _ = split_version(payload)
         values = self._check.values_of(self._subject)
         yield from (risk for risk in values.recorded_risks(self._subject.path, Cause.UPGRADE) if risk.affects(version))
         yield from self._cached_gaps_from(version)
-        for function, difference in self._differences_by(payload):
+        for function, difference in effects:
             if isinstance(difference, Dropped) and difference.path not in unread:
                 yield from values.recorded_risks(difference.path, Cause.RENAMED)  # it has moved to another state
             elif isinstance(difference, Changed):
@@ -54,15 +55,21 @@ class UpgradeCheck:
             if step not in known_steps and step not in self._state.upgrades
         ]
 
-    def _differences_by(self, payload: bytes) -> list[tuple[Upgrade, Difference]]:
-        """What each function has done to the value. `ValueCheck` reports a function that fails."""
-        found: list[tuple[Upgrade, Difference]] = []
-        _, before = split_version(payload)
-        with suppress(Exception):  # also if a step has no plain form, as for `bytes`
-            for function, after in self._state.codec.upgrade_results(payload, self._check.program):
-                found += [(function, one) for one in self._comparison.differences(unpacked(before), unpacked(after))]
+    def run(self, payload: bytes) -> Effects | None:
+        """Upgrade a value. None if no function applies, one fails, or a step has no plain form, as for `bytes`."""
+        version, stored = split_version(payload)
+        if not any(step >= version for step in self._state.upgrades):
+            return None
+        effects: Effects = []
+        try:
+            before = unpacked(stored)
+            for function, result in self._state.codec.upgrade_results(payload, self._check.program):
+                after = unpacked(result)
+                effects += [(function, difference) for difference in self._comparison.differences(before, after)]
                 before = after
-        return found
+        except Exception:  # noqa: BLE001 - `ValueCheck` reports a function that fails
+            return None
+        return effects
 
     def _of_change(self, function: Upgrade, change: Changed, *, is_unread: bool) -> Iterator[Risk]:
         risk = partial(Risk, self._subject, change.path, Cause.CHANGED)
