@@ -47,10 +47,13 @@ def _masked(text: str, secrets: Collection[str]) -> str:
 
 
 def _texts_in(plain: object, field_keys: Collection[str] | None) -> Iterator[str]:
-    """Each way in which a message might quote a part of `plain`."""
+    """Each text by which an error message might quote a part of the stored data `plain`.
+
+    The keys of a dict count as data too, if `field_keys` is given and does not have them.
+    """
     if isinstance(plain, dict):
         other_keys = () if field_keys is None else plain.keys() - field_keys
-        values = [value for key, value in plain.items() if key != NOT_SET]  # that one lists the names of fields
+        values = [value for key, value in plain.items() if key != NOT_SET]  # a model's list of unset fields
         yield from _texts_in([*other_keys, *values], field_keys)
     elif isinstance(plain, list):
         for item in plain:

@@ -5,38 +5,59 @@ from __future__ import annotations
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.report import Report
 from dbgrains.migration.schemas.history import History
+from dbgrains.migration.schemas.program_review import ProgramReview
 from dbgrains.migration.schemas.renamed_kinds import renamed_kind
+from dbgrains.migration.schemas.risks import Risk
 from dbgrains.migration.schemas.schema import Role, Schema, Subject
 
 
 def record_acceptance(check: ProgramCheck) -> None:
-    """Add what the operator has accepted to the copy of the record."""
-    review, record = check.review, check.review.record
-    for risk in filter(check.acceptance.covers, review.risks):
-        record.histories[risk.subject.kind].accept(risk.id, review.schemas[risk.subject.kind])
-    for old, new in list(record.renamed_kinds.items()):
-        if check.acceptance.covers(renamed_kind(old, new)):
-            del record.renamed_kinds[old]
-            record.abandoned.add(old)
+    """Remember in the record what the operator has passed to `--accept`, so that nothing warns of it again."""
+    record = check.review.record
+    for risk in check.review.risks:
+        if check.acceptance.covers(risk):
+            _accept(risk, check.review)
+    for old_kind, new_kind in list(record.renamed_kinds.items()):
+        if check.acceptance.covers(renamed_kind(old_kind, new_kind)):
+            del record.renamed_kinds[old_kind]
+            record.abandoned.add(old_kind)
 
 
 def retire_schemas(check: ProgramCheck) -> None:
-    """Update the copy of the record after a migration that has seen all data, and only members with its code.
+    """Forget what a complete migration has made obsolete. Call it only if all members run the migrated code."""
+    _accept_risks_without_data(check)
+    _give_up_removed_fields(check)
+    for kind, current in check.review.schemas.items():
+        _retire_old_schemas(check, check.review.record.histories[kind], current)
 
-    A risk that no value has confirmed is accepted. A subject whose values are all current needs no other schema.
-    """
-    review, record, report = check.review, check.review.record, check.report
-    damaged, open_paths = report.damaged, report.paths
-    for risk in review.risks:
-        if risk.subject not in damaged and risk.path not in open_paths:
-            record.histories[risk.subject.kind].accept(risk.id, review.schemas[risk.subject.kind])
-    record.abandoned |= report.removed.keys() - open_paths
-    for kind, current in review.schemas.items():
-        history = record.histories[kind]
-        for subject in _checked_subjects(history, current) - review.failures.keys():
-            if _is_migrated(subject, report):
-                history.retire(subject, current)
-        history.drop_retired(current)
+
+def _accept(risk: Risk, review: ProgramReview) -> None:
+    """Mark a risk as accepted in the history of its kind."""
+    kind = risk.subject.kind
+    review.record.histories[kind].accept(risk.id, review.schemas[kind])
+
+
+def _accept_risks_without_data(check: ProgramCheck) -> None:
+    """The migration has seen all stored values. A risk that affects none of them needs no more warning."""
+    subjects_with_findings, reported_paths = check.report.damaged, check.report.paths
+    for risk in check.review.risks:
+        if risk.subject not in subjects_with_findings and risk.path not in reported_paths:
+            _accept(risk, check.review)
+
+
+def _give_up_removed_fields(check: ProgramCheck) -> None:
+    """Remember the harmless removals. Otherwise a later check would take such a stored field for a renamed one."""
+    harmless_removals = check.report.removed.keys() - check.report.paths
+    check.review.record.abandoned |= harmless_removals
+
+
+def _retire_old_schemas(check: ProgramCheck, history: History, current: Schema) -> None:
+    """Remove the schemas from the `history` of a kind that no stored value has any more."""
+    undescribed = check.review.failures.keys()  # their values were not checked
+    for subject in _checked_subjects(history, current) - undescribed:
+        if _is_migrated(subject, check.report):
+            history.retire(subject, current)
+    history.drop_retired(current)
 
 
 def _checked_subjects(history: History, current: Schema) -> set[Subject]:
@@ -46,5 +67,6 @@ def _checked_subjects(history: History, current: Schema) -> set[Subject]:
 
 
 def _is_migrated(subject: Subject, report: Report) -> bool:
+    """True if all stored values of `subject` are in their current form, and none has a finding or a question."""
     has_old_values = report.outdated[subject] or report.removed[subject.path]
     return not has_old_values and subject not in report.damaged | report.questioned

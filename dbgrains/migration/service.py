@@ -120,8 +120,12 @@ class MigrationService(TaskService):
     async def respond(self, request: DescribeSchemas | EditStates) -> SchemaReport | StatesEdited:
         if isinstance(request, DescribeSchemas):
             return await self._describe(request)
+        return await self._edit_all(request)
+
+    async def _edit_all(self, request: EditStates) -> StatesEdited:
+        """Forward each edit to its grain, concurrently, and return their results in order."""
         cluster = self._cluster
-        if not cluster.config.operator_drain:
+        if not cluster.config.operator_drain:  # despite its name, it allows all commands that change something
             raise ClusterStateError(
                 f"member {cluster.member_id} takes no commands: ClusterConfig.operator_drain is off"
             )
@@ -133,6 +137,7 @@ class MigrationService(TaskService):
         return StatesEdited(results)
 
     async def _edit(self, edit: EditState) -> EditResult:
+        """Send an edit to its grain, which replies whether it has changed, or with the text of its refusal."""
         try:
             reply = await self._cluster.request(edit.identity, edit.kind, edit, EDIT_TIMEOUT_S)
         except IdentityRefusedError as error:
@@ -142,6 +147,7 @@ class MigrationService(TaskService):
         return EditResult(error=reply) if isinstance(reply, str) else EditResult(reply)
 
     async def _describe(self, request: DescribeSchemas) -> SchemaReport:
+        """The digests of this member's schemas, for `migrate`, and the warnings that it would log, for `doctor`."""
         if (store := self._store()) is None:
             return SchemaReport(has_old_digests=False)
         from dbgrains.migration.schemas.record import Record

@@ -47,6 +47,7 @@ class Warnings(NamedTuple):
 
 
 async def check_at_start(cluster: CoreCluster, store: SchemaStore) -> None:
+    """Compare the member's code with the recorded schemas, log a warning for each risk, and record its own schemas."""
     review = await review_of(cluster, await Record.read(store))
     warnings = await warnings_of(cluster, review, store, reminders_of(cluster))
     for risk in warnings.risks:
@@ -54,10 +55,18 @@ async def check_at_start(cluster: CoreCluster, store: SchemaStore) -> None:
             "this code may misread stored data",
             cluster=cluster.name, field=risk.path, consequence=risk.consequence, help=risk.remedy,
         )  # fmt: skip
-    for kind in warnings.empty_kinds & review.schemas.keys():  # what this code stores must not bring the warnings back
+    _mark_old_schemas_as_empty(review, warnings.empty_kinds)
+    await review.record.save(store)
+
+
+def _mark_old_schemas_as_empty(review: ProgramReview, empty_kinds: set[str]) -> None:
+    """These kinds have no stored grain yet, so their earlier schemas have no data.
+
+    Without this mark, the next start would find the grains that this code stores, and take them for old data.
+    """
+    for kind in empty_kinds & review.schemas.keys():
         for entry in review.record.histories[kind].others(review.schemas[kind]):
             entry.had_no_state = True
-    await review.record.save(store)
 
 
 async def review_of(program: CoreCluster, record: Record) -> ProgramReview:
@@ -74,14 +83,8 @@ def reminders_of(cluster: CoreCluster) -> ReminderStore | None:
 async def warnings_of(
     program: CoreCluster, review: ProgramReview, store: SchemaStore, reminders: ReminderStore | None
 ) -> Warnings:
-    """The risks to warn of. Most methods never run as jobs, and most messages are never stored, so those need a job."""
-    risks = review.warnings
-    has_persistent_topics = any(KEEP_LABEL in labels() for labels in internals(program).hooks.labels)
-    job_roles = (Role.METHOD,) if has_persistent_topics else (Role.METHOD, Role.MESSAGE)
-    if any(risk.subject.role in job_roles for risk in risks) and (
-        jobs := await _check_jobs(program, review, reminders)
-    ):
-        risks = [risk for risk in risks if risk.subject.role not in job_roles or _affects_jobs(risk, jobs)]
+    """The risks of the `review` to warn of: all but those for which a quick search shows that no data exists."""
+    risks = await _without_risks_to_absent_jobs(program, review, reminders)
     empty_kinds = await _kinds_without_grains(store, {kind for risk in risks for kind in _kinds_storing(risk.subject)})
 
     def has_no_data(risk: Risk) -> bool:
@@ -89,6 +92,23 @@ async def warnings_of(
         return bool(kinds) and kinds <= empty_kinds
 
     return Warnings([risk for risk in risks if not has_no_data(risk)], empty_kinds)
+
+
+async def _without_risks_to_absent_jobs(
+    program: CoreCluster, review: ProgramReview, reminders: ReminderStore | None
+) -> list[Risk]:
+    """The arguments of a method are stored only in a job. So an edit of its parameters matters only if a job exists.
+
+    The same is true for a message class, unless a persistent topic may store it too.
+    """
+    has_persistent_topics = any(KEEP_LABEL in labels() for labels in internals(program).hooks.labels)
+    stored_only_in_jobs = (Role.METHOD,) if has_persistent_topics else (Role.METHOD, Role.MESSAGE)
+    risks = review.warnings
+    if not any(risk.subject.role in stored_only_in_jobs for risk in risks):
+        return risks
+    if (jobs := await _check_jobs(program, review, reminders)) is None:  # they could not be listed
+        return risks
+    return [risk for risk in risks if risk.subject.role not in stored_only_in_jobs or _affects_jobs(risk, jobs)]
 
 
 def _kinds_storing(subject: Subject) -> set[str]:
@@ -99,6 +119,7 @@ def _kinds_storing(subject: Subject) -> set[str]:
 
 
 async def _kinds_without_grains(store: SchemaStore, kinds: Collection[str]) -> set[str]:
+    """Those of `kinds` that have no stored grain, as far as a short search can tell."""
     empty = set()
     with suppress(TimeoutError, DbgrainsError):  # for example without permission to SCAN
         async with asyncio.timeout(SEARCH_S):

@@ -18,7 +18,7 @@ from dbgrains.cli.migrate.migration import Accepted, check_data, migrate_data
 from dbgrains.cli.observer import Address
 from dbgrains.cli.state.get import Selection, get_states
 from dbgrains.cli.state.put import Options, put_states
-from dbgrains.migration.checks.state_check import Goals
+from dbgrains.migration.checks.state_check import MigrationFlags
 
 ACTIONS, RESULTS = {}, {}
 
@@ -86,10 +86,10 @@ class Site:
         async with reading(backend_for(address, "")) as backend:
             return await check_data(backend, address.program, Accepted(accept))
 
-    async def migrate(self, *kinds, accept=(), settings=(), **goals):
+    async def migrate(self, *kinds, accept=(), settings=(), **flags):
         address, accepted = self.address(*kinds), Accepted(accept, settings)
         async with reading(backend_for(address, "")) as backend:
-            return await migrate_data(backend, address, accepted, Goals(**goals), self.questions.append)
+            return await migrate_data(backend, address, accepted, MigrationFlags(**flags), self.questions.append)
 
     async def get(self, cls, identity="", *, prefix="", masks=True):
         """The lines of `dbgrains state get`, sorted by grain."""

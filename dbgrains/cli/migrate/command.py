@@ -21,7 +21,7 @@ from dbgrains.cli.observer import PROGRAM_VARIABLE, Address
 from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, show_json
 from dbgrains.errors import ConfigError
-from dbgrains.migration.checks.state_check import Goals
+from dbgrains.migration.checks.state_check import MigrationFlags
 
 
 @inspects_cluster(needs_name=False, needs_provider=False)
@@ -72,7 +72,7 @@ def migrate(
     else:
         confirm = partial(_confirm, yes=yes, may_ask=sys.stdin.isatty() and not as_json)
         work, show = (
-            partial(_migrate, address, accepted, Goals(store_defaults, erase_removed), confirm),
+            partial(_migrate, address, accepted, MigrationFlags(store_defaults, erase_removed), confirm),
             print_migration,
         )
 
@@ -100,9 +100,11 @@ async def _check(address: Address, accepted: Accepted) -> Result:
         return await check_data(backend, address.program, accepted)
 
 
-async def _migrate(address: Address, accepted: Accepted, goals: Goals, confirm: Callable[[str], None]) -> Result:
+async def _migrate(
+    address: Address, accepted: Accepted, flags: MigrationFlags, confirm: Callable[[str], None]
+) -> Result:
     async with reading(backend_for(address, postgres="")) as backend:
-        return await migrate_data(backend, address, accepted, goals, confirm)
+        return await migrate_data(backend, address, accepted, flags, confirm)
 
 
 def _confirm(reason: str, *, yes: bool, may_ask: bool) -> None:

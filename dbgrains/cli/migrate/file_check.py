@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
@@ -21,6 +23,8 @@ from dbgrains.errors import ConfigError
 from dbgrains.migration.checks.report import Report
 from dbgrains.migration.schemas.acceptance import Acceptance, check_accepted_names, check_setting_names
 from dbgrains.migration.schemas.program import describe
+from dbgrains.migration.schemas.risks import Risk
+from dbgrains.migration.schemas.schema import Role
 from dbgrains.migration.schemas.schema_file import SchemaFile, changed_subjects, notes_between, risks_between
 from dbgrains.serialization.defaults import READABLE
 
@@ -31,29 +35,39 @@ SUBJECTS_NAMED_MAX: Final = 10
 
 
 def compare_with_file(program: Cluster, program_name: str, path: Path, accepted: Accepted, *, writes: bool) -> Result:
-    """With `writes`, replace the file, unless a finding is not accepted."""
-    old, description = _read(path), describe(program, READABLE)
+    """Compare the code with the file at `path`. With `writes`, update the file unless a finding is not accepted."""
+    in_file, description = _read(path), describe(program, READABLE)
     check_setting_names(accepted.settings, description.schemas.values())
-    check_accepted_names(accepted.names, (*old.schemas().values(), *description.schemas.values()))
-    new = SchemaFile.of(description, [*old.settings, *accepted.settings])
-    if changed_subjects(old, new) and (second_run := _describe_again(program_name, new.settings)) is not None:
-        new = new.without_varying_defaults(second_run)
+    check_accepted_names(accepted.names, (*in_file.schemas().values(), *description.schemas.values()))
+    in_code = SchemaFile.of(description, [*in_file.settings, *accepted.settings])
+    if changed_subjects(in_file, in_code):  # perhaps only by a default such as `time.time()`
+        in_code = _without_varying_defaults(in_code, program_name)
 
-    risks, report = list(risks_between(old, new)), Report()
+    risks = list(risks_between(in_file, in_code))
     acceptance = Acceptance(accepted.names, {risk.path for risk in risks})
-    for risk in risks:
-        if not acceptance.covers(risk):
-            report.add(risk)
-    if writes and not report.findings:
-        newly_accepted = {f"{risk.path}: {risk.consequence}" for risk in risks if acceptance.covers(risk)}
-        _write(path, replace(new, accepted=sorted({*old.accepted, *newly_accepted})))
+    report = _report_of(risk for risk in risks if not acceptance.covers(risk))
+    updates_file = writes and not report.findings
+    if updates_file:
+        accepted_now = {f"{risk.path}: {risk.consequence}" for risk in risks if acceptance.covers(risk)}
+        _write(path, replace(in_code, accepted=sorted({*in_file.accepted, *accepted_now})))
     return Result(
         findings=report.findings,
         questions=report.questions,
-        notes=list(notes_between(old, new)),
+        notes=list(notes_between(in_file, in_code)),
         unchecked=[f"{subject.path}: {reason}" for subject, reason in description.failures.items()],
-        unrecorded=changed_subjects(old, new) if report.findings or not writes else [],
+        unrecorded=[] if updates_file else changed_subjects(in_file, in_code),
     )
+
+
+def _report_of(risks: Iterable[Risk]) -> Report:
+    """Without data, each risk is a finding or a question. It is accepted in the file, and not in the database."""
+    report = Report()
+    for risk in risks:
+        finding = report.add(risk)
+        finding.remedy = f"{risk.advice}. To accept it, write the file with --accept {shlex.quote(risk.path)}"
+        if risk.subject.role is Role.METHOD:
+            finding.consequence = f"in pending jobs of this method, if it has any: {risk.consequence}"
+    return report
 
 
 def print_file_result(result: Result, path: Path) -> None:
@@ -93,18 +107,19 @@ def _write(path: Path, file: SchemaFile) -> None:
         raise ConfigError(f"{path} can't be written: {error.strerror}") from error
 
 
-def _describe_again(program_name: str, settings: list[str]) -> SchemaFile | None:
-    """Import the program in another process, to see which defaults vary. None if it cannot be imported twice."""
+def _without_varying_defaults(file: SchemaFile, program_name: str) -> SchemaFile:
+    """Import the program in another process, to see which defaults vary. If that fails, all count as constant."""
     time.sleep(SECOND_RUN_DELAY_S)
     with TemporaryDirectory() as folder:
         output = Path(folder, "schema.json")
-        command = [sys.executable, "-m", __name__, program_name, str(output), *settings]
+        command = [sys.executable, "-m", __name__, program_name, str(output), *file.settings]
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         run = subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, check=False)
-        return _read(output) if run.returncode == 0 else None
+        return file.without_varying_defaults(_read(output)) if run.returncode == 0 else file
 
 
 def _second_run(program_name: str, output: str, *settings: str) -> None:
+    """The other process of `_without_varying_defaults`."""
     _write(Path(output), SchemaFile.of(describe(load_cluster(program_name), READABLE), settings))
 
 

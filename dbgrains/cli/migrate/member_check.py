@@ -38,6 +38,7 @@ class MemberCheck:
                 )
 
     async def _differences_of(self, member: Member) -> list[Subject]:
+        """The states, methods and messages that `member` lacks, adds or defines otherwise than the program does."""
         report = await self._ask_unless_gone(member, DescribeSchemas(sorted(self._review.record.settings)))
         if report is not None and report.has_old_digests:
             self.has_old_members = True
@@ -74,6 +75,7 @@ def _edited(own: Schema, digests: dict[Subject, str], old_record: OldRecord | No
     if old_record is None:
         yield from (subject for subject in shared if own.subject_digests[subject] != digests[subject])
         return
+    # A member of 0.8.0 computes other digests, so its layouts are looked up in its record, and compared.
     theirs = old_record.schema_with(own.kind, digests.values())
     edited = edits_of(own, theirs).keys() | edits_of(theirs, own).keys()
     yield from (subject for subject in shared if subject in edited or subject not in theirs.layouts)

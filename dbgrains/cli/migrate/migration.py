@@ -16,7 +16,7 @@ from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.output import counted
 from dbgrains.errors import ConfigError
 from dbgrains.migration.checks.program_check import ProgramCheck
-from dbgrains.migration.checks.state_check import Goals
+from dbgrains.migration.checks.state_check import MigrationFlags
 from dbgrains.migration.checks.work_check import WorkCheck
 from dbgrains.migration.retirement import record_acceptance, retire_schemas
 from dbgrains.migration.schemas.acceptance import Acceptance, check_accepted_names, check_setting_names
@@ -36,27 +36,31 @@ class Accepted(NamedTuple):
 
 
 async def check_data(backend: ExportBackend, program: Cluster, accepted: Accepted) -> Result:
+    """`migrate --check`: try the code of `program` on all stored data, and write nothing."""
     check = await _prepare(backend, program, accepted)
     return await _scan(backend, check, StateScan(check), precedes_deployment=True)
 
 
 async def migrate_data(
-    backend: ExportBackend, address: Address, accepted: Accepted, goals: Goals, confirm: Callable[[str], None]
+    backend: ExportBackend, address: Address, accepted: Accepted, flags: MigrationFlags, confirm: Callable[[str], None]
 ) -> Result:
-    """`confirm` gets the reason why a rollback will be impossible, and raises to stop the migration."""
+    """`migrate`: store all data in its current form, and then forget the schemas that have no data left.
+
+    `confirm` gets the reason why a rollback will be impossible, and raises to stop the migration.
+    """
     assert address.program is not None
     check = await _prepare(backend, address.program, accepted)
-    _check_goals(check, goals)
+    _check_flags(check, flags)
     reasons = list(_irreversible_conversions(check.review))
-    if goals.erases:
+    if flags.erases:
         reasons.append(await _describe_erasure(backend, check))
     if reasons:
         confirm(" ".join(reasons))  # blocks the event loop, so it comes before any connection to a member
 
-    result, has_old_members = await _rewrite(backend, address, check, goals)
+    result, has_old_members = await _rewrite(backend, address, check, flags)
 
     retire_schemas(check)
-    if not (has_old_members or result.findings):
+    if not (has_old_members or result.findings):  # otherwise 0.8.0 still runs, or may return in a rollback
         check.review.record.drop_old_record()
     await check.review.record.save(schemas_in(backend))
     result.obsolete_upgrades = _obsolete_upgrades(check)
@@ -64,35 +68,42 @@ async def migrate_data(
 
 
 async def _prepare(backend: ExportBackend, program: Cluster, accepted: Accepted) -> ProgramCheck:
-    """Compare the program with the record, and find out what the accepted names stand for."""
+    """Compare the program with the recorded schemas, and validate the names that the operator has accepted."""
     record = await Record.read(schemas_in(backend))
     record.settings.update(accepted.settings)
     review = ProgramReview(describe(program), record)
     check_setting_names(accepted.settings, review.schemas.values())
-    check_accepted_names(accepted.names, (entry.schema for one in record.histories.values() for entry in one.entries))
-    check = ProgramCheck(program, review)
     if not accepted.names:
-        return check
-    await _scan(backend, check, StateScan(check))  # some findings, and so their names, come from the data alone
-    risk_paths = check.report.paths | {risk.path for risk in review.risks}
+        return ProgramCheck(program, review)
+    recorded_schemas = (entry.schema for history in record.histories.values() for entry in history.entries)
+    check_accepted_names(accepted.names, recorded_schemas)
+    risk_paths = await _paths_of_all_risks(backend, program, review)
     return ProgramCheck(program, review, Acceptance(accepted.names, risk_paths))
 
 
-def _check_goals(check: ProgramCheck, goals: Goals) -> None:
+async def _paths_of_all_risks(backend: ExportBackend, program: Cluster, review: ProgramReview) -> set[str]:
+    """The name of each finding that `--accept` could mean. This needs a scan, because some show only in the data."""
+    check = ProgramCheck(program, review)
+    result = await _scan(backend, check, StateScan(check))
+    return {one.name for one in (*result.findings, *result.questions)} | {risk.path for risk in review.risks}
+
+
+def _check_flags(check: ProgramCheck, flags: MigrationFlags) -> None:
     """Raise ConfigError if a flag would make the damage of an open risk permanent."""
     for risk in check.open_risks:
         if risk.subject.role is not Role.STATE:
             continue
-        if goals.stores_defaults and risk.cause is Cause.DEFAULT:
+        if flags.stores_defaults and risk.cause is Cause.DEFAULT:
             raise ConfigError(
                 f"--store-defaults would store the new default of {risk.path}. Deploy the old default first, or add "
                 f"--accept {risk.path}"
             )
-        if goals.erases and risk.cause is Cause.RENAMED:
+        if flags.erases and risk.cause is Cause.RENAMED:
             raise ConfigError(f"--erase-removed would erase {risk.path}: {risk.consequence}. First {risk.remedy}")
 
 
 def _irreversible_conversions(review: ProgramReview) -> Iterator[str]:
+    """A sentence for each state that the previous code could not read after the migration."""
     for kind, schema in review.schemas.items():
         for subject, layout in schema.layouts.items():
             if layout.version > review.record.histories[kind].oldest_version_of(subject):
@@ -104,18 +115,20 @@ def _irreversible_conversions(review: ProgramReview) -> Iterator[str]:
 async def _describe_erasure(backend: ExportBackend, check: ProgramCheck) -> str:
     """Count what would be erased, in a scan that writes nothing."""
     preview = ProgramCheck(check.program, check.review, check.acceptance)
-    await StateScan(preview, Goals(erases=True), is_dry_run=True).run(backend)
+    await StateScan(preview, MigrationFlags(erases=True), is_dry_run=True).run(backend)
     counts = [f"{path} in {counted(count, 'value')}" for path, count in sorted(preview.report.erased.items())]
     return f"It erases {', '.join(counts) or 'nothing so far'}. Erased data can be restored only from a backup."
 
 
-async def _rewrite(backend: ExportBackend, address: Address, check: ProgramCheck, goals: Goals) -> tuple[Result, bool]:
+async def _rewrite(
+    backend: ExportBackend, address: Address, check: ProgramCheck, flags: MigrationFlags
+) -> tuple[Result, bool]:
     """Save what was accepted, and scan with writes. Also returns whether a member runs 0.8.0."""
 
     async def scan_with(sender: EditSender | None) -> Result:
         record_acceptance(check)
         await check.review.record.save(schemas_in(backend))
-        return await _scan(backend, check, StateScan(check, goals, sender))
+        return await _scan(backend, check, StateScan(check, flags, sender))
 
     if check.program.provider is None:  # no command can reach its member
         return await scan_with(None), False
@@ -130,6 +143,7 @@ async def _rewrite(backend: ExportBackend, address: Address, check: ProgramCheck
 async def _scan(
     backend: ExportBackend, check: ProgramCheck, states: StateScan, *, precedes_deployment: bool = False
 ) -> Result:
+    """Scan the states, and then the jobs, runs and messages. Both add to `check.report`, which becomes the result."""
     await states.run(backend)
     work, report = WorkCheck(check), check.report
     workflows = await check_work(backend, RunChecker(check.program), work)
@@ -141,15 +155,16 @@ async def _scan(
         findings=report.findings,
         questions=report.questions,
         notes=sorted(report.notes),
-        outdated={subject.path: count for subject, count in (+report.outdated).items() if subject.role is Role.STATE},
+        outdated=report.outdated_by_state,
         removed=dict(report.removed),
+        erased=dict(sorted(report.erased.items())),
         unchecked=list(_unchecked(check, states, work)),
         workflows=workflows,
     )
 
 
 def _unchecked(check: ProgramCheck, states: StateScan, work: WorkCheck) -> Iterator[str]:
-    """What the scan has found, but could not judge."""
+    """A line for each kind, state or message class with stored data that could not be checked fully, and why."""
     for kind in sorted(states.stored_kinds):
         if kind not in check.program.kinds or check.program.kinds[kind].class_with_states is None:
             yield f"{kind}: the program has no class that declares its state"

@@ -31,6 +31,8 @@ class Result(msgspec.Struct, kw_only=True):
     notes: list[str] = []
     unrecorded: list[str] = []
     """The subjects that differ from the schema file."""
+    erased: dict[str, int] = {}
+    """By field or state, the number of values from which `--erase-removed` has erased it."""
 
     @property
     def has_problem(self) -> bool:
@@ -65,6 +67,8 @@ def print_check(result: Result) -> None:
 
 def print_migration(result: Result) -> None:
     print_details(result)
+    for name, count in result.erased.items():
+        say(f"{name}  erased from {counted(count, 'value')}")
     say(f"Checked {counted(result.grains, 'grain')}, and made {counted(result.writes, 'write')}. {_conclusion(result)}")
 
 
@@ -82,4 +86,8 @@ def _conclusion(result: Result) -> str:
         return "Some data would be lost, changed or unreadable."
     if result.questions:
         return f"Removed data may still be needed: see the {counted(len(result.questions), 'question')} above."
+    if result.erased:
+        return "No other data would be lost, changed or unreadable."
+    if result.removed:
+        return "No data would be lost, changed or unreadable, but the code no longer reads what was removed."
     return "No data would be lost, changed or unreadable."

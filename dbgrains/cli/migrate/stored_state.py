@@ -12,7 +12,7 @@ from dbgrains.cli.commands.export_commands import progress_reporter
 from dbgrains.cli.migrate.edit_sender import WRITES_MAX, EditSender
 from dbgrains.errors import ConfigError
 from dbgrains.migration.checks.program_check import ProgramCheck
-from dbgrains.migration.checks.state_check import Goals, StateCheck
+from dbgrains.migration.checks.state_check import MigrationFlags, StateCheck
 from dbgrains.migration.rewrite import RewriteState
 from dbgrains.migration.schemas.program import application_kinds
 from dbgrains.migration.schemas.risks import Cause, Risk
@@ -30,19 +30,23 @@ _SEND_S: Final = 0.001
 
 
 class StateScan:
-    """Without `goals` it is only a check. `sender` is None if the program has no members that a command can reach."""
+    """Reads all grains from the database, and asks the members to rewrite those that are outdated."""
 
     def __init__(
         self,
         check: ProgramCheck,
-        goals: Goals | None = None,
+        flags: MigrationFlags | None = None,
         sender: EditSender | None = None,
         *,
         is_dry_run: bool = False,
     ) -> None:
+        """Without `flags`, it only checks. With `is_dry_run`, it counts the writes of a migration, but sends none.
+
+        `sender` is None if the program has no members that a command can reach.
+        """
         self._check, self._sender, self._is_dry_run = check, sender, is_dry_run
-        self._erases = goals is not None and goals.erases
-        self._state_checks = {kind: StateCheck(check, kind, goals) for kind in application_kinds(check.program)}
+        self._erases = flags is not None and flags.erases
+        self._state_checks = {kind: StateCheck(check, kind, flags) for kind in application_kinds(check.program)}
         self._unsent: list[RewriteState] = []
         self._unsent_key_count = 0
         self._writing: asyncio.Task[None] | None = None
@@ -52,6 +56,7 @@ class StateScan:
         """The kinds with stored state, apart from the library's own."""
 
     async def run(self, backend: ExportBackend) -> None:
+        """Check every grain, and wait for the last writes. The members write one batch while the next is checked."""
         show_progress = progress_reporter("grains checked" if self._sender is None else "grains migrated")
         try:
             async for batch in scan_grains(backend, "", self._collections_to_read):
@@ -62,7 +67,7 @@ class StateScan:
             await self._send()
             await self._wait_for_writes()
         finally:
-            if self._writing is not None:
+            if self._writing is not None:  # the scan has failed while a batch was being written
                 self._writing.cancel()
 
     def _collections_to_read(self, grain: ClusterIdentity) -> Collection[str] | None:
@@ -91,7 +96,8 @@ class StateScan:
         values = self._state_checks[grain.identity.kind].check_values(str(grain.identity), grain.stored)
         entries: dict[str, list[bytes]] = {}
         async for name, keys in self._keys_to_write(grain):
-            if name in entries:  # send the previous page first, so that calls can run in between
+            is_later_page = name in entries
+            if is_later_page:  # write the previous page of this map first, so that the grain's calls run in between
                 await self._add(grain.identity, values, entries)
                 await self._send()
                 values, entries = [], {}
@@ -110,6 +116,7 @@ class StateScan:
                 offset += len(page)
 
     async def _add(self, grain: ClusterIdentity, values: list[str], entries: dict[str, list[bytes]]) -> None:
+        """Add the rewrite of a grain's `values` and map `entries` to the next batch, and send that if it is full."""
         cls: type | None = self._check.program.kinds[grain.kind].class_with_states
         fingerprint = fingerprint_of(cls)
         self._unsent.append(RewriteState(grain.kind, grain.identity, values, entries, self._erases, fingerprint))
@@ -137,6 +144,7 @@ class StateScan:
             self._writing = None
 
     async def _write(self, sender: EditSender, edits: list[RewriteState]) -> None:
+        """Send a batch, count its writes, and report the edits that have failed."""
         for edit, result in zip(edits, await sender.send(edits), strict=True):
             self.writes += result.is_changed
             if result.error:

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
+from types import NoneType
 from typing import Any
 
 from dbgrains.model.types import (
@@ -61,10 +62,10 @@ class Dropped(Difference):
     """No field reads this stored key."""
 
     key: str
-    beside: tuple[Filled, ...]
+    filled_siblings: tuple[Filled, ...]
     """The fields of the same object that are not stored."""
-    similar: tuple[Filled, ...]
-    """The fields in `beside` whose default has the type of the stored value."""
+    filled_with_same_type: tuple[Filled, ...]
+    """Those of them whose default has the type of the stored value."""
 
 
 class Comparison:
@@ -79,55 +80,57 @@ class Comparison:
     def _compare(
         self, declared: Type, stored: Any, loaded: Any, path: str, field: Field | None = None
     ) -> Iterator[Difference]:
-        """`field` is given if the values are those of a field."""
+        """Walk two plain values of the `declared` type in parallel, and yield where they differ.
+
+        `field` is given if they are the values of a field, and not of an item or of the whole state.
+        """
         if stored == loaded:
             return
-        member = self._writer_of(loaded, members_of(declared))
-        one = self._graph.resolve(member)
-        if isinstance(one, Object) and (objects := _as_dicts(one, stored, loaded)):
-            yield from self._of_object(one, *objects, self._graph.path_of(member, path))
-        elif (pairs := _paired_items(one, stored, loaded)) is not None:
-            for before, after in pairs:
-                yield from self._compare(_item_type(one), before, after, path + ITEM)
+        actual_type = self._union_member_of(loaded, declared)
+        definition = self._graph.resolve(actual_type)
+        if isinstance(definition, Object) and (both_as_dicts := _as_dicts(definition, stored, loaded)):
+            yield from self._compare_objects(definition, *both_as_dicts, self._graph.path_of(actual_type, path))
+        elif (item_pairs := _paired_items(definition, stored, loaded)) is not None:
+            for stored_item, loaded_item in item_pairs:
+                yield from self._compare(_item_type(definition), stored_item, loaded_item, path + ITEM)
         elif not _is_same_number(stored, loaded):
-            yield (
-                Changed(path) if field is None else Changed(path, (field.name, *field.keys), _is_default(loaded, field))
-            )
+            yield _change_to(loaded, path, field)
 
-    def _of_object(
-        self, one: Object, stored: dict[Any, Any], loaded: dict[Any, Any], path: str
+    def _compare_objects(
+        self, cls: Object, stored: dict[Any, Any], loaded: dict[Any, Any], path: str
     ) -> Iterator[Difference]:
+        """Compare two objects field by field. Then yield the stored keys that no field of `cls` has read."""
         unread = {key: value for key, value in stored.items() if key not in loaded}
-        filled = []
-        for field in one.fields:
-            field_path, stored_key, loaded_key = f"{path}.{field.name}", _key_in(stored, field), _key_in(loaded, field)
+        filled_with_defaults = []
+        for field in cls.fields:
+            field_path = f"{path}.{field.name}"
+            stored_key, loaded_key = _key_in(stored, field), _key_in(loaded, field)  # a field may have aliases
             unread.pop(stored_key, None)
-            if loaded_key is None:  # it is excluded, or omitted as a default
+            if loaded_key is None:  # the class does not encode this field
                 continue
             if stored_key is None:
-                filled.append(Filled(field_path, loaded_key, bool(field.default and field.default.is_generated)))
+                is_generated = field.default is not None and field.default.is_generated
+                filled_with_defaults.append(Filled(field_path, loaded_key, is_generated))
                 continue
             if stored_key != loaded_key:
                 yield Rekeyed(field_path)
             yield from self._compare(field.type, stored[stored_key], loaded[loaded_key], field_path, field)
-        yield from filled
+        yield from filled_with_defaults
         for key, value in unread.items():
-            similar = tuple(one for one in filled if loaded[one.key] is None or type(loaded[one.key]) is type(value))
-            if any(loaded[one.key] == value for one in similar):  # a validator has carried it over
-                yield Rekeyed(f"{path}.{key}")
-            else:
-                yield Dropped(f"{path}.{key}", str(key), tuple(filled), similar)
+            yield _difference_of_unread_key(f"{path}.{key}", str(key), value, filled_with_defaults, loaded)
 
-    def _writer_of(self, loaded: object, members: tuple[Type, ...]) -> Type:
-        """The member of a union that has written `loaded`. That matters only for an object or a collection."""
-        if len(members) == 1 or not isinstance(loaded, dict | list):
+    def _union_member_of(self, loaded: object, declared: Type) -> Type:
+        """If `declared` is a union, such as `Card | Cash`, the member that `loaded` is an encoding of."""
+        members = members_of(declared)
+        if len(members) == 1 or not isinstance(loaded, dict | list):  # scalars are compared without their type
             return members[0]
         by_node = {node: member for member in members if (node := self._node_of(member)) is not None}
-        candidates = [by_node[node] for node in members_for(loaded, list(by_node))] or members
-        return next((member for member in candidates if isinstance(without_limits(member), Reference)), candidates[0])
+        matching = [by_node[node] for node in members_for(loaded, list(by_node))] or members
+        classes = [member for member in matching if isinstance(without_limits(member), Reference)]
+        return (classes or matching)[0]  # a class says more than a plain dict or list does
 
     def _node_of(self, member: Type) -> Node | None:
-        """A node with the shape of `member`. None for a scalar."""
+        """How the serializer describes the class or collection `member`. None for a scalar."""
         match without_limits(member):
             case Reference(name=name):
                 return self._nodes[name]
@@ -138,12 +141,31 @@ class Comparison:
         return None
 
 
-def _as_dicts(one: Object, stored: object, loaded: object) -> tuple[dict[Any, Any], dict[Any, Any]] | None:
-    """Both objects by their keys. None unless both have the encoding of `one`."""
+def _change_to(loaded: object, path: str, field: Field | None) -> Changed:
+    if field is None:
+        return Changed(path)
+    return Changed(path, names=(field.name, *field.keys), is_default=_is_default(loaded, field))
+
+
+def _difference_of_unread_key(
+    path: str, key: str, value: object, filled: list[Filled], loaded: dict[Any, Any]
+) -> Rekeyed | Dropped:
+    """No field reads the stored `key`. Its `value` is dropped, unless a validator has copied it to another field.
+
+    `filled` are the fields of the `loaded` object that were not stored.
+    """
+    same_type = tuple(field for field in filled if type(loaded[field.key]) in (type(value), NoneType))
+    if any(loaded[field.key] == value for field in same_type):
+        return Rekeyed(path)
+    return Dropped(path, key, tuple(filled), same_type)
+
+
+def _as_dicts(cls: Object, stored: object, loaded: object) -> tuple[dict[Any, Any], dict[Any, Any]] | None:
+    """Two encoded objects as dicts, also if `cls` is stored as an array. None if one has another encoding."""
     if isinstance(stored, dict) and isinstance(loaded, dict):
         return _with_defaults(stored), _with_defaults(loaded)
-    if one.is_positional and isinstance(stored, list) and isinstance(loaded, list) and len(stored) <= len(one.fields):
-        keys = [field.key for field in one.fields]
+    if cls.is_positional and isinstance(stored, list) and isinstance(loaded, list) and len(stored) <= len(cls.fields):
+        keys = [field.key for field in cls.fields]
         return dict(zip(keys, stored, strict=False)), dict(zip(keys, loaded, strict=False))
     return None
 
@@ -157,20 +179,22 @@ def _key_in(plain: dict[Any, Any], field: Field) -> str | None:
     return next((key for key in field.keys if key in plain), None)
 
 
-def _item_type(one: Type) -> Type:
-    if isinstance(one, Entries):
-        return one.value
-    return one.item if isinstance(one, Items) else Scalar.ANY
+def _item_type(collection: Type) -> Type:
+    if isinstance(collection, Entries):
+        return collection.value
+    return collection.item if isinstance(collection, Items) else Scalar.ANY
 
 
-def _paired_items(one: Type, stored: object, loaded: object) -> Iterable[tuple[object, object]] | None:
-    """None unless both are lists of one length, or dicts with the same keys."""
+def _paired_items(collection: Type, stored: object, loaded: object) -> Iterable[tuple[object, object]] | None:
+    """Each stored item with the loaded one. None unless both are lists of one length, or dicts with the same keys."""
     if isinstance(stored, dict) and isinstance(loaded, dict):
         return [(stored[key], loaded[key]) for key in stored] if stored.keys() == loaded.keys() else None
     if not (isinstance(stored, list) and isinstance(loaded, list)) or len(stored) != len(loaded):
         return None
     return (
-        _paired_members(stored, loaded) if isinstance(one, Items) and one.is_set else zip(stored, loaded, strict=True)
+        _paired_members(stored, loaded)
+        if isinstance(collection, Items) and collection.is_set
+        else zip(stored, loaded, strict=True)
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from dbgrains.migration.checks.report import Report
-from dbgrains.migration.checks.value_check import ValueCheck, Verdict
+from dbgrains.migration.checks.value_check import CheckedValue, ValueCheck
 from dbgrains.migration.schemas.acceptance import NOTHING_ACCEPTED, Acceptance
 from dbgrains.migration.schemas.program_review import ProgramReview
 from dbgrains.migration.schemas.renamed_kinds import renamed_kind
@@ -28,35 +28,32 @@ class ProgramCheck:
         """The risks of the recorded edits that are not accepted."""
         return [risk for risk in self.review.risks if not self.acceptance.covers(risk)]
 
-    def values_of(self, subject: Subject) -> ValueCheck:
+    def value_check_of(self, subject: Subject) -> ValueCheck:
         if subject not in self._value_checks:
             self._value_checks[subject] = ValueCheck(subject, self.review)
         return self._value_checks[subject]
 
-    def without_accepted(self, verdict: Verdict) -> Verdict:
+    def without_accepted(self, checked: CheckedValue) -> CheckedValue:
         """A value that does not load stays a finding, even if its path is accepted."""
-        risks = [risk for risk in verdict.risks if risk.cause is Cause.UNREADABLE or not self.acceptance.covers(risk)]
-        return verdict._replace(risks=risks) if verdict.risks else verdict
+        risks = [risk for risk in checked.risks if risk.cause is Cause.UNREADABLE or not self.acceptance.covers(risk)]
+        return checked._replace(risks=risks) if checked.risks else checked
 
-    def count(self, subject: Subject, verdict: Verdict, example: str) -> None:
-        """Add one value to the report. Its removed fields count only if it has no finding, which may be about them."""
-        verdict, report = self.without_accepted(verdict), self.report
+    def count(self, subject: Subject, checked: CheckedValue, example: str) -> None:
+        """Add one stored value to the report. `example` names the grain, job or topic that has it."""
+        unaccepted, report = self.without_accepted(checked), self.report
         report.totals[subject] += 1
-        report.outdated[subject] += verdict.is_outdated
-        if verdict.risks:
-            report.confirm(verdict.risks, example)
-        if (
-            verdict.removed
-            and subject.role is Role.STATE
-            and all(risk.cause is Cause.REMOVED for risk in verdict.risks)
-        ):
-            report.removed.update(verdict.removed)
+        report.outdated[subject] += unaccepted.is_outdated
+        if unaccepted.risks:
+            report.confirm(unaccepted.risks, example)
+        # The report suggests erasing removed fields. With a finding, they may be the only copy of renamed ones.
+        if unaccepted.removed and subject.role is Role.STATE and not unaccepted.has_finding:
+            report.removed.update(unaccepted.removed)
 
     def count_unhosted(self, grain: ClusterIdentity) -> None:
         """Count a grain whose kind the program lacks, if its class seems to have been renamed."""
         if (successor := self.review.record.renamed_kinds.get(grain.kind)) in self.review.schemas:
             risk = renamed_kind(grain.kind, successor)
-            self.count(risk.subject, Verdict([risk]), str(grain))
+            self.count(risk.subject, CheckedValue([risk]), str(grain))
 
     def report_deployment_risks(self) -> None:
         """After a scan that precedes a deployment, add what no stored value has shown."""

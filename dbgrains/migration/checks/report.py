@@ -43,6 +43,7 @@ class Report:
         self.notes: set[str] = set()
         """Advice that does not affect the exit code."""
         self._confirmed: dict[tuple[Subject, str, Cause], Finding] = {}
+        """The findings and questions so far, by subject, path and cause."""
 
     def confirm(self, risks: Iterable[Risk], example: str) -> None:
         """Count one value for each of its `risks`."""
@@ -65,7 +66,14 @@ class Report:
 
     @property
     def questions(self) -> list[Finding]:
-        return [one for one in self._with_totals() if one.cause == Cause.REMOVED]
+        """A path that has a finding needs no question."""
+        with_finding = {finding.name for finding in self.findings}
+        return [one for one in self._with_totals() if one.name not in with_finding]
+
+    @property
+    def outdated_by_state(self) -> dict[str, int]:
+        """The number of values that a migration would rewrite, for each state that has any."""
+        return {subject.path: count for subject, count in self.outdated.items() if count and subject.role is Role.STATE}
 
     @property
     def paths(self) -> set[str]:

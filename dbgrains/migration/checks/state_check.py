@@ -10,7 +10,7 @@ from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import UNNAMED, StoredValues
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.upgrade_check import UpgradeCheck
-from dbgrains.migration.checks.value_check import Trial, Verdict
+from dbgrains.migration.checks.value_check import CheckedValue, RoundTrip
 from dbgrains.migration.schemas.losses import question, renamed
 from dbgrains.migration.schemas.risks import Cause, Risk
 from dbgrains.migration.schemas.schema import Form, Role, Subject
@@ -28,154 +28,200 @@ from dbgrains.state.access.declared import (
 from dbgrains.state.encoding.versioned import split_version
 
 
-class Goals(NamedTuple):
-    """The work of a migration, besides storing outdated values in their current form."""
+class MigrationFlags(NamedTuple):
+    """The flags `--store-defaults` and `--erase-removed` of `dbgrains migrate`."""
 
     stores_defaults: bool = False
     erases: bool = False
 
 
 class StateCheck:
-    """`goals` is None if nothing is going to be written."""
-
-    def __init__(self, check: ProgramCheck, kind: str, goals: Goals | None) -> None:
-        self._check, self._kind, self._schema = check, kind, check.review.schemas[kind]
-        hosted = check.program.kinds[kind]
-        self._cls = cast("type | None", hosted.class_with_states)
-        self._goals = None if self._cls is None else goals
-        self._has_factory = isinstance(hosted, GrainKind) and not hosted.classes  # the program has not started
-        declared = {} if self._cls is None else declared_states(self._cls)
-        self._states = {name: one for name, one in declared.items() if check.review.layout_of(self._subject(name))}
-        self._values = [state for state in self._states.values() if isinstance(state, DeclaredValue)]
-        self._collections = [state for state in self._states.values() if not isinstance(state, DeclaredValue)]
-        self._upgrades = {name: UpgradeCheck(check, self._subject(name), one) for name, one in self._states.items()}
-        recorded = [
-            one for entry in check.review.record.histories[kind].entries for one in entry.schema.states.values()
-        ]
+    def __init__(self, check: ProgramCheck, kind: str, flags: MigrationFlags | None) -> None:
+        """`flags` is None for `migrate --check`, which writes nothing."""
+        self._check, self._kind = check, kind
+        self._schema = check.review.schemas[kind]
+        self._cls = cast("type | None", check.program.kinds[kind].class_with_states)
+        self._is_migration = flags is not None and self._cls is not None
+        self._flags = flags if flags and self._is_migration else MigrationFlags()
+        self._states = self._described_states()
+        self._single_values = [state for state in self._states.values() if isinstance(state, DeclaredValue)]
+        self._upgrade_checks = {
+            name: UpgradeCheck(check, self._subject(name), state) for name, state in self._states.items()
+        }
+        recorded = check.review.record.histories[kind].state_layouts
         self._recorded_names = {layout.subject.name for layout in recorded}
         self.collection_names = sorted({one.subject.name for one in recorded if one.form in (Form.MAP, Form.LIST)})
         """The maps and lists that grains may have, now or from an earlier schema."""
+
+    def _described_states(self) -> dict[str, DeclaredState]:
+        """The states of the grain class by name, except those whose annotation could not be resolved."""
+        declared = {} if self._cls is None else declared_states(self._cls)
+        return {name: state for name, state in declared.items() if self._check.review.layout_of(self._subject(name))}
 
     def is_state(self, name: str) -> bool:
         """False for stored data that is not known to be a state of this kind, or whose type is unknown."""
         if is_internal(name) or self._subject(name) in self._check.review.failures:
             return name in self._states
-        may_belong_to_subclass = self._has_factory or self._cls is None
-        return name in self._recorded_names or not may_belong_to_subclass
+        return name in self._recorded_names or self._are_all_states_known()
+
+    def _are_all_states_known(self) -> bool:
+        """A kind's factory may create a subclass with further states, which only a running member can know."""
+        kind = self._check.program.kinds[self._kind]
+        has_factory = isinstance(kind, GrainKind) and not kind.classes
+        return self._cls is not None and not has_factory
 
     def check_values(self, grain: str, stored: StoredValues) -> list[str]:
-        """Returns the names of the values to rewrite, or to erase if the class lacks them."""
-        verdicts = {state.name: self._of_value(state, stored) for state in self._values}
+        """Check each `State` of a grain. Returns the names of those to rewrite, or to erase if the class lacks them."""
+        by_name = {state.name: self._check_value(state, stored) for state in self._single_values}
         for key in stored.values:
             name = state_name_at(key, stored)
-            if name not in verdicts and key not in verdicts and self.is_state(name):
-                verdicts[name] = self._of_undeclared_value(name, key, stored)
-        return [name for name, verdict in verdicts.items() if self._count(name, verdict, grain)]
+            is_checked = name in by_name or key in by_name
+            if not is_checked and self.is_state(name):
+                by_name[name] = self._check_removed_value(name, key, stored)
+        return [name for name, checked in by_name.items() if self._report_and_decide(name, checked, grain)]
 
     def check_entries(self, grain: str, name: str, page: Sequence[tuple[bytes, bytes]], offset: int) -> list[bytes]:
         """Check a page of a map or list, after `offset` earlier entries. Returns the keys to rewrite or erase."""
         return [
             key
             for position, (key, payload) in enumerate(page, offset)
-            if self._count(name, self._of_entry(name, key, payload, position), grain)
+            if self._report_and_decide(name, self._check_entry(name, key, payload, position), grain)
         ]
 
-    def _count(self, name: str, verdict: Verdict, grain: str) -> bool:
-        """Report a value as it will be after the migration, if there is one. Returns True if it must be written."""
-        verdict, goals, must_write = self._check.without_accepted(verdict), self._goals, False
-        questions = [risk for risk in verdict.risks if risk.cause is Cause.REMOVED]
-        # Writing a value ends the risk of a generated field. A question does not prevent it, because the data stays.
-        if goals is not None and all(risk.cause in (Cause.GENERATED, Cause.REMOVED) for risk in verdict.risks):
-            must_write = verdict.is_outdated or (goals.erases and bool(verdict.removed))
-            if goals.erases:
-                self._check.report.erased.update(verdict.removed)
-            verdict = Verdict() if goals.erases else Verdict(questions, removed=verdict.removed)
-        self._check.count(self._subject(name), verdict, grain)
-        return must_write
+    def _report_and_decide(self, name: str, checked: CheckedValue, grain: str) -> bool:
+        """Add a value of the state `name` to the report. Returns True if the migration must write it.
+
+        A value that a write would damage stays as it is. Any other is reported as it will be after the migration.
+        """
+        subject, unaccepted = self._subject(name), self._check.without_accepted(checked)
+        if not self._is_migration or not unaccepted.is_safe_to_write:
+            self._check.count(subject, unaccepted, grain)
+            return False
+        if self._flags.erases and checked.removed:
+            self._check.report.erased.update(checked.removed)
+            self._check.count(subject, CheckedValue(), grain)
+            return True
+        self._check.count(subject, CheckedValue(unaccepted.questions, removed=checked.removed), grain)
+        return checked.is_outdated
 
     # --- states that the class declares -------------------------------------------------------------------
 
-    def _of_value(self, state: DeclaredValue, stored: StoredValues) -> Verdict:
-        if (payload := state.payload_in(stored)) is not None:
-            return self._of_payload(state, payload)
-        subject = self._subject(state.name)
-        if risks := self._recorded_risks(state.name, Cause.DEFAULT):
-            return Verdict(risks)
-        is_wanted = self._schema.layouts[subject].stores_default or bool(self._goals and self._goals.stores_defaults)
-        must_store_default = is_wanted and subject.path not in self._check.review.record.settings
-        return Verdict(self._recorded_risks(state.name, Cause.GENERATED), is_outdated=must_store_default)
+    def _check_value(self, state: DeclaredValue, stored: StoredValues) -> CheckedValue:
+        payload = state.payload_in(stored)
+        return self._check_unsaved(state) if payload is None else self._check_payload(state, payload)
 
-    def _of_entry(self, name: str, key: bytes, payload: bytes, position: int) -> Verdict:
+    def _check_unsaved(self, state: DeclaredValue) -> CheckedValue:
+        """A grain that has never saved a state reads its default. So it is affected if that default changes."""
+        if default_changes := self._recorded_risks(state.name, Cause.DEFAULT):
+            return CheckedValue(default_changes)
+        subject = self._subject(state.name)
+        is_setting = subject.path in self._check.review.record.settings  # its default is meant to change
+        should_store_default = self._schema.layouts[subject].stores_default or self._flags.stores_defaults
+        risks = self._recorded_risks(state.name, Cause.GENERATED)
+        return CheckedValue(risks, is_outdated=should_store_default and not is_setting)
+
+    def _check_entry(self, name: str, key: bytes, payload: bytes, position: int) -> CheckedValue:
+        """Check one entry of a map, or one item of a list."""
         state = self._states.get(name)
         if not isinstance(state, DeclaredMap | DeclaredList) or self._recorded_risks(name, Cause.FORM):
-            return self._of_undeclared(name, payload, self._collections)
+            # The code no longer has such a collection: it was removed, or a map has become a list, for example.
+            collections = (one for one in self._states.values() if not isinstance(one, DeclaredValue))
+            return self._check_removed(name, payload, collections)
         if isinstance(state, DeclaredMap):
-            risks = self._of_key(state, key)
+            risks = self._risks_to_key(state, key)
         else:
             risks = self._recorded_risks(name, Cause.TRUNCATED) if position >= state.maxlen else []
-        verdict = self._of_payload(state, payload)
-        return verdict._replace(risks=[*verdict.risks, *risks]) if risks else verdict
+        return self._check_payload(state, payload).with_risks(risks)
 
-    def _of_key(self, state: DeclaredMap, key: bytes) -> list[Risk]:
-        if (risks := self._recorded_risks(state.name, Cause.KEYS)) or state.is_valid_key(key):
-            return risks
+    def _risks_to_key(self, state: DeclaredMap, key: bytes) -> list[Risk]:
+        """An entry is not found any more if the type of the map's keys has changed."""
+        if (recorded := self._recorded_risks(state.name, Cause.KEYS)) or state.is_valid_key(key):
+            return recorded
         subject, consequence = self._subject(state.name), "its key has another type, so it is not found"
         return [Risk(subject, subject.path, Cause.KEYS, consequence, "restore the type of the keys")]
 
-    def _of_payload(self, state: DeclaredState, payload: bytes) -> Verdict:
-        """Check a value as the type that reads it first, and then its upgrade, if it has an old version."""
+    def _check_payload(self, state: DeclaredState, payload: bytes) -> CheckedValue:
+        """Check that a stored value loads unchanged, and for an old version, that its upgrade loses nothing."""
+        subject = self._subject(state.name)
+        version, _ = split_version(payload)
+        if version == state.version:
+            return self._check_loading(state, payload)
+        upgrade_check = self._upgrade_checks[state.name]
+        runs = upgrade_check.run(payload)
+        loaded = self._check_loading(state, payload, is_upgrade_untested=not runs)
+        upgrade_risks = upgrade_check.risks_of(version, runs, unread=loaded.removed)
+        # A write normally keeps the stored fields that the class lacks. The result of an upgrade function has none.
+        has_function = self._schema.layouts[subject].first_upgrade(version) is not None
+        removed = () if has_function else loaded.removed
+        return CheckedValue([*loaded.risks, *upgrade_risks], is_outdated=True, removed=removed)
+
+    def _check_loading(
+        self, state: DeclaredState, payload: bytes, *, is_upgrade_untested: bool = False
+    ) -> CheckedValue:
+        """Load a value as the class that decodes it: the state's own, or the parameter of its upgrade function."""
         subject, program = self._subject(state.name), self._check.program
         version, stored = split_version(payload)
-        reader, upgrades = state.codec.reader_of(version), self._upgrades[state.name]
-        effects = upgrades.run(payload)
+        codec = state.codec.reader_of(version)
 
         def reload() -> bytes:
-            if version != state.version and effects is None:
+            if is_upgrade_untested:
                 state.codec.decode(payload, program)  # raises if the version is too new, or an upgrade function fails
-            return reader.pack(reader.decode(stored, program))
+            return codec.pack(codec.decode(stored, program))
 
         graph = self._schema.reader_graph_of(subject, version)
-        verdict = self._check.values_of(subject).judge(Trial(stored, reload, graph, unpacked, version))
-        if version == state.version:
-            return verdict
-        risks = [*verdict.risks, *upgrades.risks_of(version, effects or [], unread=verdict.removed)]
-        keeps_unknown_fields = self._schema.layouts[subject].first_upgrade(version) is None
-        return Verdict(risks, is_outdated=True, removed=verdict.removed if keeps_unknown_fields else ())
+        return self._check.value_check_of(subject).check(RoundTrip(stored, reload, graph, unpacked, version))
 
     # --- stored states that the class lacks ---------------------------------------------------------------
 
-    def _of_undeclared_value(self, name: str, key: str, stored: StoredValues) -> Verdict:
-        empty_values = [state for state in self._values if state.payload_in(stored) is None]
-        verdict = self._check.without_accepted(self._of_undeclared(name, stored.values[key], empty_values))
-        has_finding = any(risk.cause is not Cause.REMOVED for risk in verdict.risks)
-        if key != UNNAMED or self._cls is None or has_finding or (self._goals and self._goals.erases):
-            return verdict
+    def _check_removed_value(self, name: str, key: str, stored: StoredValues) -> CheckedValue:
+        """Check a stored `State` that the class no longer declares."""
+        unsaved_states = [state for state in self._single_values if state.payload_in(stored) is None]
+        checked = self._check.without_accepted(self._check_removed(name, stored.values[key], unsaved_states))
+        # Most removed states are ignored. But the only state of a class may be stored without a name, and a class
+        # that cannot tell which of its states that was refuses to activate.
+        may_block_activation = key == UNNAMED and not checked.has_finding and not self._flags.erases
+        if may_block_activation and (failure := self._activation_failure(name, stored)):
+            return CheckedValue([failure], removed=checked.removed)
+        return checked
+
+    def _activation_failure(self, name: str, stored: StoredValues) -> Risk | None:
+        """The finding for the removed state `name`, if the grain class refuses to activate with this stored data."""
         try:
-            check_activation(self._cls, stored)
+            if self._cls is not None:
+                check_activation(self._cls, stored)
         except ConfigError as error:
             subject, advice = self._subject(name), "declare the state again, or run `dbgrains migrate --erase-removed`"
-            failure = Risk(subject, subject.path, Cause.UNREADABLE, f"it does not load: {error}", advice)
-            return Verdict([failure], removed=verdict.removed)
-        return verdict
+            return Risk(subject, subject.path, Cause.UNREADABLE, f"it does not load: {error}", advice)
+        return None
 
-    def _of_undeclared(self, name: str, payload: bytes, candidates: Iterable[DeclaredState]) -> Verdict:
-        """If the state is older than the record, only its data can show that one of `candidates` has replaced it."""
+    def _check_removed(self, name: str, payload: bytes, candidates: Iterable[DeclaredState]) -> CheckedValue:
+        """Check a stored value whose state the class lacks. One of the `candidates` may have replaced that state."""
         subject = self._subject(name)
-        if name in self._recorded_names or not self._check.values_of(subject).is_unrecorded(subject.path):
-            return Verdict(self._recorded_risks(name, Cause.RENAMED, Cause.REMOVED, Cause.FORM), removed=[subject.path])
+        if name not in self._recorded_names and self._check.value_check_of(subject).is_unrecorded(subject.path):
+            risks = self._risks_from_data(subject, payload, candidates)
+        else:
+            risks = self._recorded_risks(name, Cause.RENAMED, Cause.REMOVED, Cause.FORM)
+        return CheckedValue(risks, removed=[subject.path])
+
+    def _risks_from_data(self, removed: Subject, payload: bytes, candidates: Iterable[DeclaredState]) -> list[Risk]:
+        """For a state that was removed before any schema was recorded, so that only its data can show a rename.
+
+        It seems renamed if another state can decode its value. A state that was added later cannot have replaced it.
+        """
         added_later = self._check.review.by_kind[self._kind].added_paths
-        added = [one for one in candidates if self._subject(one.name).path not in added_later]
-        if successor := next((one for one in added if one.can_decode(payload, self._check.program)), None):
-            return Verdict([renamed(subject, subject.path, name, successor.name)], removed=[subject.path])
-        empty_paths = [self._subject(one.name).path for one in added if isinstance(one, DeclaredValue)]
-        return Verdict([question(subject, subject.path, empty_paths)] if empty_paths else [], removed=[subject.path])
+        old_enough = [state for state in candidates if self._subject(state.name).path not in added_later]
+        for state in old_enough:
+            if state.can_decode(payload, self._check.program):
+                return [renamed(removed, removed.path, removed.name, state.name)]
+        unsaved_paths = [self._subject(state.name).path for state in old_enough if isinstance(state, DeclaredValue)]
+        return [question(removed, removed.path, unsaved_paths)] if unsaved_paths else []
 
     # --- details ------------------------------------------------------------------------------------------
 
     def _recorded_risks(self, name: str, *causes: Cause) -> list[Risk]:
-        """The unaccepted risks to a state as a whole."""
+        """The risks with these causes that recorded edits pose to the state `name`, unless they are accepted."""
         subject = self._subject(name)
-        risks = self._check.values_of(subject).recorded_risks(subject.path, *causes)
+        risks = self._check.value_check_of(subject).recorded_risks(subject.path, *causes)
         return [risk for risk in risks if not self._check.acceptance.covers(risk)]
 
     def _subject(self, name: str) -> Subject:

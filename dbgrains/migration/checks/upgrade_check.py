@@ -2,24 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from functools import cache, partial
-from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Final
 
-from dbgrains.migration.checks.differences import Changed, Comparison, Difference, Dropped
+from dbgrains.migration.checks.differences import Changed, Comparison, Dropped
+from dbgrains.migration.checks.upgrade_run import UpgradeRun, Use, names_in
 from dbgrains.migration.schemas.risks import Cause, Risk
 from dbgrains.migration.schemas.schema import Subject
 from dbgrains.serialization.plain import unpacked
 from dbgrains.state.access.declared import DeclaredState, DeclaredValue
-from dbgrains.state.encoding.versioned import Upgrade, split_version
-from dbgrains.util.introspection import code_of
+from dbgrains.state.encoding.versioned import split_version
 
 if TYPE_CHECKING:
     from dbgrains.migration.checks.program_check import ProgramCheck
 
-Effects: TypeAlias = list[tuple[Upgrade, Difference]]
-"""What each upgrade function has done to one value."""
+_COPY_ADVICE: Final = "copy it to the function's result"
 
 
 class UpgradeCheck:
@@ -27,22 +25,50 @@ class UpgradeCheck:
         self._check, self._subject, self._state = check, subject, state
         self._history = check.review.record.histories[subject.kind]
         self._comparison = Comparison(check.review.schemas[subject.kind].graph_of(subject), check.review.nodes)
-        self._cached_gaps_from = cache(self._gaps_from)
+        self._cached_missing_functions = cache(self._missing_functions)
+        self._mentioned = {step: names_in(function) for step, function in state.upgrades.items()}
+        """By step, the names in the code of its function."""
+        self._used_fields: set[tuple[int, str]] = set()
+        """The step and path of each field that a function is known to use. It needs no further experiment."""
 
-    def risks_of(self, version: int, effects: Effects, unread: Collection[str]) -> Iterator[Risk]:
-        """For a value of an old version. `unread` has the paths that the first function's parameter lacks."""
-        values = self._check.values_of(self._subject)
-        yield from (risk for risk in values.recorded_risks(self._subject.path, Cause.UPGRADE) if risk.affects(version))
-        yield from self._cached_gaps_from(version)
-        for function, difference in effects:
-            if isinstance(difference, Dropped) and difference.path not in unread:
-                yield from values.recorded_risks(difference.path, Cause.RENAMED)  # it has moved to another state
-            elif isinstance(difference, Changed):
-                self._note_indexes_on(difference.path)
-                yield from self._of_change(function, difference, is_unread=difference.path in unread)
+    def run(self, payload: bytes) -> list[UpgradeRun]:
+        """Apply each function that a value needs. Empty if there is none, or one fails, which `ValueCheck` reports."""
+        version, stored = split_version(payload)
+        steps = sorted(step for step in self._state.upgrades if step >= version)
+        if not steps:
+            return []
+        runs = []
+        try:
+            argument = unpacked(stored)
+            results = self._state.codec.upgrade_results(payload, self._check.program)
+            for step, (_, encoded) in zip(steps, results, strict=True):
+                runs.append(UpgradeRun(step, argument, unpacked(encoded), partial(self._call, step)))
+                argument = runs[-1].result
+        except Exception:  # noqa: BLE001 - a function may raise anything, and a `bytes` value is no plain data
+            return []
+        return runs
 
-    def _gaps_from(self, version: int) -> list[Risk]:
-        """The steps from before the record that have no function. One may have been deleted too early."""
+    def risks_of(self, version: int, runs: Sequence[UpgradeRun], unread: Collection[str]) -> Iterator[Risk]:
+        """For a value of an old version. `unread` has the stored paths that the first function's parameter lacks."""
+        recorded = self._check.value_check_of(self._subject).recorded_risks(self._subject.path, Cause.UPGRADE)
+        yield from (risk for risk in recorded if risk.affects(version))
+        yield from self._cached_missing_functions(version)
+        for run in runs:
+            for difference in self._comparison.differences(run.argument, run.result):
+                if isinstance(difference, Dropped) and difference.path not in unread:
+                    yield from self._risks_of_dropped_field(run, difference)
+                elif isinstance(difference, Changed):
+                    self._note_indexes_on(difference.path)
+                    yield from self._risks_of_changed_field(run, difference, is_unread=difference.path in unread)
+
+    def _call(self, step: int, argument: object) -> object:
+        """Call the function that takes version `step`. Its argument and result are plain data."""
+        codec = self._state.codec
+        _, encoded = next(codec.upgrade_results(codec.pack_plain(argument, step), self._check.program))
+        return unpacked(encoded)
+
+    def _missing_functions(self, version: int) -> list[Risk]:
+        """A risk for each step from `version` on whose function may have been deleted before the record began."""
         recorded = list(self._history.layouts_of(self._subject))
         first_recorded_version = min(layout.version for layout, _ in recorded)
         known_steps = {
@@ -55,57 +81,51 @@ class UpgradeCheck:
             if step not in known_steps and step not in self._state.upgrades
         ]
 
-    def run(self, payload: bytes) -> Effects | None:
-        """Upgrade a value. None if no function applies, one fails, or a step has no plain form, as for `bytes`."""
-        version, stored = split_version(payload)
-        if not any(step >= version for step in self._state.upgrades):
-            return None
-        effects: Effects = []
-        try:
-            before = unpacked(stored)
-            for function, result in self._state.codec.upgrade_results(payload, self._check.program):
-                after = unpacked(result)
-                effects += [(function, difference) for difference in self._comparison.differences(before, after)]
-                before = after
-        except Exception:  # noqa: BLE001 - `ValueCheck` reports a function that fails
-            return None
-        return effects
+    def _risks_of_dropped_field(self, run: UpgradeRun, dropped: Dropped) -> Iterator[Risk]:
+        """The argument has the field, and the result does not. That is harmless if the function has converted it."""
+        moves_to_other_states = self._check.value_check_of(self._subject).recorded_risks(dropped.path, Cause.RENAMED)
+        yield from moves_to_other_states
+        is_mentioned = dropped.key in self._mentioned[run.step]
+        if dropped.filled_siblings and not is_mentioned and self._use_of(run, dropped.path) is not Use.USED:
+            consequence = "the upgrade function drops it, and adds other fields. Does its data belong in one of them?"
+            yield Risk(self._subject, dropped.path, Cause.REMOVED, consequence, _COPY_ADVICE)
 
-    def _of_change(self, function: Upgrade, change: Changed, *, is_unread: bool) -> Iterator[Risk]:
-        risk = partial(Risk, self._subject, change.path, Cause.CHANGED)
+    def _risks_of_changed_field(self, run: UpgradeRun, change: Changed, *, is_unread: bool) -> Iterator[Risk]:
+        """A change is what an upgrade function is for. But a field that it has forgotten gets its default."""
+        risk = partial(Risk, self._subject, change.path, advice=_COPY_ADVICE)
         if is_unread:
-            yield risk("the upgrade function drops it", "add it to the class that the function takes, and pass it on")
-        elif change.is_default and _names_in(function).isdisjoint(change.names):
-            yield risk("the upgrade function resets it to its default, without mentioning it", "pass it on")
+            advice = "add it to the class that the function takes, and pass it on"
+            yield risk(Cause.CHANGED, "the upgrade function drops it", advice=advice)
+        elif change.is_default and (use := self._use_of(run, change.path)) is not Use.USED:
+            if self._mentioned[run.step].isdisjoint(change.names):
+                yield risk(Cause.CHANGED, "the upgrade function resets it to its default, without mentioning it")
+            elif use is Use.IGNORED:
+                yield risk(Cause.REMOVED, "the upgrade function resets it to its default. Does its data still matter?")
 
-    def _note_indexes_on(self, path: str) -> None:
+    def _use_of(self, run: UpgradeRun, path: str) -> Use:
+        if (run.step, path) in self._used_fields:
+            return Use.USED
+        use = run.use_of(path.removeprefix(self._subject.path))
+        if use is Use.USED:
+            self._used_fields.add((run.step, path))
+        return use
+
+    def _note_indexes_on(self, changed_path: str) -> None:
+        """An index keeps the values from before the upgrade, so it must be rebuilt if it covers a changed one."""
         if not isinstance(state := self._state, DeclaredValue):
             return
-        name, kind = self._subject.path, self._subject.kind
-        rebuild = f"run `dbgrains index {kind}` after the deployment"
-        remedies = {state.attribute: rebuild} if state.has_index else {}
-        for index, fields in state.field_indexes.items():
-            if any(f"{name}.{field}.".startswith(f"{path}.") for field in fields):
-                remedies[index] = f"unless the index is new, give it a new name in this deployment, or {rebuild}"
-        for index, remedy in remedies.items():
-            effect = f"its upgrade changes values of the index {index}, so queries miss grains until that is rebuilt"
-            self._check.report.notes.add(f"{name}  {effect}: {remedy}")
+        state_path = self._subject.path
+        rebuild = f"run `dbgrains index {self._subject.kind}` after the deployment"
+        remedies = {state.attribute: rebuild} if state.has_index else {}  # `index=True` covers the whole value
+        for index_name, fields in state.field_indexes.items():
+            if any(_is_within(f"{state_path}.{field}", changed_path) for field in fields):
+                remedies[index_name] = f"unless the index is new, give it a new name in this deployment, or {rebuild}"
+        for index_name, remedy in remedies.items():
+            effect = (
+                f"its upgrade changes values of the index {index_name}, so queries miss grains until that is rebuilt"
+            )
+            self._check.report.notes.add(f"{state_path}  {effect}: {remedy}")
 
 
-def _names_in(function: object) -> set[str]:
-    """The attributes, keywords and strings in a function's code, and in the global functions that it uses."""
-    if isinstance(function, partial):
-        return _names_in(function.func) | function.keywords.keys()
-    scope, names = getattr(function, "__globals__", {}), set[str]()
-    pending: list[object] = [code_of(function)]
-    while pending:
-        match pending.pop():
-            case CodeType() as code:
-                pending += (*code.co_names, *code.co_consts)
-            case tuple() | frozenset() as constants:
-                pending += constants
-            case str() as name if name not in names:
-                names.add(name)
-                if isinstance(helper := scope.get(name), FunctionType):
-                    pending.append(code_of(helper))
-    return names
+def _is_within(path: str, parent: str) -> bool:
+    return path == parent or path.startswith(f"{parent}.")

@@ -20,7 +20,7 @@ from dbgrains.migration.schemas.schema import Role, Subject
 from dbgrains.model.types import TypeGraph
 
 
-class Trial(NamedTuple):
+class RoundTrip(NamedTuple):
     """A stored value, and how to try the current code on it."""
 
     stored: bytes
@@ -33,13 +33,31 @@ class Trial(NamedTuple):
     version: int = 1
 
 
-class Verdict(NamedTuple):
+class CheckedValue(NamedTuple):
+    """What the check has found out about one stored value."""
+
     risks: Sequence[Risk] = ()
     """The risks that the value confirms."""
     is_outdated: bool = False
     """True if the value lacks fields, or is not stored in its current form for another reason."""
     removed: Collection[str] = ()
     """The paths of its stored fields that the code lacks."""
+
+    @property
+    def questions(self) -> list[Risk]:
+        return [risk for risk in self.risks if risk.is_question]
+
+    @property
+    def has_finding(self) -> bool:
+        return not all(risk.is_question for risk in self.risks)
+
+    @property
+    def is_safe_to_write(self) -> bool:
+        """A question does not prevent a write. Nor does a generated default, such as an id: storing it is the fix."""
+        return all(risk.is_question or risk.cause is Cause.GENERATED for risk in self.risks)
+
+    def with_risks(self, more: Sequence[Risk]) -> CheckedValue:
+        return self._replace(risks=[*self.risks, *more]) if more else self
 
 
 class ValueCheck:
@@ -52,54 +70,69 @@ class ValueCheck:
         self._cached_risks_of = cache(self._risks_of)
 
     def recorded_risks(self, path: str, *causes: Cause) -> list[Risk]:
+        """The risks with one of these causes that recorded edits pose to `path`."""
         return [risk for risk in self._risks if risk.path == path and risk.cause in causes]
 
-    def judge(self, trial: Trial) -> Verdict:
+    def check(self, round_trip: RoundTrip) -> CheckedValue:
+        """Load a stored value with the current code, encode it again, and explain each difference."""
         try:
-            found = _differences_in(trial, Comparison(trial.graph, self._nodes))
+            differences = _differences_in(round_trip, Comparison(round_trip.graph, self._nodes))
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
-            keys = {
-                key for described in trial.graph.classes.values() for field in described.fields for key in field.keys
-            }
-            return Verdict([unreadable(self._subject, reason_of(error, trial.stored, trial.parse, keys))])
-        risks = [risk for risk in self._risks if risk.cause is Cause.REINTERPRETED and risk.affects(trial.version)]
-        risks += [risk for difference in found for risk in self._cached_risks_of(difference)]
-        removed = {difference.path for difference in found if isinstance(difference, Dropped)}
-        return Verdict(risks, is_outdated=any(not isinstance(one, Dropped) for one in found), removed=removed)
+            return CheckedValue([self._risk_of_load_error(error, round_trip)])
+        invisible_risks = self._risks_without_difference(round_trip.version)
+        visible_risks = [risk for difference in differences for risk in self._cached_risks_of(difference)]
+        return CheckedValue(
+            [*invisible_risks, *visible_risks],
+            # A rewrite keeps the fields that the code lacks, so these alone are no reason for one.
+            is_outdated=any(not isinstance(difference, Dropped) for difference in differences),
+            removed={difference.path for difference in differences if isinstance(difference, Dropped)},
+        )
 
     def is_unrecorded(self, path: str) -> bool:
-        """True for a stored field or state that the code has lost before the record began, for an unknown reason."""
+        """True if no recorded deployment has removed this stored field or state, and no operator has given it up."""
         return path not in self._review.removed_paths and path not in self._abandoned
 
+    def _risks_without_difference(self, version: int) -> list[Risk]:
+        """Some edits keep a value's bytes but change their meaning, as when two members of an enum swap numbers."""
+        return [risk for risk in self._risks if risk.cause is Cause.REINTERPRETED and risk.affects(version)]
+
+    def _risk_of_load_error(self, error: Exception, round_trip: RoundTrip) -> Risk:
+        """The error's message may name fields, but must not reveal stored data."""
+        classes = round_trip.graph.classes.values()
+        field_keys = {key for described in classes for field in described.fields for key in field.keys}
+        return unreadable(self._subject, reason_of(error, round_trip.stored, round_trip.parse, field_keys))
+
     def _risks_of(self, difference: Difference) -> list[Risk]:
+        """The harm in one difference between a stored value and the loaded one. Empty if it is harmless."""
         subject, path = self._subject, difference.path
         match difference:
             case Changed():
                 advice = f"restore its type or validator, or {conversion_advice(subject)}"
                 return [Risk(subject, path, Cause.CHANGED, "it loads as another value than is stored", advice)]
             case Filled(is_generated=True):
+                consequence = "it is not stored, and gets another value at each load"
                 is_state = subject.role is Role.STATE
                 advice = "deploy, and run `dbgrains migrate`" if is_state else conversion_advice(subject)
-                return [
-                    Risk(
-                        subject, path, Cause.GENERATED, "it is not stored, and gets another value at each load", advice
-                    )
-                ]
-            case Filled():
+                return [Risk(subject, path, Cause.GENERATED, consequence, advice)]
+            case Filled():  # a new field has got its default, which is harmless unless that default has changed
                 return self.recorded_risks(path, Cause.DEFAULT)
             case Dropped() if self.is_unrecorded(path):
-                return self._of_unrecorded(difference)
+                return self._risks_from_data(difference)
             case Dropped():
                 return self.recorded_risks(path, Cause.RENAMED, Cause.REMOVED)
         return []
 
-    def _of_unrecorded(self, dropped: Dropped) -> list[Risk]:
-        """Judge a removal by the data alone. A field that was added after the record began is unrelated to it."""
+    def _risks_from_data(self, dropped: Dropped) -> list[Risk]:
+        """For a field that was removed before any schema was recorded, so that only the data can show a rename.
+
+        It seems renamed if the value lacks a field of the same type. A field that was added later does not count.
+        """
         added_later = self._review.added_paths
-        if successor := next((one for one in dropped.similar if one.path not in added_later), None):
-            return [renamed(self._subject, dropped.path, dropped.key, successor.key)]
-        added = [one.path for one in dropped.beside if one.path not in added_later]
-        return [question(self._subject, dropped.path, added)] if added else []
+        for filled in dropped.filled_with_same_type:
+            if filled.path not in added_later:
+                return [renamed(self._subject, dropped.path, dropped.key, filled.key)]
+        added_paths = [filled.path for filled in dropped.filled_siblings if filled.path not in added_later]
+        return [question(self._subject, dropped.path, added_paths)] if added_paths else []
 
 
 def unreadable(subject: Subject, reason: str) -> Risk:
@@ -109,14 +142,14 @@ def unreadable(subject: Subject, reason: str) -> Risk:
     return Risk(subject, subject.path, Cause.UNREADABLE, f"it does not load: {reason}", advice)
 
 
-def _differences_in(trial: Trial, comparison: Comparison) -> set[Difference]:
-    """Raises what loading does."""
-    loaded = trial.reload()
-    if loaded == trial.stored:
+def _differences_in(round_trip: RoundTrip, comparison: Comparison) -> set[Difference]:
+    """How a stored value differs from its loaded and encoded form. Raises if it does not load."""
+    loaded = round_trip.reload()
+    if loaded == round_trip.stored:
         return set()
     with suppress(TypeError):  # a dict whose keys are objects has no plain form
-        found = comparison.differences(trial.parse(trial.stored), trial.parse(loaded))
+        found = comparison.differences(round_trip.parse(round_trip.stored), round_trip.parse(loaded))
         if any(isinstance(one, Changed) for one in found):  # some fields differ each time, such as an encrypted one
-            found -= comparison.differences(trial.parse(loaded), trial.parse(trial.reload()))
+            found -= comparison.differences(round_trip.parse(loaded), round_trip.parse(round_trip.reload()))
         return found
     return set()

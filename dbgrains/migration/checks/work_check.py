@@ -13,7 +13,7 @@ from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.core.grains.method import GrainMethod
 from dbgrains.errors import ConfigError, UnknownMessageTypeError
 from dbgrains.migration.checks.program_check import ProgramCheck
-from dbgrains.migration.checks.value_check import Trial, Verdict, unreadable
+from dbgrains.migration.checks.value_check import CheckedValue, RoundTrip, unreadable
 from dbgrains.migration.schemas.risks import Cause, Risk
 from dbgrains.migration.schemas.schema import MESSAGES, Role, Subject
 from dbgrains.model.identity import from_key_form
@@ -57,10 +57,10 @@ class WorkCheck:
             omitted = [parameter.default for parameter in arguments.parameters[len(given) :]]
             return arguments.pack((*given, *omitted))
 
-        verdict = self._judge(subject, payload, reload, _parse_arguments)
+        checked = self._check_round_trip(subject, payload, reload, _parse_arguments)
         if tuple(parameters) == names_of_parameters(method):  # then it was stored after any change of their order
-            verdict = verdict._replace(risks=[risk for risk in verdict.risks if not _is_about_parameter_order(risk)])
-        self._check.count(subject, verdict, example)
+            checked = checked._replace(risks=[risk for risk in checked.risks if not _is_about_parameter_order(risk)])
+        self._check.count(subject, checked, example)
 
     def check_retained(self, batch: bytes, topic: str) -> None:
         for wire_type, payload in read_stored(batch).payloads(self._serializers):
@@ -96,7 +96,7 @@ class WorkCheck:
         try:
             check_parameters(method, "a reminder calls this method")
         except ConfigError as error:
-            self._check.count(subject, Verdict([unreadable(subject, str(error))]), example)
+            self._check.count(subject, CheckedValue([unreadable(subject, str(error))]), example)
 
     def _check_message(self, wire_type: str, payload: bytes, example: str) -> None:
         serializer, name = split_wire_type(wire_type)
@@ -113,8 +113,8 @@ class WorkCheck:
             _, encoded = self._serializers.encode(message)
             return encoded
 
-        verdict = self._judge(subject, payload, reload, json.loads if serializer == JSON else unpacked)
-        self._check.count(subject, verdict, example)
+        checked = self._check_round_trip(subject, payload, reload, json.loads if serializer == JSON else unpacked)
+        self._check.count(subject, checked, example)
 
     def _count_unknown_message(self, subject: Subject, example: str) -> None:
         if (successor := self._successor_of(subject)) is None:
@@ -122,7 +122,9 @@ class WorkCheck:
             return
         consequence = f"its class seems to have been renamed to {successor.name}, so it is not delivered"
         advice = "keep the old class until these messages have expired"
-        self._check.count(subject, Verdict([Risk(subject, subject.path, Cause.RENAMED, consequence, advice)]), example)
+        self._check.count(
+            subject, CheckedValue([Risk(subject, subject.path, Cause.RENAMED, consequence, advice)]), example
+        )
 
     def _find_successor(self, message: Subject) -> Subject | None:
         """A message class of the program with the type that is recorded for `message`."""
@@ -132,11 +134,11 @@ class WorkCheck:
         digests = {schema.subject_digests.get(message) for schema in recorded}
         return next((subject for subject, digest in current.subject_digests.items() if digest in digests), None)
 
-    def _judge(
+    def _check_round_trip(
         self, subject: Subject, payload: bytes, reload: Callable[[], bytes], parse: Callable[[bytes], object]
-    ) -> Verdict:
+    ) -> CheckedValue:
         graph = self._check.review.schemas[subject.kind].graph_of(subject)
-        return self._check.values_of(subject).judge(Trial(payload, reload, graph, parse))
+        return self._check.value_check_of(subject).check(RoundTrip(payload, reload, graph, parse))
 
     def _find_method(self, kind: str, name: str) -> tuple[Subject, GrainMethod] | None:
         """A method or workflow of the program whose parameters are described."""

@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from dbgrains.migration.schemas.schema import Form, Layout, Role, Schema, Subject
 from dbgrains.model.type_edits import Edit, FieldAdded, FieldRemoved, KeyChanged, edits_between
-from dbgrains.model.types import UNKNOWN_DEFAULT, Default, Field, Scalar, without_limits
+from dbgrains.model.types import UNKNOWN_DEFAULT, Default, Field, Scalar, Type, without_limits
 
 Edits: TypeAlias = Mapping[Subject, Sequence[Edit]]
 
@@ -102,6 +102,7 @@ def edits_of(old: Schema, new: Schema) -> Edits:
 
 
 def _of_subject(subject: Subject, old: Schema, new: Schema) -> Iterator[Edit]:
+    """The edits of one state, method or message class, which one of the two schemas may lack."""
     before, after = old.layouts.get(subject), new.layouts.get(subject)
     if before and after:
         is_same = old.subject_digests[subject] == new.subject_digests[subject]
@@ -114,48 +115,71 @@ def _of_subject(subject: Subject, old: Schema, new: Schema) -> Iterator[Edit]:
 
 
 def _as_field(state: Layout) -> Field:
+    """A state as a field of its kind, so that the rules for renamed fields apply to states too."""
     return Field(state.subject.name, state.reader_of(1), state.default or UNKNOWN_DEFAULT)
 
 
 def _of_layouts(subject: Subject, old: Schema, new: Schema) -> Iterator[Edit]:
+    """The edits of a subject that both schemas have. If its old values cannot load at all, that is the only one."""
     before, after = old.layouts[subject], new.layouts[subject]
-    if before.form and after.form and before.form is not after.form:
+    if before.form and after.form and before.form is not after.form:  # such as a State that has become a StateMap
         yield FormChanged(subject.path, before.form, after.form)
-        return
-    if before.version > after.version:
+    elif before.version > after.version:
         yield VersionLowered(subject.path, before.version)
-        return
-    if subject.role is Role.STATE:
-        yield from _of_options(before, after)
-        yield from _of_upgrades(before, after)
-    edits = edits_between(old.graph_of(subject), new.reader_graph_of(subject, before.version))
-    # Old code declines a value of a newer version, so it cannot lose a field under a new key.
-    yield from (edit for edit in edits if not (isinstance(edit, KeyChanged) and after.version > before.version))
+    else:
+        if subject.role is Role.STATE:
+            yield from _of_options(before, after)
+            yield from _of_upgrades(before, after)
+        yield from _of_types(subject, old, new)
+
+
+def _of_types(subject: Subject, old: Schema, new: Schema) -> Iterator[Edit]:
+    """Compare the type that has written the old values with the type that decodes them in the new code.
+
+    If the state has an upgrade function, that is the type of the function's parameter.
+    """
+    before, after = old.layouts[subject], new.layouts[subject]
+    written_type = old.graph_of(subject)
+    edits_to_decoded = edits_between(written_type, new.reader_graph_of(subject, before.version))
+    # A new key is a risk because old code would miss the field. But old code refuses a value of a newer version.
+    has_newer_version = after.version > before.version
+    yield from (edit for edit in edits_to_decoded if not (has_newer_version and isinstance(edit, KeyChanged)))
     if after.first_upgrade(before.version) is not None:
-        yield from _by_upgrade(edits_between(old.graph_of(subject), new.graph_of(subject)), edits)
+        edits_to_upgraded = edits_between(written_type, new.graph_of(subject))
+        yield from _made_by_upgrade(edits_to_upgraded, edits_to_decoded)
 
 
-def _by_upgrade(to_result: Sequence[Edit], to_parameter: Sequence[Edit]) -> Iterator[Edit]:
-    """The fields that only an upgrade adds or removes, from the old type's edits to its result and to its parameter."""
-    known = {edit.path for edit in to_parameter if isinstance(edit, FieldAdded | FieldRemoved)}
-    for edit in to_result:
-        if isinstance(edit, FieldAdded) and edit.path not in known:
+def _made_by_upgrade(edits_to_upgraded: Sequence[Edit], edits_to_decoded: Sequence[Edit]) -> Iterator[Edit]:
+    """The fields that an upgrade function adds or removes.
+
+    An old value is first decoded, and then upgraded. The arguments are the edits from its type to each of these stages.
+    """
+    edited_earlier = {edit.path for edit in edits_to_decoded if isinstance(edit, FieldAdded | FieldRemoved)}
+    for edit in edits_to_upgraded:
+        if isinstance(edit, FieldAdded) and edit.path not in edited_earlier:
             yield AddedByUpgrade(edit.path, edit.field)
-        elif isinstance(edit, FieldRemoved) and edit.path not in known:
+        elif isinstance(edit, FieldRemoved) and edit.path not in edited_earlier:
             yield RemovedByUpgrade(edit.path, edit.field)
 
 
 def _of_options(old: Layout, new: Layout) -> Iterator[Edit]:
+    """The edits of a state's declaration, such as `StateList(int, maxlen=9)`, apart from the fields of its type."""
     path = new.subject.path
     if old.key_type and new.key_type and old.key_type is not new.key_type:
         yield KeyTypeChanged(path, old.key_type, new.key_type)
     if new.maxlen < old.maxlen:
         yield MaxlenLowered(path, old.maxlen, new.maxlen)
-    written, read = without_limits(old.type), without_limits(new.reader_of(old.version))
-    if read is not Scalar.ANY and (written is Scalar.BYTES) != (read is Scalar.BYTES):
+    if _switches_raw_bytes(old.type, new.reader_of(old.version)):
         yield BytesChanged(path)
     if old.default and new.default and _is_other_default(old.default, new.default):
         yield StateDefaultChanged(path, new.default, was_stored=old.stores_default)
+
+
+def _switches_raw_bytes(written_as: Type, read_as: Type) -> bool:
+    """True if only one of the types is `bytes`. Such a state is stored as it is, and any other as msgpack."""
+    if without_limits(read_as) is Scalar.ANY:  # as for an upgrade function without an annotation
+        return False
+    return (without_limits(written_as) is Scalar.BYTES) != (without_limits(read_as) is Scalar.BYTES)
 
 
 def _is_other_default(old: Default, new: Default) -> bool:
@@ -164,6 +188,7 @@ def _is_other_default(old: Default, new: Default) -> bool:
 
 
 def _of_upgrades(old: Layout, new: Layout) -> Iterator[Edit]:
+    """The edits of a state's `upgrade={step: function}`, apart from the normal one: a function for a new version."""
     path = new.subject.path
     for step, before in old.upgrades.items():
         if (after := new.upgrades.get(step)) is None:

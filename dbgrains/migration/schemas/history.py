@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Final
 
 from dbgrains.migration.schemas.edits import StateDefaultChanged, edits_of
-from dbgrains.migration.schemas.schema import Layout, Schema, Subject
+from dbgrains.migration.schemas.schema import Layout, Role, Schema, Subject
 from dbgrains.model.type_edits import DefaultChanged, FieldAdded
 
 RECENT: Final = 4
@@ -35,10 +35,36 @@ class Recorded:
     def is_rolled_back(self) -> bool:
         return bool(self.rolled_back_to)
 
+    def resume(self) -> None:
+        """Code with this schema runs again, so it may store new values for any subject."""
+        self.retired = set()
+        self.rolled_back_to = ""
+        self.had_no_state = False
+
+    def may_have_values_of(self, subject: Subject) -> bool:
+        """False if this deployment was rolled back, or if `subject` is a state and it has stored no grain."""
+        return not self.is_rolled_back and not (self.had_no_state and subject.role is Role.STATE)
+
+    def merge(self, other: Recorded) -> None:
+        """Make this entry stand for the data of `other` too, which has the same schema.
+
+        What an operator has accepted stays accepted. But a claim about all the data must be true for both.
+        """
+        self.accepted |= other.accepted
+        self.retired &= other.retired
+        self.had_no_state = self.had_no_state and other.had_no_state
+        for state, version in self.oldest_versions.items():
+            self.oldest_versions[state] = min(version, other.oldest_versions.get(state, 1))
+
 
 class History:
     def __init__(self, entries: Iterable[Recorded] = ()) -> None:
         self.entries = list(entries)
+
+    @property
+    def state_layouts(self) -> list[Layout]:
+        """The layout of each state in each recorded schema."""
+        return [layout for entry in self.entries for layout in entry.schema.states.values()]
 
     def find(self, schema: Schema) -> Recorded | None:
         return next((entry for entry in self.entries if entry.schema.digest == schema.digest), None)
@@ -61,30 +87,36 @@ class History:
         """Record that code with this schema starts. It may have been deployed before."""
         entry = self.find(schema)
         if entry is None:
-            # The first layout of a state also stands for the data from before the record, which has any version.
-            known = (layout for layout in schema.states.values() if any(self.layouts_of(layout.subject)))
-            versions = {layout.subject.name: layout.version for layout in known if layout.version > 1}
-            self.entries.append(entry := Recorded(schema, oldest_versions=versions))
-        entry.retired, entry.rolled_back_to, entry.had_no_state = set(), "", False
-        for later in self._after(entry):
-            later.rolled_back_to = later.rolled_back_to or schema.digest
+            entry = Recorded(schema, oldest_versions=self._first_versions_of(schema))
+            self.entries.append(entry)
+        entry.resume()
+        for later in self._after(entry):  # starting an earlier schema again is a rollback of all later ones
+            if not later.is_rolled_back:
+                later.rolled_back_to = schema.digest
         return entry
+
+    def _first_versions_of(self, schema: Schema) -> dict[str, int]:
+        """By state, the oldest version that a new deployment can store, if that is above 1.
+
+        A state that is recorded for the first time is omitted, because it may have data from before the record.
+        """
+        recorded_before = (layout for layout in schema.states.values() if any(self.layouts_of(layout.subject)))
+        return {layout.subject.name: layout.version for layout in recorded_before if layout.version > 1}
 
     def add_older(self, older: History) -> None:
         """Add the history of data that is being imported. It comes before whatever runs here."""
-        unknown = []
-        for entry in older.entries:
-            if (known := self.find(entry.schema)) is None:
-                unknown.append(entry)
-                continue
-            known.accepted |= entry.accepted
-            known.retired &= entry.retired
-            known.had_no_state &= entry.had_no_state
-            known.oldest_versions = {
-                name: min(version, entry.oldest_versions.get(name, 1))
-                for name, version in known.oldest_versions.items()
-            }
-        self.entries = unknown + self.entries
+        self._merge_common(older)
+        self.entries = [entry for entry in older.entries if self.find(entry.schema) is None] + self.entries
+
+    def add_newer(self, newer: History) -> None:
+        """Add the deployments that members of 0.8.0 have recorded since this history was stored, as in a rollback."""
+        self._merge_common(newer)
+        self.entries += [entry for entry in newer.entries if self.find(entry.schema) is None]
+
+    def _merge_common(self, other: History) -> None:
+        for theirs in other.entries:
+            if (ours := self.find(theirs.schema)) is not None:
+                ours.merge(theirs)
 
     def accept(self, risk_id: str, current: Schema) -> None:
         for entry in self.others(current):
@@ -131,17 +163,28 @@ def _is_redundant(before: Recorded, entry: Recorded, after: Recorded) -> bool:
 
     Whatever may damage its values then also shows in a comparison with one of those two.
     """
-    is_covered = before.retired <= entry.retired and before.had_no_state <= entry.had_no_state
-    if not is_covered or after.is_rolled_back > entry.is_rolled_back or entry.oldest_versions != after.oldest_versions:
+    if not _neighbors_cover_data_of(before, entry, after):
         return False
-    if not entry.schema.layouts.keys() <= after.schema.layouts.keys():
+    edits_to_entry = _edited_paths(before.schema, entry.schema)
+    edits_from_entry = _edited_paths(entry.schema, after.schema)
+    routine_edits = (FieldAdded, DefaultChanged, StateDefaultChanged)
+    if not all(issubclass(cls, routine_edits) for cls, _ in edits_to_entry | edits_from_entry):
         return False
-    steps = _edited_paths(before.schema, entry.schema), _edited_paths(entry.schema, after.schema)
-    if not all(issubclass(cls, FieldAdded | DefaultChanged | StateDefaultChanged) for step in steps for cls, _ in step):
-        return False
-    _, last_step = steps
-    return last_step <= _edited_paths(before.schema, after.schema)
+    # An edit that `after` has undone, as in the defaults 1, 2, 1, would be invisible without `entry`.
+    return edits_from_entry <= _edited_paths(before.schema, after.schema)
+
+
+def _neighbors_cover_data_of(before: Recorded, entry: Recorded, after: Recorded) -> bool:
+    """True if the neighbors of `entry` in its history count as having data wherever `entry` may have some."""
+    return (
+        before.retired <= entry.retired
+        and (entry.had_no_state or not before.had_no_state)
+        and (entry.is_rolled_back or not after.is_rolled_back)
+        and entry.oldest_versions == after.oldest_versions
+        and entry.schema.layouts.keys() <= after.schema.layouts.keys()
+    )
 
 
 def _edited_paths(old: Schema, new: Schema) -> set[tuple[type, str]]:
+    """The class and the path of each edit from `old` to `new`."""
     return {(type(edit), edit.path) for edits in edits_of(old, new).values() for edit in edits}

@@ -44,19 +44,20 @@ class Losses:
         ]
 
     def risk_of(self, subject: Subject, removal: Removal) -> Risk | None:
-        additions = [one for one in self._additions if _share_data(subject, one.subject)]
+        """A finding if a removed field seems renamed or moved, a question beside other additions, or else None."""
+        additions = [added for added in self._additions if _share_data(subject, added.subject)]
         if not additions:
             return None
-        names = _names_in(removal.field, self._old.classes)
-        targets = [one for one in additions if names & one.names]
-        if isinstance(removal, RemovedByUpgrade):  # the function can carry it anywhere, but only within its own state
-            is_carried = not targets or any(one.subject == subject for one in targets)
-            return None if is_carried else _moved(subject, removal, targets[0])
+        removed_names = _names_in(removal.field, self._old.classes)
+        destinations = [added for added in additions if _seems_moved(removal.field.name, removed_names, added)]
+        if isinstance(removal, RemovedByUpgrade):  # the function can copy it anywhere, but only within its own state
+            has_left_state = bool(destinations) and all(added.subject != subject for added in destinations)
+            return _moved(subject, removal, destinations[0]) if has_left_state else None
         if successor := next(_successors(removal, additions), None):
             return renamed(subject, removal.path, removal.field.key, successor.field.key)
-        if targets:
-            return _moved(subject, removal, targets[0])
-        return question(subject, removal.path, [one.edit.path for one in additions])
+        if destinations:
+            return _moved(subject, removal, destinations[0])
+        return question(subject, removal.path, [added.edit.path for added in additions])
 
 
 def renamed(subject: Subject, path: str, old: str, new: str) -> Risk:
@@ -73,6 +74,7 @@ def renamed(subject: Subject, path: str, old: str, new: str) -> Risk:
 
 
 def question(subject: Subject, path: str, added: Sequence[str]) -> Risk:
+    """Ask the operator whether the data of the removed `path` belongs in one of the `added` paths."""
     named = list(dict.fromkeys(added))
     listed = ", ".join(named[:ADDITIONS_NAMED_MAX]) + (" and more" if len(named) > ADDITIONS_NAMED_MAX else "")
     consequence = (
@@ -90,12 +92,24 @@ def _moved(subject: Subject, removal: Removal, target: _Addition) -> Risk:
     return Risk(subject, removal.path, Cause.RENAMED, consequence, advice)
 
 
+def _seems_moved(name: str, all_names: set[str], addition: _Addition) -> bool:
+    """True if the removed field `name`, or what it contained, reappears in `addition`.
+
+    `all_names` has that name and those of the fields inside it. Unrelated classes often share a few, such as `id`.
+    """
+    if name in addition.names or addition.edit.field.name in all_names:
+        return True
+    inner_names = all_names - {name}
+    return len(inner_names & addition.names) > len(inner_names) / 2
+
+
 def _share_data(one: Subject, other: Subject) -> bool:
     """Data can move between the states of a kind, but not from one method to another."""
     return one == other or one.role is other.role is Role.STATE
 
 
 def _names_in(field: Field, classes: Classes) -> set[str]:
+    """The name of a field, and the names of the fields of all classes that it contains."""
     inner = (one for described in classes_used_by([field.type], classes).values() for one in described.fields)
     return {one.name for one in (field, *inner)}
 

@@ -76,7 +76,7 @@ class _OldLayout(msgspec.Struct):
     stores_default: bool = False
     version: int = 1
     upgrades: dict[int, _OldType] = {}
-    siblings: tuple[str, ...] = ()
+    state_names: tuple[str, ...] = msgspec.field(default=(), name="siblings")
     """The names of all states of the kind."""
 
 
@@ -129,38 +129,55 @@ class OldRecord:
 
 
 def _history_of(kind: str, entries: Sequence[_OldEntry]) -> History:
-    """Replay the deployments of a kind. Each has recorded only the layouts that it has changed."""
-    deployments = defaultdict[int, list[_OldEntry]](list)
-    for entry in entries:
-        for number in {entry.number, entry.number if entry.resumed is None else entry.resumed}:
-            deployments[number].append(entry)
-    history, current = History(), dict[Subject, _OldEntry]()
-    for _, changed in sorted(deployments.items()):
-        current |= {entry.schema.subject: entry for entry in changed}
-        state_names = next((entry.schema.siblings for entry in changed if entry.schema.siblings), None)
-        if state_names is not None:
-            current = {
-                one: entry for one, entry in current.items() if one.role is not Role.STATE or one.name in state_names
-            }
-        _add_deployment(history, kind, current)
+    """Rebuild the schemas of a kind from the entries of 0.8.0, by replaying its deployments in order.
+
+    Each deployment has recorded only the states and methods that it has changed. The others carry over.
+    """
+    history = History()
+    deployed: dict[Subject, _OldEntry] = {}
+    for changed in _by_deployment(entries):
+        deployed |= {entry.schema.subject: entry for entry in changed}
+        deployed = {subject: entry for subject, entry in deployed.items() if not _has_removed(changed, subject)}
+        _add_deployment(history, kind, deployed)
     return history
 
 
+def _by_deployment(entries: Sequence[_OldEntry]) -> list[list[_OldEntry]]:
+    """Group entries by deployment, oldest first. An entry to which a rollback has returned belongs to that one too."""
+    by_number = defaultdict[int, list[_OldEntry]](list)
+    for entry in entries:
+        by_number[entry.number].append(entry)
+        if entry.resumed is not None and entry.resumed != entry.number:
+            by_number[entry.resumed].append(entry)
+    return [by_number[number] for number in sorted(by_number)]
+
+
+def _has_removed(deployment: Sequence[_OldEntry], subject: Subject) -> bool:
+    """True if a deployment has removed a state. Its entries show that, because they list all states of their kind."""
+    state_names = next((entry.schema.state_names for entry in deployment if entry.schema.state_names), ())
+    return subject.role is Role.STATE and bool(state_names) and subject.name not in state_names
+
+
 def _add_deployment(history: History, kind: str, entries: Mapping[Subject, _OldEntry]) -> None:
-    """A migration has removed the entries of some states. Their names remain, with an unknown type."""
-    schema = _schema_of(kind, (entry.schema for entry in entries.values()))
-    states = {Subject(Role.STATE, kind, name) for entry in entries.values() for name in entry.schema.siblings}
-    migrated = states - entries.keys()
-    layouts = [*schema.layouts.values(), *(Layout(subject, Scalar.UNKNOWN) for subject in migrated)]
-    recorded = history.add(Schema(kind, layouts, schema.classes))
-    recorded.retired = migrated
+    """Add the schema that consists of these entries of 0.8.0 to `history`, with what they say about its data.
+
+    0.8.0 deletes the entry of a state once its values are migrated. The other entries still name that state, so it
+    is added with an unknown type, and marked as having no values left.
+    """
+    all_states = {Subject(Role.STATE, kind, name) for entry in entries.values() for name in entry.schema.state_names}
+    migrated_states = all_states - entries.keys()
+    known = _schema_of(kind, (entry.schema for entry in entries.values()))
+    layouts = [*known.layouts.values(), *(Layout(subject, Scalar.UNKNOWN) for subject in migrated_states)]
+    recorded = history.add(Schema(kind, layouts, known.classes))
+    recorded.retired = migrated_states
     recorded.accepted |= {risk_id for entry in entries.values() for risk_id in entry.accepted}
     recorded.oldest_versions = {
-        one.name: entry.oldest_version for one, entry in entries.items() if entry.oldest_version > 1
+        subject.name: entry.oldest_version for subject, entry in entries.items() if entry.oldest_version > 1
     }
 
 
 def _schema_of(kind: str, old_layouts: Iterable[_OldLayout]) -> Schema:
+    """Convert layouts from the format of 0.8.0 to a schema, which stores each class once."""
     classes: dict[str, Object] = {}
 
     def convert(old: _OldType) -> Type:
@@ -203,9 +220,10 @@ class _Converter:
         return Limited(converted, old.limits) if old.limits else converted
 
     def _without_limits(self, old: _OldType, path: str, ancestors: _Ancestors) -> Type:
+        """Convert a type of 0.8.0, whose `name` says what it is, and whose `parts` are its member or item types."""
         if old.name == "object":
             return self._reference_to(old, path, ancestors)
-        if old.name == "recursive":
+        if old.name == "recursive":  # it stands for an object further up
             return Reference(ancestors[old.ancestor].name) if old.ancestor in ancestors else Scalar.UNKNOWN
         if old.name == "choice":
             return Choice({name: json.loads(text) for name, text in old.choices.items()})
@@ -213,7 +231,7 @@ class _Converter:
             return Union(tuple(self.convert(member, path, ancestors) for member in old.parts))
         if parts := [self.convert(part, path + ITEM, ancestors) for part in old.parts]:
             return Entries(*parts) if old.name == "dict" else Items(parts[0], is_set=old.name == "set")
-        if old.name == "other" and self._is_cut_off:
+        if old.name == "other" and self._is_cut_off:  # perhaps an object that 0.8.0 had no room for
             return Scalar.UNKNOWN
         return Scalar.NONE if old.name == "NoneType" else Scalar(old.name)
 
@@ -232,17 +250,23 @@ class _Converter:
 
 
 def _outline_of(old: _OldType, depth: int, ancestors: _Ancestors) -> object:
-    """A type down to `depth` levels of objects. It is the same wherever the recursion has cut the type off."""
+    """A fingerprint of a type, down to `depth` levels of objects, for finding the copies of one class.
+
+    0.8.0 writes a recursive class out at its first position, and as a pointer further down. Both get one outline.
+    """
     if old.name not in ("object", "recursive"):
-        return [old.name, old.choices, old.limits, sorted(str(_outline_of(one, depth, ancestors)) for one in old.parts)]
-    if not depth:
+        parts = sorted(str(_outline_of(part, depth, ancestors)) for part in old.parts)
+        return [old.name, old.choices, old.limits, parts]
+    if depth == 0:
         return "object"
-    one = ancestors[old.ancestor].type if old.name == "recursive" and old.ancestor in ancestors else old
-    fields = [[field.keys, field.default, _outline_of(field.type, depth - 1, ancestors)] for field in one.fields]
-    return [one.is_positional, one.omits_defaults, [field.name for field in one.fields], fields]
+    is_pointer = old.name == "recursive" and old.ancestor in ancestors
+    cls = ancestors[old.ancestor].type if is_pointer else old
+    fields = [[field.keys, field.default, _outline_of(field.type, depth - 1, ancestors)] for field in cls.fields]
+    return [cls.is_positional, cls.omits_defaults, [field.name for field in cls.fields], fields]
 
 
 def _default_of(old: _OldDefault | None) -> Default | None:
+    """0.8.0 keeps one digest for each part of a default, and that of the whole value under the empty path."""
     if old is None:
         return None
     parts = dict(old.digests)

@@ -35,11 +35,13 @@ class Description(NamedTuple):
 
 
 def describe(program: CoreCluster, defaults: Defaults = DIGESTED) -> Description:
-    describer, failures = Describer(defaults), dict[Subject, str]()
+    """The schemas of a program's code. A state or method that cannot be described gets an unknown type."""
+    describer = Describer(defaults)  # collects the classes that the layouts refer to
+    failures: dict[Subject, str] = {}
     layouts = defaultdict[str, list[Layout]](list, {kind: [] for kind in application_kinds(program)})
-    for subject, layout_of in _subjects_of(program):
+    for subject, describe_subject in _subjects_of(program):
         try:
-            layout = layout_of(describer, subject)
+            layout = describe_subject(describer, subject)
         except Exception as error:  # noqa: BLE001 - such as a name in an annotation that is not defined yet
             layout, failures[subject] = Layout(subject, Scalar.UNKNOWN), summary_of(error)
         layouts[subject.kind].append(layout)
@@ -91,6 +93,7 @@ def _subjects_of(program: CoreCluster) -> Iterator[tuple[Subject, Callable[[Desc
 
 
 def _of_state(state: DeclaredState, describer: Describer, subject: Subject) -> Layout:
+    """Describe the declaration of a `State`, `StateMap` or `StateList`."""
     upgrades = {
         step: UpgradeFunction(_name_of(function), describer.type_of(state.codec.parameter_type(function)))
         for step, function in state.upgrades.items()
@@ -101,6 +104,7 @@ def _of_state(state: DeclaredState, describer: Describer, subject: Subject) -> L
     if isinstance(state, DeclaredList):
         return replace(layout, form=Form.LIST, maxlen=state.maxlen)
     default = _default_of(state, describer.defaults)
+    # A grain's next write stores what a `default_factory` has made, such as an id, unless that is an empty list.
     is_empty_collection = default == describer.defaults.of_value(())
     return replace(
         layout,
@@ -122,6 +126,7 @@ def _name_of(function: Callable[..., object]) -> str:
 
 
 def _of_parameters(arguments: TypedArguments, describer: Describer, subject: Subject) -> Layout:
+    """A job stores its arguments as an array, so parameters are described as the fields of a positional object."""
     fields = []
     for one in arguments.parameters:
         default = None if one.required else describer.defaults.of_value(one.default)

@@ -47,6 +47,31 @@ class _StoredSchema(msgspec.Struct, omit_defaults=True):
     rolled_back_to: str = ""
     had_no_state: bool = False
 
+    @classmethod
+    def of(cls, entry: Recorded, position: int) -> Self:
+        return cls(
+            kind=entry.schema.kind,
+            position=position,
+            layouts=list(entry.schema.layouts.values()),
+            classes={name: digest_of(described) for name, described in entry.schema.classes.items()},
+            accepted=sorted(entry.accepted),
+            retired=sorted(entry.retired),
+            oldest_versions=entry.oldest_versions,
+            rolled_back_to=entry.rolled_back_to,
+            had_no_state=entry.had_no_state,
+        )
+
+    def to_recorded(self, classes_by_digest: Mapping[str, Object]) -> Recorded:
+        classes = {name: classes_by_digest[digest] for name, digest in self.classes.items()}
+        return Recorded(
+            schema=Schema(self.kind, self.layouts, classes),
+            accepted=set(self.accepted),
+            retired=set(self.retired),
+            oldest_versions=self.oldest_versions,
+            rolled_back_to=self.rolled_back_to,
+            had_no_state=self.had_no_state,
+        )
+
 
 _SCHEMA_DECODER: Final = msgspec.json.Decoder(_StoredSchema)
 _CLASS_DECODER: Final = msgspec.json.Decoder(Object)
@@ -69,8 +94,7 @@ class Record:
         self.old_record = OldRecord(_with_prefix(entries, OLD_SCHEMA))
         """The entries that 0.8.0 has written. They stay, because its members may still use them."""
         if self.old_record.entries and self.old_record.digest.encode() != entries.get(_CONVERTED):
-            self._add_older(self.old_record.histories())
-            self.abandoned |= self.old_record.abandoned_paths()
+            self._convert_old_record()
 
     @classmethod
     async def read(cls, store: SchemaStore) -> Self:
@@ -88,21 +112,30 @@ class Record:
 
     def add(self, schemas: Mapping[str, Schema]) -> None:
         """Record that a program with these schemas, by kind, starts."""
-        new_kinds = [schema for kind, schema in schemas.items() if not self.has_states(kind)]
-        for kind in sorted(self.histories.keys() - schemas.keys() - self.abandoned):
-            last = self.histories[kind].entries[-1:]
-            successors = (new.kind for new in new_kinds for old in last if resembles(old.schema, new))
-            if successor := next(successors, None):
-                self.renamed_kinds[kind] = successor
+        self._note_renamed_kinds(schemas)
         for kind, schema in schemas.items():
-            is_new = self.histories[kind].find(schema) is None
-            self.histories[kind].add(schema)
+            history = self.histories[kind]
+            is_new = history.find(schema) is None
+            history.add(schema)
             if is_new:
-                self.histories[kind].drop_redundant()
+                history.drop_redundant()
+
+    def _note_renamed_kinds(self, schemas: Mapping[str, Schema]) -> None:
+        """A recorded kind that the program lacks seems renamed if the program has a new kind with its states."""
+        new_kinds = [schema for kind, schema in schemas.items() if not self.has_states(kind)]
+        missing_kinds = self.histories.keys() - schemas.keys() - self.abandoned
+        for kind in sorted(missing_kinds):
+            entries = self.histories[kind].entries
+            similar = [new.kind for new in new_kinds if entries and resembles(entries[-1].schema, new)]
+            if similar:
+                self.renamed_kinds[kind] = similar[0]
 
     def add_imported(self, other: Record, kind: str) -> None:
         """Add the record of an export of `kind`, or with '' of all kinds."""
-        self._add_older({name: history for name, history in other.histories.items() if kind in ("", name)})
+        for name, history in other.histories.items():
+            if kind in ("", name):
+                self.histories[name].add_older(history)
+                self.histories[name].drop_redundant()
         self.settings |= other.settings
         self.abandoned |= other.abandoned
         self.renamed_kinds |= other.renamed_kinds
@@ -115,6 +148,7 @@ class Record:
         return kind != MESSAGES and any(entry.schema.states for entry in self.histories[kind].entries)
 
     def entries(self) -> dict[str, bytes]:
+        """The whole record as the store holds it. The prefix of each name says what the entry is."""
         entries = {_SETTING + path: b"" for path in self.settings} | {_ABANDONED + path: b"" for path in self.abandoned}
         entries |= {_RENAMED + old: new.encode() for old, new in self.renamed_kinds.items()}
         for history in self.histories.values():
@@ -124,57 +158,41 @@ class Record:
             entries[_CONVERTED] = self.old_record.digest.encode()
         return entries
 
-    def _add_older(self, histories: Mapping[str, History]) -> None:
-        for kind, older in histories.items():
-            self.histories[kind].add_older(older)
+    def _convert_old_record(self) -> None:
+        """Add the deployments that 0.8.0 has recorded to the histories."""
+        for kind, history in self.old_record.histories().items():
+            self.histories[kind].add_newer(history)
             self.histories[kind].drop_redundant()
+        self.abandoned |= self.old_record.abandoned_paths()
 
     def _read_histories(self, entries: Mapping[str, bytes]) -> None:
-        classes = {
+        """Decode the stored schemas, and append each to the history of its kind."""
+        classes_by_digest = {
             digest: decode_stored(_CLASS_DECODER, data, f"the recorded class {digest}")
             for digest, data in _with_prefix(entries, _CLASS).items()
         }
-        stored = [
+        stored_schemas = [
             decode_stored(_SCHEMA_DECODER, data, f"the recorded schema {digest}")
             for digest, data in sorted(_with_prefix(entries, _KIND).items())
         ]
-        for one in sorted(stored, key=lambda one: one.position):
-            # A member may have removed an unused class just when another used it again. The next start repairs that.
-            if classes.keys() >= set(one.classes.values()):
-                schema = Schema(one.kind, one.layouts, {name: classes[digest] for name, digest in one.classes.items()})
-                entry = Recorded(
-                    schema,
-                    set(one.accepted),
-                    set(one.retired),
-                    one.oldest_versions,
-                    one.rolled_back_to,
-                    one.had_no_state,
-                )
-                self.histories[one.kind].entries.append(entry)
-                self._positions[entry] = one.position
+        for stored in sorted(stored_schemas, key=lambda stored: stored.position):
+            # A class is missing if one member has deleted it as unused just when another has used it again.
+            # The next start of that code records the schema again.
+            if all(digest in classes_by_digest for digest in stored.classes.values()):
+                entry = stored.to_recorded(classes_by_digest)
+                self.histories[stored.kind].entries.append(entry)
+                self._positions[entry] = stored.position
 
     def _entries_of(self, history: History) -> Iterator[tuple[str, bytes]]:
+        """The names and contents of the store's entries for a history: one for each schema and each of its classes."""
         position = 0
         for entry in history.entries:
             # An entry keeps its stored position if the order allows it, so that it need not be written again.
             position = max(position + 1, self._positions.get(entry, 0))
-            schema = entry.schema
-            digests = {name: digest_of(described) for name, described in schema.classes.items()}
-            yield from (
-                (_CLASS + digests[name], msgspec.json.encode(described)) for name, described in schema.classes.items()
-            )
-            stored = _StoredSchema(
-                schema.kind,
-                position,
-                list(schema.layouts.values()),
-                digests,
-                sorted(entry.accepted),
-                sorted(entry.retired),
-                entry.oldest_versions,
-                entry.rolled_back_to,
-                entry.had_no_state,
-            )
-            yield _KIND + schema.digest, msgspec.json.encode(stored)
+            stored = _StoredSchema.of(entry, position)
+            for name, digest in stored.classes.items():
+                yield _CLASS + digest, msgspec.json.encode(entry.schema.classes[name])
+            yield _KIND + entry.schema.digest, msgspec.json.encode(stored)
 
 
 def _with_prefix(entries: Mapping[str, bytes], prefix: str) -> dict[str, bytes]:

@@ -49,14 +49,12 @@ class Review:
 
     @property
     def warnings(self) -> list[Risk]:
-        """The risks that are worth a warning before the data is checked."""
+        """The risks that a starting member logs, before any data is checked. Questions are left to the check."""
         return _distinct(
             risk
             for entry, risks in self._risks.items()
             for risk in risks
-            if not entry.is_rolled_back
-            and risk.cause is not Cause.REMOVED
-            and not (entry.had_no_state and risk.subject.role is Role.STATE)
+            if not risk.is_question and entry.may_have_values_of(risk.subject)
         )
 
     def notes(self) -> Iterator[str]:
@@ -66,10 +64,12 @@ class Review:
             yield from new_choice_notes(deployed[-1].schema, self._current, skipped=deployed[-1].retired)
 
     def _edits_since(self, entry: Recorded) -> Edits:
+        """The edits from a recorded schema to the current one, for the subjects that may still have its values."""
         edits = edits_of(entry.schema, self._current)
         return {subject: its for subject, its in edits.items() if subject not in entry.retired}
 
     def _open_risks_to(self, entry: Recorded) -> list[Risk]:
+        """How the current code may damage the values that a recorded schema has stored, unless that is accepted."""
         edits = {
             subject: [edit for edit in its if self._may_meet_data(subject, edit)]
             for subject, its in self._edits[entry].items()
@@ -88,26 +88,27 @@ class Review:
                 is_parameter = subject.role in (Role.METHOD, Role.WORKFLOW) and edit.parent == subject.path
                 return is_parameter or edit.path in self.added_paths
             case StateDefaultChanged(was_stored=True):
-                return edit.path in self.added_paths
-            case UpgradeRemoved():
+                return edit.path in self.added_paths  # only a grain from before the state's addition lacks a value
+            case UpgradeRemoved():  # harmless if all values are newer than the function
                 return edit.step >= self._history.oldest_version_of(subject)
-            case UpgradeAdded():
+            case UpgradeAdded():  # harmless if some values are old enough for it to run
                 return edit.step < self._history.oldest_version_of(subject)
         return True
 
 
 def risks_of(edits: Edits, old: Schema, successor: Schema) -> Iterator[Risk]:
-    """The risks of the `edits` since the schema `old`, which the schema `successor` has replaced.
+    """The risks that the `edits` from the schema `old` to the current code pose to the data of `old`.
 
-    A removal and a new key are judged by the one deployment that has made them. An addition in another deployment is
-    unrelated, and the code that could not read the key has been replaced.
+    Several deployments may lie in between, of which `successor` was the first. A removed field and a changed key are
+    judged by that deployment alone, because each later one is judged from its own predecessor. For example, removing
+    `fax` in March and adding `phone` in May is no rename.
     """
-    needs_deployment = any(isinstance(edit, Removal | KeyChanged) for _, edit in _flat(edits))
-    deployment = edits_of(old, successor) if needs_deployment else {}
-    deployed = {(type(edit), edit.path) for _, edit in _flat(deployment)}
-    losses = Losses(old, successor, deployment)
+    needs_first_deployment = any(isinstance(edit, Removal | KeyChanged) for _, edit in _flat(edits))
+    first_deployment = edits_of(old, successor) if needs_first_deployment else {}
+    edited_first = {(type(edit), edit.path) for _, edit in _flat(first_deployment)}
+    losses = Losses(old, successor, first_deployment)
     for subject, edit in _flat(edits):
-        if isinstance(edit, Removal | KeyChanged) and (type(edit), edit.path) not in deployed:
+        if isinstance(edit, Removal | KeyChanged) and (type(edit), edit.path) not in edited_first:
             continue
         old_version = old.layouts[subject].version if subject in old.layouts else 1
         risk = losses.risk_of(subject, edit) if isinstance(edit, Removal) else risk_of(subject, edit, old_version)

@@ -83,6 +83,11 @@ class Risk:
         path_in_subject = self.path.removeprefix(self.subject.path)
         return digest_of([self.subject, path_in_subject, self.cause, self.consequence, default])
 
+    @property
+    def is_question(self) -> bool:
+        """True if only a person can tell whether it is harmful."""
+        return self.cause is Cause.REMOVED
+
     def affects(self, version: int) -> bool:
         return self.last_version is None or version <= self.last_version
 
@@ -102,6 +107,7 @@ def risk_of(subject: Subject, edit: Edit, old_version: int) -> Risk | None:
 
 
 def _of_state_option(subject: Subject, edit: Edit) -> Risk | None:
+    """The risk of an edit of a state's declaration, such as its default. None for any other edit."""
     risk = partial(Risk, subject, edit.path)
     match edit:
         case edits.StateAdded() if edit.field.default == GENERATED_DEFAULT:
@@ -126,6 +132,7 @@ def _of_state_option(subject: Subject, edit: Edit) -> Risk | None:
 
 
 def _of_upgrade(subject: Subject, edit: Edit) -> Risk | None:
+    """The risk of an edit of a state's version or upgrade functions. None for any other edit."""
     risk = partial(Risk, subject, edit.path)
     match edit:
         case edits.VersionLowered():
@@ -144,6 +151,7 @@ def _of_upgrade(subject: Subject, edit: Edit) -> Risk | None:
 
 
 def _of_field(subject: Subject, edit: Edit) -> Risk | None:
+    """The risk of a new field, or of a field's new default or key. None for any other edit."""
     risk, is_state = partial(Risk, subject, edit.path), subject.role is Role.STATE
     match edit:
         case type_edits.FieldAdded() if edit.field.default is None:
@@ -154,7 +162,7 @@ def _of_field(subject: Subject, edit: Edit) -> Risk | None:
         case type_edits.DefaultChanged():
             consequence = "values that were stored without this field get its new default"
             advice = "restore the default, and run `dbgrains migrate` first" if is_state else _KEEP_DEFINITION
-            if edit.is_omitted:
+            if edit.is_omitted:  # the class stores no field that has its default, so stored values change meaning
                 return risk(Cause.REINTERPRETED, consequence, advice)
             return risk(Cause.DEFAULT, consequence, advice, default=edit.default)
         case type_edits.KeyChanged(old=old, new=new):

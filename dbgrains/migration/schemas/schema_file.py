@@ -45,15 +45,15 @@ class SchemaFile(msgspec.Struct, frozen=True):
 
     @classmethod
     def parse(cls, text: str) -> SchemaFile:
-        """Raises ConfigError."""
+        """Decode the text of a schema file. Raises ConfigError if it is none, or is incomplete."""
         try:
             parsed = msgspec.json.decode(text, type=cls)
-            parsed.schemas()
+            parsed.schemas()  # raises KeyError if a type refers to a missing class
         except msgspec.DecodeError as error:
             raise ConfigError(str(error)) from None
         except KeyError as error:
             raise ConfigError(f"it lacks the class {error}") from None
-        if not {"subjects", "classes"} <= json.loads(text).keys():
+        if not {"subjects", "classes"} <= json.loads(text).keys():  # any other JSON object would be overwritten
             raise ConfigError("it has no subjects and classes")
         return parsed
 

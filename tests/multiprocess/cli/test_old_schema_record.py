@@ -84,6 +84,14 @@ def test_unchanged_and_rolled_back_code_is_silent_after_the_upgrade(app, old):
     assert findings_of(app.migrate(release(), "--check")) == []
 
 
+def test_edit_during_a_rollback_is_reported_after_the_second_upgrade(app, old):
+    app.start(release(), fills="ada", environment=old)
+    app.start(release())
+    app.start(release(limit=5), environment=old)
+
+    assert findings_of(app.migrate(release(limit=5), "--check")) == [("account.limit", "default", 1)]
+
+
 def test_migration_through_an_old_member(app, old):
     upgraded, cleaned = release(options=", upgrade=to_cents"), release(options=", version=2")
     app.start(release(), fills="ada", environment=old)

@@ -49,7 +49,7 @@ def migrate(tmp_path, monkeypatch):
         (tmp_path / f"{name}.py").write_text(HEAD + textwrap.dedent(source) + tail)
         with monkeypatch.context() as patch:
             if not runs_twice:
-                patch.setattr(file_check, "_describe_again", lambda *_: None)
+                patch.setattr(file_check, "_without_varying_defaults", lambda file, _: file)
             result = CliRunner().invoke(
                 application_for(["migrate"]),
                 ["migrate", "--program", f"{name}.py", "--schema-file", "schema.json", *options],

@@ -84,8 +84,9 @@ async def test_unrelated_removal_is_a_question_until_it_is_accepted_or_erased(si
         assert asked(await site.check(new)) == [("account.data.fax", 1), ("account.data.pager", 1)]
         await site.migrate(new, accept=["account.data.fax"])
         assert asked(await site.check(new)) == [("account.data.pager", 1)]
-        await site.migrate(new, erases=True)
+        erased = (await site.migrate(new, erases=True)).erased
 
+    assert erased == {"account.data.fax": 1, "account.data.pager": 1}
     assert "account.data.fax in 1 value, account.data.pager in 1 value" in site.questions[-1]
     result = await site.check(new)
     assert (asked(result), result.removed) == ([], {})
@@ -132,6 +133,9 @@ class Order:
     lines: list[Line]
     notes: list[str] = field(default_factory=list)
 
+    def without_notes(self):
+        return Order(self.lines, notes=[])
+
 
 def forgets_discount(old: Order) -> Order:
     return Order([Line(100 * line.price) for line in old.lines], old.notes)
@@ -153,6 +157,10 @@ def ends_discounts(old: Order) -> Order:
     return replace(old, lines=list(map(without_discount, old.lines)))
 
 
+def ends_notes(old: Order) -> Order:
+    return old.without_notes()
+
+
 def mentions_notes(old: Order) -> Order:
     return Order(old.lines, old.notes)
 
@@ -166,9 +174,46 @@ async def test_upgrade_that_resets_a_field_is_not_stored(site):
     assert await reset_by(forgets_discount) == ["account.order.lines[].discount"]
     assert await reset_by({1: mentions_notes, 2: forgets_notes}) == ["account.order.notes"]
     assert await reset_by(keeps_all) == await reset_by({1: ends_discounts, 2: keeps_all}) == []
+    assert await reset_by(ends_notes) == []
     async with site.running(cls := grain_with(order=State(Order, upgrade=forgets_notes))):
         assert (await site.migrate(cls)).writes == 0
         assert (await site.migrate(cls, accept=["account.order.notes"])).writes == 1
+
+
+async def test_upgrade_that_computes_a_default_without_naming_the_field_is_no_finding(site):
+    old, new = data_with(note="", cents=0), data_with(note="none", cents=0)
+
+    def upgrade(value: old) -> new:
+        return new(*(item or "none" if isinstance(item, str) else item // 100 for item in vars(value).values()))
+
+    await store(site, grain_with(data=State(old)), data=old("", 5))
+
+    result = await site.check(grain_with(data=State(new, upgrade=upgrade)))
+
+    assert (found(result), asked(result)) == ([], [])
+
+
+async def test_upgrade_that_ignores_a_renamed_or_mentioned_field_is_a_question(site):
+    old = data_with(name="", amount=0, email="")
+    new = data_with(first="", cents=0, email="", has_email=False)
+
+    def upgrade(value: old) -> new:
+        return new(value.name.title(), has_email=bool(value.email))
+
+    await store(site, grain_with(data=State(old)), data=old("ada", 500, "ada@example.com"))
+
+    result = await site.check(grain_with(data=State(new, upgrade=upgrade)))
+
+    assert (found(result), asked(result)) == ([], [("account.data.amount", 1), ("account.data.email", 1)])
+
+
+async def test_classes_that_share_only_an_id_are_a_question(site):
+    coupon = data_with(id=0, code="", percent=0)
+    await store(site, grain_with(coupon=State(coupon)), coupon=coupon(1, "x", 5))
+
+    result = await site.check(grain_with(devices=StateList(data_with(id=0, model=""), maxlen=9)))
+
+    assert (found(result), asked(result)) == ([], [("account.coupon", 1)])
 
 
 async def test_replaced_upgrade_function_needs_acceptance(site):
