@@ -11,7 +11,7 @@ import msgspec
 
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotations import field_names
-from dbgrains.serialization.nodes import NODES_MAX
+from dbgrains.serialization.nodes import NODES_MAX, Node
 from dbgrains.serialization.records import Record, hides_value, is_hidden
 from dbgrains.serialization.tree import node_of
 
@@ -42,3 +42,10 @@ def hidden_fields(cls: type) -> frozenset[str]:
                 field.name for field in (node.fields if isinstance(node, Record) else ()) if is_hidden(cls, field)
             )
     return frozenset(hidden)
+
+
+@lru_cache(maxsize=NODES_MAX)
+def hidden_dict_keys(root: Node) -> frozenset[str]:
+    """The hidden fields of all TypedDicts in a type. Their values are ordinary dicts, which have no class to ask."""
+    typed_dicts = (node for node in root.walk() if isinstance(node, Record) and node.is_dict)
+    return frozenset(field.name for node in typed_dicts for field in node.fields if is_hidden(node.cls, field))

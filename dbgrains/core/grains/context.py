@@ -44,6 +44,8 @@ class StateSeen(NamedTuple):
     value: Any = None
     note: str = ""
     """A remark on which part of the value this is, or why it is missing."""
+    hidden_keys: frozenset[str] = frozenset()
+    """The secret fields of the TypedDicts in the value."""
 
 
 class StatesSeen(NamedTuple):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import sys
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence, Set
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from enum import Enum
 from itertools import islice
 from typing import Any, Final
@@ -33,14 +33,21 @@ _OVERHEAD_CHARACTERS: Final = 8
 class JsonForm:
     """Converts values that are displayed together, with a total budget of `characters`. None truncates nothing,
     or only bytes with `shortens_bytes`. `hides_secrets` hides all fields that `dbgrains state get` masks, and not only
-    those with `repr=False`.
+    those with `repr=False`. The values under `hidden_keys` are hidden in every dict.
     """
 
-    def __init__(self, characters: int | None, *, shortens_bytes: bool = False, hides_secrets: bool = False) -> None:
+    def __init__(
+        self,
+        characters: int | None,
+        *,
+        shortens_bytes: bool = False,
+        hides_secrets: bool = False,
+        hidden_keys: Set[str] = frozenset(),
+    ) -> None:
         limits = (sys.maxsize,) * 4 if characters is None else (characters, ITEMS_MAX, TEXT_MAX, DEPTH_MAX)
         self._characters_left, self._items_max, self._text_max, self._depth_max = limits
         self._bytes_max = (TEXT_MAX if shortens_bytes else self._text_max) // 4
-        self._hides_secrets = hides_secrets
+        self._hides_secrets, self._hidden_keys = hides_secrets, hidden_keys
         self.is_shortened = False
 
     def of(self, value: Any, depth: int = 0) -> Any:
@@ -63,7 +70,8 @@ class JsonForm:
         if fields is not None:
             return self._object(fields, len(fields), depth)
         if isinstance(value, Mapping):
-            return self._object(value.items(), len(value), depth)
+            entries = ((key, HIDDEN if key in self._hidden_keys else item) for key, item in value.items())
+            return self._object(entries, len(value), depth)
         if isinstance(value, Sequence | Set) or type(value).__name__ == "deque":
             return self._list(value, depth)
         return self._text(str, getattr(value, "cluster_identity", value))  # references to grains have one
@@ -83,7 +91,7 @@ class JsonForm:
             found.append(self._truncated(len(values) - len(found)))
         return found
 
-    def _object(self, fields: Collection[tuple[object, object]], count: int, depth: int) -> dict[str, object]:
+    def _object(self, fields: Iterable[tuple[object, object]], count: int, depth: int) -> dict[str, object]:
         found: dict[str, object] = {}
         for key, value in islice(fields, self._items_max):
             if self._characters_left <= 0:

@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
+from typing import Annotated
 
+import pydantic
 import pytest
+from typing_extensions import TypedDict
 
 from dbgrains import ClusterConfig, Grain, State, StateList, StateMap, StorageUnavailableError
 from dbgrains.management.client.explanation import explain
@@ -105,6 +108,33 @@ async def test_inactive_grain_is_read_without_activation(fixture: ClusterFixture
         ([], ""),
     ]
     assert not fixture.owners_of("main", "hall") + fixture.owners_of("other", "hall")
+
+
+class Login(TypedDict):
+    user: str
+    token: Annotated[str, pydantic.Field(repr=False)]
+
+
+class Staff(pydantic.BaseModel):
+    login: Login
+
+
+class Office(Grain):
+    login = State(Login)
+    staff = StateList(Staff, maxlen=9)
+
+    async def hire(self) -> None:
+        await self.login.save(Login(user="ada", token="hunter2"))
+        await self.staff.append(Staff(login=self.login.value))
+
+
+async def test_secret_field_of_a_typed_dict_is_hidden():
+    async with cluster_of(1, kinds=[Office], client=True) as fixture:
+        await fixture.client.grain(Office, "main").hire()
+        found = await state_of(fixture, "office/main")
+
+    login = {"user": "ada", "token": "(not shown)"}
+    assert [row.value for row in found.states] == [login, [{"login": login}]]
 
 
 @pytest.mark.short_lease
