@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from dbgrains.cli.backup.scan import Page
 from dbgrains.cli.state.lines import GivenLine, StateDigest, digest_of
 from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.migration.json_state.contents import Content
+from dbgrains.migration.json_state.contents import Content, ValueContent
 from dbgrains.migration.json_state.mistakes import InvalidJsonError, Mistakes, unknown_name
 from dbgrains.migration.json_state.states import StateJson
 from dbgrains.migration.json_state.to_json import ABSENT, mask_count
@@ -23,6 +23,8 @@ _EDITED_SECRET: Final = (
     "conflict: you have replaced or removed a mask in {}, and the grain has changed since its line was read, so that "
     "secret may have too. With `get --secrets`, the digests cover it"
 )
+
+_RECREATED: Final = "conflict: it was deleted and recreated since its line was read, or this is another database"
 
 
 class StoredGrain(NamedTuple):
@@ -51,6 +53,8 @@ class LinePlan:
             if name in line.state
         }
         self.uses_digests = line.digests is not None and bool(line.version and stored.values.version) and not forces
+        self.requires_same_version = not self.uses_digests
+        """True if only the grain's version shows that the edited states are as they were read."""
         self.changes: dict[str, Change] = {}
         self.reason_to_skip = ""
         self.left_alone: list[str] = []
@@ -62,6 +66,8 @@ class LinePlan:
 
     def fields_that_force_overwrites(self) -> set[str]:
         """The stored fields that this plan keeps, and that `--force` would replace by the line's."""
+        if not self.stored.values.version:
+            return set()
         kept = self._contents if self.reason_to_skip else self.left_alone
         return {path for name in kept for path in self._contents[name].fields_differing_from(self.line.state[name])}
 
@@ -78,19 +84,28 @@ class LinePlan:
             self.reason_to_skip = reason if self.changes else ""
 
     def _plan_by_digests(self, digests: Mapping[str, StateDigest]) -> None:
-        edited, conflicts = [], []
+        """Plan to write the edited states, unless one of them has also changed in the database."""
+        as_read = {name for name in self._contents if name in digests and self._has_content(name, digests[name])}
+        changed = {
+            name for name in self._contents if name not in as_read and self._has_changed(name, digests.get(name))
+        }
+        is_recreated = self._is_recreated(changed)
+        writable, conflicts = [], []
         for name, given in self.line.state.items():
             digest = digests.get(name)
-            if digest is not None and digest.content == digest_of(given):
-                if name in self._contents and not self._has_content(name, digest):
+            if digest is not None and digest.content == digest_of(given):  # not edited
+                if name in changed:
                     self.left_alone.append(name)
-            elif name not in self._contents or self._is_as_read(name, digest):
-                edited.append(name)
+            elif name not in self._contents:
+                writable.append(name)  # `_convert` reports the unknown name
+            elif not (is_recreated or name in changed or self._is_upgraded(name, digest)):
+                writable.append(name)
             elif not self._is_already_stored(name):
                 conflicts.append(name)
-        self._convert(edited)
+        self._convert(writable)
+        self.requires_same_version = not as_read.issuperset(self.changes)
         if conflicts:
-            self.reason_to_skip = conflict_in(conflicts)
+            self.reason_to_skip = _RECREATED if is_recreated else conflict_in(conflicts)
         elif secrets := [name for name in self.changes if self._may_overwrite_newer_secret(name, digests.get(name))]:
             self.reason_to_skip = _EDITED_SECRET.format(" and ".join(secrets))
 
@@ -110,14 +125,30 @@ class LinePlan:
         forms = (self._contents[name].json(masks=masks) for masks in (True, False))
         return any(form is not ABSENT and digest_of(form) == digest.content for form in forms)
 
-    def _is_as_read(self, name: str, digest: StateDigest | None) -> bool:
-        """A state that was added to the line has no digest, so only the grain's version can tell."""
-        version = self.stored.values.version
-        if digest is None:
-            return version == self.line.version
-        is_recreated = version < self.line.version
-        is_converted = digest.type_version != f"v{self.states[name].declared.version}"
-        return not (is_recreated or is_converted) and self._has_content(name, digest)
+    def _has_changed(self, name: str, digest: StateDigest | None) -> bool:
+        """For a state without a matching digest: True unless loading it can explain the difference.
+
+        Bytes that older code has written may load with a new field, or with an id that their upgrade generates. Their
+        JSON then differs from the one that was read, although the grain still has the same version.
+        """
+        if self.stored.values.version != self.line.version or self._is_upgraded(name, digest):
+            return True
+        return digest is not None and all(value.is_canonical for _, value in self._contents[name].values())
+
+    def _is_upgraded(self, name: str, digest: StateDigest | None) -> bool:
+        """True if the state has gained an upgrade since it was read. A 5 in the file may be dollars, and now cents."""
+        return digest is not None and digest.type_version != f"v{self.states[name].declared.version}"
+
+    def _is_recreated(self, changed: set[str]) -> bool:
+        """A recreated grain counts its versions from 1, so it has a lower version, or other values at the same one.
+
+        At a higher version it looks like a grain that was saved. Maps and lists prove nothing, because they are read
+        after the version.
+        """
+        if self.stored.values.version != self.line.version:
+            return self.stored.values.version < self.line.version
+        contents = (self._contents[name] for name in changed)
+        return any(isinstance(content, ValueContent) and content.value.is_canonical for content in contents)
 
     def _is_already_stored(self, name: str) -> bool:
         """True if the edit changes nothing, as when a put is repeated."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
 import msgspec
 
 from dbgrains.errors import DbgrainsError
-from dbgrains.migration.json_state.mistakes import InvalidJsonError, Mistakes, unknown_name
+from dbgrains.migration.json_state.mistakes import EXACT_INT_MAX, InvalidJsonError, Mistakes, unknown_name
 from dbgrains.migration.json_state.to_json import Json
 from dbgrains.migration.put import encode_states
 from dbgrains.model.identity import ClusterIdentity, grain_name, read_grain_name
@@ -111,8 +112,11 @@ def _parse_digests(digests: Json, grain: ClusterIdentity) -> dict[str, StateDige
 
 
 def _whole_float_as_int(text: str) -> float:
+    """jq 1.6 prints 1.2345678901234566e17 as 123456789012345660, although the float's exact value ends in 664."""
     number = float(text)
-    return int(number) if number.is_integer() else number
+    if not number.is_integer():
+        return number
+    return int(number) if abs(number) <= EXACT_INT_MAX else int(Decimal(repr(number)))
 
 
 _decode_with_whole_floats_as_ints: Final = msgspec.json.Decoder(float_hook=_whole_float_as_int).decode

@@ -35,7 +35,7 @@ class RequestBuilder:
             fingerprint,
             self._asked_by,
             bases={name: Basis(_digest_of_basis(plan, name)) for name in plan.changes},
-            requires_bases=plan.uses_digests,
+            requires_bases=not plan.requires_same_version,
         )
         if (size := len(msgspec.msgpack.encode(request))) > self._bytes_max:
             reason = f"this changes {size:,} bytes, and one write takes {self._bytes_max:,}. {_USE_EXPORT}"

@@ -3,8 +3,10 @@
 import asyncio
 import json
 from copy import deepcopy
+from dataclasses import dataclass
 from datetime import UTC, datetime, time
 from random import Random
+from uuid import uuid4
 
 import pytest
 from pydantic import BaseModel, SecretStr
@@ -134,6 +136,105 @@ async def test_recreated_grain_is_not_overwritten(site, cluster):
     await inside(cluster, Account, "a", fill)
 
     assert list((await site.put(Account, edited(line, city="Rome")))[2]) == ["account/a"]
+
+
+async def test_grain_that_is_recreated_with_the_same_version_is_not_overwritten(site, cluster):
+    [line] = await site.get(Account)
+    await inside(cluster, Account, "a", lambda grain: grain.forget())
+
+    async def fill_with_other_cents(grain):
+        await fill(grain)
+        pay(grain)
+
+    await inside(cluster, Account, "a", fill_with_other_cents)
+    assert (await site.get(Account))[0]["version"] == line["version"]
+
+    _, _, reasons = await site.put(Account, edited(line, city="Rome"))
+
+    assert "recreated" in reasons["account/a"]
+    assert (await state_of(site))["profile"]["city"] == "Rom"
+
+
+async def test_force_overwrites_nothing_in_a_deleted_grain(site, cluster):
+    [line] = await site.get(Account)
+    await inside(cluster, Account, "a", lambda grain: grain.forget())
+
+    assert list((await site.put(Account, edited(line, city="Rome")))[2]) == ["account/a"]
+    assert not site.result.force_would_overwrite
+
+
+@dataclass
+class Town:
+    city: str = "Rom"
+
+
+@dataclass
+class TownWithId:
+    city: str = "Rom"
+    id: str = ""
+
+
+def with_id(old: Town) -> TownWithId:
+    return TownWithId(old.city, uuid4().hex)
+
+
+def towns_of(cls, **options):
+    return grain_with(
+        profile=State(cls, default_factory=cls, **options),
+        other=State(cls, default_factory=cls, **options),
+        visited=StateMap(str, cls, **options),
+    )
+
+
+async def store_towns(site):
+    async def visit(grain):
+        grain.profile.value, grain.other.value = Town("Roma"), Town("Oslo")
+        await grain.visited.put("first", Town())
+
+    async with site.running(cls := towns_of(Town)) as cluster:
+        await inside(cluster, cls, "a", visit)
+    return cls
+
+
+@pytest.mark.parametrize("edit", ["new field after get", "upgrade that generates an id"])
+async def test_other_json_of_the_same_bytes_is_no_conflict(site, edit):
+    old = await store_towns(site)
+    is_upgrade = edit.startswith("upgrade")
+    new = towns_of(TownWithId, upgrade=with_id) if is_upgrade else towns_of(TownWithId)
+    [line] = await site.get(new if is_upgrade else old)
+    line["state"]["visited"]["first"]["city"] = "Bern"
+
+    async with site.running(new):
+        assert await site.put(new, edited(line, city="Rome")) == (1, 0, {})
+
+    assert not site.result.left_alone
+    state = await state_of(site, cls=new)
+    assert (state["profile"]["city"], state["visited"]["first"]["city"]) == ("Rome", "Bern")
+
+
+async def test_owner_checks_the_version_if_no_digest_vouches_for_a_state(site, monkeypatch):
+    await store_towns(site)
+    cls, send = towns_of(TownWithId, upgrade=with_id), EditSender.send
+    [line] = await site.get(cls)
+    line["state"]["visited"]["first"]["city"] = "Bern"
+
+    async def send_after_a_call(self, edits):
+        await inside(cluster, cls, "a", lambda grain: grain.visited.put("second", TownWithId()))
+        return await send(self, edits)
+
+    monkeypatch.setattr(EditSender, "send", send_after_a_call)
+    async with site.running(cls) as cluster:
+        assert await site.put(cls, line) == (0, 0, {"account/a": "it has changed since version 1"})
+
+
+async def test_large_float_that_jq_has_printed_as_an_int_is_no_edit(site):
+    cls = grain_with(title=State(str, default=""), mass=State(float, default=0.0))
+    async with site.running(cls) as cluster:
+        await inside(cluster, cls, "a", lambda grain: grain.mass.save(1.2345678901234566e17))
+        [line] = await site.get(cls)
+        await inside(cluster, cls, "a", lambda grain: grain.mass.save(1.0))
+
+        assert await site.put(cls, line | {"state": {"title": "Io", "mass": 123456789012345660}}) == (1, 0, {})
 
 
 async def test_converted_state_is_not_overwritten(site):
