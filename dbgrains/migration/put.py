@@ -32,17 +32,21 @@ CHANGED_VERSION: Final = "it has changed since version"
 log = get_logger(__name__)
 
 
-class Basis(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The stored bytes from which the command has worked out the change of one state."""
+class ExpectedState(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What the command has found in one state, so that the owner can detect a write that has come in between."""
 
     digest: bytes
     """See `digest_of_stored`. For a map, it covers only the entries that change."""
-    result: bytes | None = None
-    """The new bytes of a `State`. If the owner finds the same basis, it need not convert the JSON again."""
+    new_payload: bytes | None = None
+    """The new bytes of a `State`. If the digest still matches, the owner need not convert the JSON again."""
+
+
+class GrainSkippedError(Exception):
+    """A put must not change this grain. The message is the reason, for the operator."""
 
 
 class PutState(EditState, frozen=True, tag=True):
-    """The reply is True if anything was written, or the reason why the grain was skipped."""
+    """Asks the owner of a grain to apply one line of the file of `dbgrains state put`."""
 
     states: bytes
     """A JSON object of states. For a map, it has only the entries to add or change."""
@@ -52,30 +56,44 @@ class PutState(EditState, frozen=True, tag=True):
     """The version that the grain must have: 0 for a new grain, and None for any."""
     fingerprint: str
     asked_by: str
-    bases: dict[str, Basis] = msgspec.field(default_factory=dict)
-    requires_bases: bool = False
-    """True if each state must still have its basis, whatever the grain's version. 0.8.0 ignores this."""
+    expected: dict[str, ExpectedState] = msgspec.field(default_factory=dict)
+    compares_states: bool = False
+    """True to check the changed states against `expected`, and not the grain's version. 0.8.0 ignores this."""
 
     async def apply(self, cell: GrainCell, cls: type, grain: GrainBase | None) -> bool | str:
+        """Repair the grain, and log who has asked for it.
+
+        The reply goes to the member that relays the request, which may run 0.8.0. It expects a bool for whether
+        anything was written, and a string for the reason why the grain was skipped.
+        """
         from dbgrains.migration.json_state.states import states_of  # members start without the JSON modules
         from dbgrains.migration.repair import Repair
 
         async with locked_state(cell, cls, grain, self.fingerprint) as locked:
-            repair = Repair(self, locked, states_of(cls, cell))
-            reply = await repair.apply()
-        if reply is True:
+            try:
+                written_states = await Repair(self, locked, states_of(cls, cell)).apply()
+            except GrainSkippedError as reason:
+                return str(reason)
+        if written_states:
             grain_log = log.bind(kind=self.kind, identity=self.identity, asked_by=self.asked_by[:NAME_LENGTH_MAX])
-            grain_log.info("state changed for an operator", states=repair.changed, version=locked.version)
-        return reply
+            grain_log.info("state changed for an operator", states=written_states, version=locked.version)
+        return bool(written_states)
 
 
 def digest_of_stored(payloads: Mapping[bytes, bytes | None], *, is_new: bool) -> bytes:
-    """A digest of entries or items by their keys, or of a value under the empty key, and of `is_new`."""
+    """A digest of a state's stored bytes, which the command and the owner both compute to detect a write in between.
+
+    `payloads` has the entries of a map or list, or the value of a `State` under the key `b""`. None means not stored.
+    `is_new` distinguishes a grain that does not exist from one that has only defaults.
+    """
     return blake2b(msgspec.msgpack.encode([is_new, sorted(payloads.items())]), digest_size=16).digest()
 
 
 def reason_to_skip(expected: int | None, stored: int) -> str:
-    """Empty if a line with the `expected` version may change a grain that has the `stored` one."""
+    """Empty if a line with the `expected` version may change a grain that has the `stored` one.
+
+    Version 0 means that the grain does not exist. `--force` expects None, which accepts any version.
+    """
     if expected is None or expected == stored:
         return ""
     if not stored:

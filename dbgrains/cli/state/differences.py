@@ -7,23 +7,23 @@ from typing import Final, NamedTuple
 
 from dbgrains.cli.state.line_plan import Change
 from dbgrains.migration.json_state.contents import Content, MapContent
-from dbgrains.migration.json_state.to_json import ABSENT, Json, comparable
+from dbgrains.migration.json_state.to_json import ABSENT, Json, comparison_key
 from dbgrains.migration.put import encode_states
 
 SHOWN_CHARACTERS_MAX: Final = 200
 
 
 class _Side(NamedTuple):
-    """A part of a state, before or after the change. It is compared as `exact`, and printed as `shown`."""
+    """A part of a state, before or after the change. It is compared as `unmasked`, and printed as `shown`."""
 
-    exact: Json
+    unmasked: Json
     shown: Json
 
     def parts(self) -> dict[str, _Side]:
         """The fields of an object, or the items of an array, by their path steps."""
         if type(self.shown) is dict:
-            return {f".{key}": _Side(self.exact[key], shown) for key, shown in self.shown.items()}
-        return {f"[{index}]": _Side(self.exact[index], shown) for index, shown in enumerate(self.shown)}
+            return {f".{key}": _Side(self.unmasked[key], shown) for key, shown in self.shown.items()}
+        return {f"[{index}]": _Side(self.unmasked[index], shown) for index, shown in enumerate(self.shown)}
 
     def __str__(self) -> str:
         text = "(none)" if self.shown is ABSENT else encode_states(self.shown).decode()
@@ -40,7 +40,9 @@ def differences_of(change: Change, *, masks: bool) -> Iterator[str]:
 def _sides_of(content: Content, *, masks: bool) -> dict[str, _Side]:
     """The state by its name, or the entries of a map by their paths."""
     if isinstance(content, MapContent):
-        return {path: _Side(value.exact, value.masked if masks else value.exact) for path, value in content.values()}
+        return {
+            path: _Side(value.unmasked, value.masked if masks else value.unmasked) for path, value in content.values()
+        }
     return {content.name: _Side(content.json(masks=False), content.json(masks=masks))}
 
 
@@ -49,5 +51,5 @@ def _of_parts(path: str, old_parts: dict[str, _Side], new_parts: dict[str, _Side
         before, after = old_parts.get(step, _MISSING), new_parts.get(step, _MISSING)
         if type(before.shown) is type(after.shown) and type(before.shown) in (dict, list):
             yield from _of_parts(path + step, before.parts(), after.parts())
-        elif comparable(before.exact) != comparable(after.exact):
+        elif comparison_key(before.unmasked) != comparison_key(after.unmasked):
             yield f"{path}{step}: {before} -> {after}"

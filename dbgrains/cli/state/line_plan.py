@@ -116,7 +116,7 @@ class LinePlan:
             with mistakes:
                 if (before := self._contents.get(name)) is None:
                     raise InvalidJsonError.at(name, unknown_name(name, self.states, "a state of this kind"))
-                if (after := before.replaced_by(self.line.state[name])) is not before:
+                if (after := before.after_put(self.line.state[name])) is not before:
                     self.changes[name] = Change(before, after)
         mistakes.raise_all()
 
@@ -133,7 +133,7 @@ class LinePlan:
         """
         if self.stored.values.version != self.line.version or self._is_upgraded(name, digest):
             return True
-        return digest is not None and all(value.is_canonical for _, value in self._contents[name].values())
+        return digest is not None and all(value.round_trips for _, value in self._contents[name].values())
 
     def _is_upgraded(self, name: str, digest: StateDigest | None) -> bool:
         """True if the state has gained an upgrade since it was read. A 5 in the file may be dollars, and now cents."""
@@ -148,12 +148,12 @@ class LinePlan:
         if self.stored.values.version != self.line.version:
             return self.stored.values.version < self.line.version
         contents = (self._contents[name] for name in changed)
-        return any(isinstance(content, ValueContent) and content.value.is_canonical for content in contents)
+        return any(isinstance(content, ValueContent) and content.value.round_trips for content in contents)
 
     def _is_already_stored(self, name: str) -> bool:
         """True if the edit changes nothing, as when a put is repeated."""
         with suppress(InvalidJsonError):  # its masks belong to what was read
-            return self._contents[name].replaced_by(self.line.state[name]) is self._contents[name]
+            return self._contents[name].after_put(self.line.state[name]) is self._contents[name]
         return False
 
     def _may_overwrite_newer_secret(self, name: str, digest: StateDigest | None) -> bool:

@@ -153,7 +153,7 @@ class _Put:
     def _count_reply(self, pending: _Pending, reply: EditResult) -> None:
         request, result = pending.request, self.result
         if reply.error:
-            is_from_old_member = request.requires_bases and reply.error.startswith(CHANGED_VERSION)
+            is_from_old_member = request.compares_states and reply.error.startswith(CHANGED_VERSION)
             result.add_skipped(
                 grain_name(request.kind, request.identity), _OLD_MEMBER if is_from_old_member else reply.error
             )

@@ -11,7 +11,7 @@ from dbgrains.cli.state.line_plan import Change, LinePlan
 from dbgrains.migration.json_state.contents import ListContent, MapContent, ValueContent
 from dbgrains.migration.json_state.mistakes import InvalidJsonError
 from dbgrains.migration.json_state.to_json import Json
-from dbgrains.migration.put import Basis, PutState, digest_of_stored, encode_states
+from dbgrains.migration.put import ExpectedState, PutState, digest_of_stored, encode_states
 from dbgrains.state.access.declared import DeclaredValue
 from dbgrains.state.commit.block import CHANGES_MAX
 
@@ -34,8 +34,8 @@ class RequestBuilder:
             self._version_for(plan),
             fingerprint,
             self._asked_by,
-            bases={name: Basis(_digest_of_basis(plan, name)) for name in plan.changes},
-            requires_bases=not plan.requires_same_version,
+            expected={name: ExpectedState(_digest_of_replaced_bytes(plan, name)) for name in plan.changes},
+            compares_states=not plan.requires_same_version,
         )
         if (size := len(msgspec.msgpack.encode(request))) > self._bytes_max:
             reason = f"this changes {size:,} bytes, and one write takes {self._bytes_max:,}. {_USE_EXPORT}"
@@ -44,7 +44,7 @@ class RequestBuilder:
         return complete if len(msgspec.msgpack.encode(complete)) <= self._bytes_max else request
 
     def _version_for(self, plan: LinePlan) -> int | None:
-        """A member of 0.8.0 knows no bases, so for it the grain must keep the version that this command has read."""
+        """The version that the grain must still have, where its owner does not compare single states, as in 0.8.0."""
         if self._forces:
             return None
         return plan.stored.values.version if plan.uses_digests else plan.line.version
@@ -56,7 +56,7 @@ def _with_optional_parts(request: PutState, plan: LinePlan, changed: dict[str, J
     A line that is written whole also gets its unchanged values, because the owner may have a pending save of them.
     """
     results = {
-        name: replace(request.bases[name], result=after.value.payload)
+        name: replace(request.expected[name], new_payload=after.value.payload)
         for name, (_, after) in plan.changes.items()
         if isinstance(after, ValueContent)
     }
@@ -66,7 +66,7 @@ def _with_optional_parts(request: PutState, plan: LinePlan, changed: dict[str, J
         if not (plan.uses_digests or name in changed or plan.states[name].is_collection)
     }
     states = _encoded(unchanged | changed) if unchanged else request.states
-    return replace(request, states=states, bases=request.bases | results)
+    return replace(request, states=states, expected=request.expected | results)
 
 
 def _map_writes(change: Change) -> dict[bytes, bytes | None]:
@@ -87,7 +87,7 @@ def _json_to_send(change: Change, given: Json) -> Json:
     return {name: entry for name, entry in given.items() if keys.key_of(name) in writes}
 
 
-def _digest_of_basis(plan: LinePlan, name: str) -> bytes:
+def _digest_of_replaced_bytes(plan: LinePlan, name: str) -> bytes:
     state, stored = plan.states[name].declared, plan.stored
     payloads: dict[bytes, bytes | None] = dict(stored.entries.get(state.name, ()))
     if isinstance(state, DeclaredValue):

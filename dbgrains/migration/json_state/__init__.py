@@ -1,8 +1,8 @@
 """Stored state as plain JSON, for `dbgrains state` and `dbgrains export`.
 
 The JSON is made from a value's *plain form*, the dicts, lists and scalars of its stored bytes. So a value that no
-longer loads has JSON too, and no serializer of the application can hide or round a part of it. In *masked* JSON, a
-*mask* replaces each secret. *Exact* JSON has none.
+longer loads has JSON too, and no serializer of the application can hide or round a part of it. In *masked* JSON, the
+*mask* `"**********"` replaces each secret. An *unknown field* is one that is stored, and that the class lacks.
 
     states         StateJson, for one declared state; start here
     contents       what a state has in one grain, and what it would have after a put

@@ -1,4 +1,4 @@
-"""Content: what one state has in one grain. `replaced_by` gives what it has after a put."""
+"""Content: what one state has in one grain. `after_put` gives what it has after a put."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from dbgrains.migration.json_state.field_changes import differing_fields
 from dbgrains.migration.json_state.item_matching import match_items
 from dbgrains.migration.json_state.mistakes import InvalidJsonError, Mistakes, check_not_rounded
 from dbgrains.migration.json_state.to_json import ABSENT, Json
-from dbgrains.migration.json_state.values import NOTHING, Value, ValueConverter, are_equal
+from dbgrains.migration.json_state.values import NO_VALUE, Value, ValueConverter, are_equal
 from dbgrains.model.types import ITEM
 from dbgrains.state.access.declared import DeclaredList, DeclaredMap
 from dbgrains.state.encoding.keys import KeyCodec
@@ -43,8 +43,11 @@ class Content(ABC):
         """The value, or each entry or item, with its path."""
 
     @abstractmethod
-    def replaced_by(self, given: Json) -> Self:
-        """Returns this very object if `given` changes nothing. Raises InvalidJsonError with all mistakes."""
+    def after_put(self, given: Json) -> Self:
+        """The content that storing the JSON `given` would result in. This object is not modified.
+
+        Returns `self` if `given` changes nothing. Raises InvalidJsonError with all mistakes.
+        """
 
     @abstractmethod
     def fields_differing_from(self, given: Json) -> set[str]:
@@ -62,13 +65,15 @@ class ValueContent(Content):
         self.value = value
 
     def json(self, *, masks: bool) -> Json:
-        return self.value.masked if masks else self.value.exact
+        return self.value.masked if masks else self.value.unmasked
 
     def values(self) -> Iterator[tuple[str, Value]]:
         yield self.name, self.value
 
-    def replaced_by(self, given: Json) -> Self:
-        if given is None and self._converter.default.plain is None:  # a missing value loads as None
+    def after_put(self, given: Json) -> Self:
+        """The value for the JSON `given`, or `self` if that changes nothing. Raises InvalidJsonError."""
+        if given is None and self._converter.default.plain is None:
+            # `State(Address)` is None until its first save, although its type rejects None. So null deletes the value.
             new = self.value if self.value.plain is None else self._converter.default
         else:
             check_not_rounded(given, [self.value.plain], self.name)
@@ -76,7 +81,7 @@ class ValueContent(Content):
         return self if new is self.value else type(self)(self.name, self._converter, new)
 
     def fields_differing_from(self, given: Json) -> set[str]:
-        return set(differing_fields(self._converter.position, self.value.exact, given, self.name))
+        return set(differing_fields(self._converter.position, self.value.unmasked, given, self.name))
 
 
 class MapKeys:
@@ -86,6 +91,7 @@ class MapKeys:
         self.state = state
 
     def name_of(self, key: bytes) -> str:
+        """The JSON name of a stored key, such as "17". If that would not convert back, `$bytes:` and its base64."""
         with suppress(ValueError, OverflowError):
             value = self._base_codec.decode(key)
             name = str(msgspec.to_builtins(value))
@@ -98,7 +104,7 @@ class MapKeys:
         return self.state.key_codec.decode(key) if self.state.is_valid_key(key) else self.name_of(key)
 
     def key_of(self, name: str) -> bytes:
-        """Raises InvalidJsonError."""
+        """The stored bytes of a key, from its JSON name. The reverse of `name_of`. Raises InvalidJsonError."""
         try:
             if name.startswith(_RAW_KEY):
                 return b64decode(name.removeprefix(_RAW_KEY), validate=True)
@@ -124,21 +130,22 @@ class MapContent(Content):
         return {self.keys.name_of(key): value for key, value in self.entries.items()}
 
     def json(self, *, masks: bool) -> Json:
-        return {name: value.masked if masks else value.exact for name, value in self._by_name.items()}
+        return {name: value.masked if masks else value.unmasked for name, value in self._by_name.items()}
 
     def values(self) -> Iterator[tuple[str, Value]]:
         return ((self.path_of(name), value) for name, value in self._by_name.items())
 
-    def replaced_by(self, given: Json) -> Self:
+    def after_put(self, given: Json) -> Self:
+        """The map with exactly the `given` entries, or `self` if it has them already. Raises InvalidJsonError."""
         if type(given) is not dict:
             raise InvalidJsonError.at(self.name, "expected an object with all entries of the map")
         check_not_rounded(given, [value.plain for value in self.entries.values()], self.name)
         entries, mistakes = dict[bytes, Value](), Mistakes()
         for name, entry in given.items():
-            with mistakes:
+            with mistakes:  # collects the error, and continues with the next entry
                 if (key := self._valid_key_of(name)) in entries:
                     raise InvalidJsonError.at(self.path_of(name), "this key occurs twice")
-                entries[key] = self._converter.replace(self.entries.get(key, NOTHING), entry, self.path_of(name))
+                entries[key] = self._converter.replace(self.entries.get(key, NO_VALUE), entry, self.path_of(name))
         mistakes.raise_all()
         return self if entries == self.entries else type(self)(self.keys, self._converter, entries)
 
@@ -168,19 +175,20 @@ class ListContent(Content):
         self.state, self.items = state, items
 
     def json(self, *, masks: bool) -> Json:
-        return [item.masked if masks else item.exact for item in self.items]
+        return [item.masked if masks else item.unmasked for item in self.items]
 
     def values(self) -> Iterator[tuple[str, Value]]:
         return ((self.path_of(index), item) for index, item in enumerate(self.items))
 
-    def replaced_by(self, given: Json) -> Self:
+    def after_put(self, given: Json) -> Self:
+        """The list with exactly the `given` items, or `self` if it has them already. Raises InvalidJsonError."""
         if type(given) is not list:
             raise InvalidJsonError.at(self.name, "expected an array with all items of the list")
         check_not_rounded(given, [item.plain for item in self.items], self.name)
         new = type(self)(self.state, self._converter, self._replace_items(given))
         if are_equal(new.json(masks=False), self.json(masks=False)):
             return self
-        if len(given) > self.state.maxlen:
+        if len(given) > self.state.maxlen:  # checked last: an unedited list may exceed a lowered `maxlen`
             raise InvalidJsonError.at(self.name, f"{len(given):,} items; expected at most {self.state.maxlen:,}")
         return new
 
@@ -191,12 +199,13 @@ class ListContent(Content):
         return {path for before, after in pairs for path in differing_fields(position, before, after, self.name + ITEM)}
 
     def _replace_items(self, given: list[Json]) -> list[Value]:
+        """Convert each given item together with the stored item that it stands for, which supplies its secrets."""
         has_secret = self._converter.position.has_secret
-        stored_indexes = match_items(given, [item.forms for item in self.items], has_secret=has_secret)
+        stored_indexes = match_items(given, [item.comparison_keys for item in self.items], has_secret=has_secret)
         items, mistakes = list[Value](), Mistakes()
         for index, stored_index in enumerate(stored_indexes):
             with mistakes:
-                stored = NOTHING if stored_index is None else self.items[stored_index]
+                stored = NO_VALUE if stored_index is None else self.items[stored_index]
                 items.append(self._converter.replace(stored, given[index], self.path_of(index)))
         mistakes.raise_all()
         return items

@@ -5,15 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dbgrains.migration.json_state.positions import Position
-from dbgrains.migration.json_state.to_json import ABSENT, MASK, Json, comparable, is_tagged
+from dbgrains.migration.json_state.to_json import ABSENT, MASK, Json, comparison_key, is_tagged
 from dbgrains.model.types import ITEM
 
 
 def differing_fields(position: Position, stored: Json, given: Json, path: str) -> Iterator[str]:
-    """`stored` is exact. A mask in `given` stands for the stored secret, so it is no difference."""
-    if given == MASK or (stored == given and comparable(stored) == comparable(given)):  # 1 equals true
+    """Yield the path of each field in which two JSON values differ, such as `data.lines[].price`.
+
+    Indexes and the keys of dicts appear as `[]`, because a key may be personal data. `stored` has no masks. A mask in
+    `given` stands for the stored secret, so it is no difference.
+    """
+    if given == MASK or (stored == given and comparison_key(stored) == comparison_key(given)):  # `==` takes 1 for true
         return
-    if position.is_secret:
+    if position.is_secret:  # do not reveal which part of a secret differs
         yield path
     elif _is_object(stored) and _is_object(given) and (fields := position.fields(stored)) is not None:
         for name in stored | given:
@@ -23,7 +27,7 @@ def differing_fields(position: Position, stored: Json, given: Json, path: str) -
     elif type(stored) is type(given) is list and len(stored) == len(given) and (items := position.items(len(stored))):
         for inner, before, after in zip(items, stored, given, strict=True):
             yield from differing_fields(inner, before, after, path + ITEM)
-    elif comparable(stored) != comparable(given):
+    elif comparison_key(stored) != comparison_key(given):
         yield path
 
 

@@ -25,8 +25,8 @@ from dbgrains.migration.json_state.to_json import (
     MASK,
     TAGS,
     Json,
-    comparable,
-    comparable_forms,
+    comparison_key,
+    comparison_keys_of,
     in_json_order,
     is_tagged,
     key_to_json,
@@ -49,7 +49,11 @@ _OFFSET_WITHOUT_MINUTES: Final = re.compile(r":\d\d(\.\d+)?[+-]\d\d$")
 
 
 def from_json(position: Position, given: Json, stored: Any, path: str) -> Any:
-    """The plain form of `given`, which replaces `stored`, or `ABSENT`. Raises InvalidJsonError with all mistakes."""
+    """Convert an operator's JSON to the dicts, lists and scalars to store. Raises InvalidJsonError with all mistakes.
+
+    `stored` is the data that it replaces, or `ABSENT`. With the stored `{"city": "Rom", "pin": "0815"}`, the JSON
+    `{"city": "Rome", "pin": "**********"}` gives `{"city": "Rome", "pin": "0815"}`.
+    """
     reader = _Reader(has_secret=position.has_secret)
     plain = reader.read(position, given, stored, path)
     reader.mistakes.raise_all()
@@ -61,14 +65,15 @@ class _Reader:
 
     def __init__(self, *, has_secret: bool) -> None:
         self._has_secret = has_secret
-        """If so, a mask is no text in any position, because an edit may have moved it there."""
+        """If so, a mask is never stored as a string in any position, because an edit may have moved it there."""
         self.mistakes = Mistakes()
 
     def read(self, position: Position, given: Json, stored: Any, path: str) -> Any:
+        """Convert JSON recursively. An invalid part is added to `mistakes` and becomes None, so that all are found."""
         is_simple = type(given) in (str, int, bool) and (stored is ABSENT or type(stored) is type(given))
-        if is_simple and position.keeps_scalars and given != MASK:  # a shortcut for most values
+        if is_simple and position.scalars_need_no_conversion and given != MASK:  # a shortcut for most values
             return given
-        if position.message_class is None:
+        if position.message_class is None:  # Protobuf converts the inside of a message
             if type(given) is list:
                 return self._array(position, given, stored, path)
             if type(given) is dict and (not is_tagged(given) or "$map" in given):
@@ -80,8 +85,8 @@ class _Reader:
             return None
 
     def _leaf(self, position: Position, given: Json, stored: Any) -> Any:
-        """A scalar, a mask or a Protobuf message. Raises ValueError."""
-        if stored is not ABSENT and comparable(given) in comparable_forms(position, stored):
+        """Convert a scalar or a Protobuf message. A mask, or an unedited value, gives `stored`. Raises ValueError."""
+        if stored is not ABSENT and comparison_key(given) in comparison_keys_of(position, stored):
             return stored
         if given == MASK and (self._has_secret or position.has_secret):
             raise ValueError(_NO_SECRET)
@@ -90,35 +95,43 @@ class _Reader:
         return _scalar(position, given)
 
     def _array(self, position: Position, given: list[Json], stored: Any, path: str) -> list[Any]:
-        positions = position.items(len(given)) or [UNTYPED] * len(given)
-        stored_items = _stored_items_for(
-            given, positions, in_json_order(position, stored) if type(stored) is list else []
-        )
+        """Convert each item together with the stored item that it replaces, which supplies its masked secrets."""
+        positions = position.items(len(given)) or [UNTYPED] * len(given)  # the class will reject a misplaced array
+        old_items = in_json_order(position, stored) if type(stored) is list else []
+        stored_items = _stored_items_for(given, positions, old_items)
         return [
             self.read(positions[index], item, stored_items[index], f"{path}[{index}]")
             for index, item in enumerate(given)
         ]
 
     def _object(self, position: Position, given: dict[str, Json], stored: Any, path: str) -> dict[Any, Any]:
-        fields = position.fields(given) or UNTYPED.fields(given)
+        """Convert a JSON object to the dict that is stored for a class or a mapping.
+
+        A name in the JSON may differ from its stored key: the field `due_date` may be stored under its alias
+        "dueDate", and the name "17" in a `dict[int, str]` as the int 17.
+        """
+        fields = position.fields(given) or UNTYPED.fields(given)  # the class will reject a misplaced object
         assert fields is not None
         old = _stored_object(position, fields, stored)
-        stored_keys = {comparable(key_to_json(fields, key)): key for key in old}
-        read: dict[Any, Any] = {}
+        old_keys_by_name = {comparison_key(key_to_json(fields, key)): key for key in old}
+        new: dict[Any, Any] = {}
         for name, item in self._pairs_of(given, path):
             item_path = f"{path}.{name}" if fields.classes else f"{path}[{name!r:.80}]"
-            key = stored_keys.get(comparable(name), ABSENT)
-            key = self._new_key(fields, name, item_path) if key is ABSENT else key
-            if key in read:
+            if (key := old_keys_by_name.get(comparison_key(name), ABSENT)) is ABSENT:
+                key = self._new_key(fields, name, item_path)
+            if key in new:
                 self.mistakes.add(item_path, "this key occurs twice")
-            elif key not in old and (reason := _reason_against_new(fields, key, item, old)):
+            elif key not in old and (reason := _reason_to_reject_new_key(fields, key, item, old)):
                 self.mistakes.add(item_path, reason)
             else:
-                read[key] = self.read(fields.position(key), item, old.get(key, ABSENT), item_path)
-        return _with_omitted_fields(fields, read, old)
+                new[key] = self.read(fields.position(key), item, old.get(key, ABSENT), item_path)
+        return _with_omitted_fields(fields, new, old)
 
     def _pairs_of(self, given: dict[str, Json], path: str) -> list[Any]:
-        """The name and the JSON of each field or entry. In a `$map`, a name may be any JSON."""
+        """The name and the JSON of each field or entry.
+
+        A dict whose keys are not strings is written as pairs: `{"$map": [[[1, 2], "a"]]}` is `{(1, 2): "a"}`.
+        """
         if not is_tagged(given):
             return list(given.items())
         pairs = given["$map"]
@@ -128,7 +141,7 @@ class _Reader:
         return []
 
     def _new_key(self, fields: Fields, name: Json, path: str) -> Hashable:
-        """The key in the plain form for a name that is not stored."""
+        """The key to store for a name that the edit has added: a field's alias, or the converted key of a dict."""
         if type(name) is str and name in fields.keys_by_name:
             return fields.keys_by_name[name]
         if type(name) is str and fields.key_position.is_int:
@@ -138,17 +151,23 @@ class _Reader:
 
 
 def _stored_items_for(given: list[Json], positions: list[Position], stored: Sequence[Any]) -> list[Any]:
-    """For each given item, the stored one that it replaces, or `ABSENT`."""
+    """For each given item, the stored one that it replaces, or `ABSENT` for a new item.
+
+    The items of a list may have been moved or removed, so they are matched by content.
+    """
     is_tuple = len(set(positions)) > 1  # its indexes identify its items
     if is_tuple or not (given and stored):
         return [stored[index] if index < len(stored) else ABSENT for index in range(len(given))]
-    forms = [comparable_forms(positions[0], item) for item in stored]
-    indexes = match_items(given, forms, has_secret=positions[0].has_secret)
+    stored_keys = [comparison_keys_of(positions[0], item) for item in stored]
+    indexes = match_items(given, stored_keys, has_secret=positions[0].has_secret)
     return [ABSENT if index is None else stored[index] for index in indexes]
 
 
 def _stored_object(position: Position, fields: Fields, stored: Any) -> dict[Any, Any]:
-    """`stored` if it is an object of the class that has these `fields`, and otherwise an empty one."""
+    """The stored dict that may supply secrets and unknown fields to an edited object with these `fields`.
+
+    It is empty if the edit has chosen another class of a union: a `Card` must not inherit the secret of an `Invoice`.
+    """
     if type(stored) is not dict:
         return {}
     stored_fields = position.fields(stored)
@@ -156,48 +175,66 @@ def _stored_object(position: Position, fields: Fields, stored: Any) -> dict[Any,
     return {} if is_other_class else stored
 
 
-def _reason_against_new(fields: Fields, key: Any, item: Json, old: dict[Any, Any]) -> str:
-    """Why an object cannot gain this key. Empty if it can."""
-    if not fields.knows(key) or fields.is_metadata(key):
+def _reason_to_reject_new_key(fields: Fields, key: Any, item: Json, old: dict[Any, Any]) -> str:
+    """Why an edit may not add `key: item` to the stored object `old`. Empty if it may."""
+    if not fields.knows(key) or fields.is_metadata(key):  # the class would silently ignore a misspelt name
         what = f"a field of {fields.classes[0].cls.__name__}"
         return unknown_name(key, map(str, fields.keys_by_name), what, _FORMER_FIELD)
-    is_renamed_mask = item == MASK and not all(map(fields.knows, old))  # an unknown field is masked, too
-    return _NO_SECRET if is_renamed_mask else ""
+    # `get` masks unknown fields. An operator who renames one to a known field would store the asterisks.
+    may_be_renamed_mask = item == MASK and not all(map(fields.knows, old))
+    return _NO_SECRET if may_be_renamed_mask else ""
 
 
-def _with_omitted_fields(fields: Fields, read: dict[Any, Any], old: dict[Any, Any]) -> dict[Any, Any]:
-    """An omitted field gets its default, except for a generated or an unknown one. The stored order stays."""
+def _with_omitted_fields(fields: Fields, new: dict[Any, Any], old: dict[Any, Any]) -> dict[Any, Any]:
+    """Complete an edited object with the stored fields that must survive being omitted, in their stored order.
 
-    def stays(key: object) -> bool:
-        return key in read or key in fields.generated or not (fields.knows(key) or fields.rejects_unknown)
+    Those are generated fields, such as an id, and fields that the class lacks. Any other gets its default on loading.
+    """
 
-    result = {key: value for key, value in old.items() if stays(key)} | read
-    if fields.classes and type(unset_names := old.get(NOT_SET)) is list:  # a model's field is set once it is edited
+    def survives(key: object) -> bool:
+        return key in new or key in fields.generated or not (fields.knows(key) or fields.rejects_unknown)
+
+    result = {key: value for key, value in old.items() if survives(key)} | new
+    # A pydantic model is stored with the names of its unset fields. An edited field counts as set.
+    if fields.classes and type(unset_names := old.get(NOT_SET)) is list:
         keys = {name: fields.keys_by_name.get(name, name) for name in unset_names}
         result[NOT_SET] = [name for name, key in keys.items() if result.get(key, ABSENT) == old.get(key)]
     return result
 
 
 def _hashable(plain: Any) -> Hashable:
+    """Make decoded data usable as the key of a dict, without changing its MessagePack."""
     if type(plain) is dict:
         return msgspec.Raw(msgspec.msgpack.encode(plain))
     return tuple(map(_hashable, plain)) if type(plain) is list else plain
 
 
 def _scalar(position: Position, given: Json) -> Any:
-    """Raises ValueError."""
-    if is_tagged(given):
+    """Convert a JSON scalar to the value to store, as the declared type at `position` requires. Raises ValueError."""
+    if is_tagged(given):  # such as {"$bytes": "aGk="}, which names its own type
         ((tag, text),) = given.items()
         return _parsed(TAGS[tag], text)
-    if type(given) is str and position.string_means in (bytes, float):
-        return _parsed(position.string_means, given)
-    if type(given) is str and position.is_time and _OFFSET_WITHOUT_MINUTES.search(given):
-        return f"{given}:00"
-    if type(given) is not Decimal:
-        return given
+    if type(given) is str:
+        return _string(position, given)
+    if type(given) is Decimal:  # the parser uses it for each number with a fraction, so that no digit is lost
+        return _fractional_number(position, given)
+    return given
+
+
+def _string(position: Position, given: str) -> Any:
+    """JSON needs strings for bytes ("aGk=") and for some floats ("NaN"). The class parses all others itself."""
+    if position.class_of_strings in (bytes, float):
+        return _parsed(position.class_of_strings, given)
+    if position.is_time and _OFFSET_WITHOUT_MINUTES.search(given):
+        return f"{given}:00"  # "09:00:00+00" becomes "09:00:00+00:00"
+    return given
+
+
+def _fractional_number(position: Position, given: Decimal) -> str | int | float:
+    """19.90 is stored as "19.90" in a `Decimal` field. 5.0, as pandas writes it, is stored as 5 in an `int` field."""
     if position.takes_decimal:
         return str(given)
-    is_whole = position.is_int and abs(given) <= EXACT_INT_MAX and given == int(given)  # pandas writes 5.0
+    is_whole = position.is_int and abs(given) <= EXACT_INT_MAX and given == int(given)
     return int(given) if is_whole else float(given)
 
 

@@ -30,7 +30,7 @@ from dbgrains.serialization.union_members import input_keys, is_object_class, me
 _ANY: Final = node_of(Any, is_stored=True)
 
 
-class _Part(NamedTuple):
+class _Child(NamedTuple):
     """A field or an item of one member of a union."""
 
     node: Node
@@ -39,12 +39,16 @@ class _Part(NamedTuple):
 
 
 class Position:
-    """Create it with `position_of`. Its `nodes` are the types that a value may have here."""
+    """One place in a type, such as the items of `Order.lines`. Create it with `position_of`.
+
+    Its `nodes` are the types that a value may have here, as the serializer has compiled them.
+    """
 
     def __init__(self, nodes: tuple[Node, ...], *, is_hidden: bool) -> None:
         self._nodes, self._is_hidden = nodes, is_hidden
-        self._alternatives = list(_alternatives_of(nodes))
-        members = [_ANY if _has_own_encoding(one) else one for one in self._alternatives]
+        # Group the types by the shape of their data: `list[int] | Address | str` has one of each. `Any` is in all.
+        self._types = list(_concrete_types_of(nodes))
+        members = [_ANY if _has_custom_encoding(one) else one for one in self._types]
         self._arrays = [one for one in members if isinstance(one, Items | Untyped) or _is_array_class(one)]
         self._objects = [one for one in members if isinstance(one, Entries | Untyped) or is_object_class(one)]
         containers = {*self._arrays, *self._objects}
@@ -52,15 +56,20 @@ class Position:
 
     @cached_property
     def is_secret(self) -> bool:
-        """True if the whole value here is masked. A secret in a key or a custom encoding cannot be masked alone."""
-        opaque = [one for one in self._alternatives if _has_own_encoding(one)]
-        keys = [one.key for one in self._objects if isinstance(one, Entries)]
-        return (
-            self._is_hidden or any(api.is_secret(one.cls) for one in self._alternatives) or _has_secret(opaque + keys)
-        )
+        """True if the whole value here is masked, as a `SecretStr` or a field with `repr=False` is.
+
+        A secret in a dict's key, or inside a class with a custom serializer, cannot be masked alone. So it makes the
+        whole dict or object secret.
+        """
+        if self._is_hidden or any(api.is_secret(one.cls) for one in self._types):
+            return True
+        custom_encoded = [one for one in self._types if _has_custom_encoding(one)]
+        key_types = [one.key for one in self._objects if isinstance(one, Entries)]
+        return _has_secret(custom_encoded + key_types)
 
     @cached_property
     def has_secret(self) -> bool:
+        """True if the value here, or any part of it, is masked."""
         return self.is_secret or _has_secret(self._nodes)
 
     @cached_property
@@ -74,7 +83,7 @@ class Position:
     @cached_property
     def is_time(self) -> bool:
         """True if a string here is a datetime or a time of day."""
-        return self.string_means is datetime.datetime or [one.cls for one in self._scalars] == [datetime.time]
+        return self.class_of_strings is datetime.datetime or [one.cls for one in self._scalars] == [datetime.time]
 
     @cached_property
     def is_set(self) -> bool:
@@ -87,20 +96,23 @@ class Position:
         return any(isinstance(one.cls, type) and issubclass(one.cls, Decimal) for one in self._scalars)
 
     @cached_property
-    def string_means(self) -> type:
-        """The class of the values that are written as JSON strings here. Other classes need a tag."""
-        meanings = {meaning for one in self._scalars if (meaning := _meaning_of_string(one)) is not None}
-        return meanings.pop() if len(meanings) == 1 else str
+    def class_of_strings(self) -> type:
+        """The class that a JSON string stands for here: "aGk=" is base64 in a `bytes` field.
+
+        If that is ambiguous, as in `bytes | str`, a string is a `str`, and bytes are written as `{"$bytes": "aGk="}`.
+        """
+        classes = {cls for one in self._scalars if (cls := _class_of_strings_in(one)) is not None}
+        return classes.pop() if len(classes) == 1 else str
 
     @cached_property
     def message_class(self) -> type[Message] | None:
         """The class of the Protobuf messages here, whose plain form is their bytes."""
-        return self.string_means if issubclass(self.string_means, Message) else None
+        return self.class_of_strings if issubclass(self.class_of_strings, Message) else None
 
     @cached_property
-    def keeps_scalars(self) -> bool:
+    def scalars_need_no_conversion(self) -> bool:
         """True if a string, an int or a bool here is the same in JSON and in the plain form."""
-        return self.has_scalars and self.string_means is str and not self.is_time
+        return self.has_scalars and self.class_of_strings is str and not self.is_time
 
     def items(self, count: int) -> list[Position] | None:
         """The positions in an array of this length. None if the type has no array here."""
@@ -126,7 +138,9 @@ class Position:
         return self._item_at(0) if is_uniform else None
 
     def _item_at(self, index: int) -> Position:
-        return _position_of_parts([part for array in self._arrays if (part := _item_of(array, index)) is not None])
+        return _position_of_children(
+            [child for array in self._arrays if (child := _child_at_index(array, index)) is not None]
+        )
 
 
 @lru_cache(maxsize=NODES_MAX)
@@ -141,8 +155,8 @@ class Fields:
         self.classes = [one for one in nodes if isinstance(one, Model | Record)]
         self._fields = [(owner, field) for owner in self.classes for field in owner.fields]
         self._tag_keys = [one.tag_field for one in self.classes if isinstance(one, Record) and one.tag_field]
-        self._under_any_key = [
-            _Part(one.item if isinstance(one, Entries) else _ANY) for one in nodes if _takes_any_key(one)
+        self._values_of_any_key = [
+            _Child(one.item if isinstance(one, Entries) else _ANY) for one in nodes if _takes_any_key(one)
         ]
         """The values of the mappings, and the extra fields of the models that allow them."""
         key_nodes = [] if self.classes else [one.key for one in nodes if isinstance(one, Entries)]
@@ -150,7 +164,10 @@ class Fields:
 
     @cached_property
     def names_by_key(self) -> Mapping[Any, Any]:
-        """The name of each field in the JSON, by its key in the plain form. An alias path has only its first key."""
+        """The name of each field in the JSON, by its stored key: `{"dueDate": "due_date"}` for a field with an alias.
+
+        A field with `AliasPath("a", "b")` is stored inside "a", so the JSON shows "a". A Struct's tag keeps its key.
+        """
         names: dict[Any, Any] = {key: key for key in self._tag_keys}
         for _, field in self._fields:
             names.setdefault(field.keys[0], field.name if len(field.keys) == 1 else field.keys[0])
@@ -173,12 +190,16 @@ class Fields:
         return any(struct.forbid_unknown_fields for struct in structs)
 
     def knows(self, key: object) -> bool:
+        """False for a key that none of the classes declares, such as that of a removed field."""
         return (
-            bool(self._under_any_key) or key in self.names_by_key or key in self.keys_by_name or self.is_metadata(key)
+            bool(self._values_of_any_key)
+            or key in self.names_by_key
+            or key in self.keys_by_name
+            or self.is_metadata(key)
         )
 
     def ignores(self, key: object) -> bool:
-        """True for an unknown field that no alias or validator can read."""
+        """True if loading drops this key. An undeclared key may still be read by an alias or a model validator."""
         if self.knows(key):
             return False
         is_alias = any(key in input_keys(field) for owner, field in self._fields if owner.in_model)
@@ -195,85 +216,108 @@ class Fields:
 
     @cached_property
     def _positions_by_key(self) -> Mapping[object, Position]:
-        parts = defaultdict[object, list[_Part]](list, {key: [_Part(_ANY)] for key in self._tag_keys})
+        """In `Cat | Dog`, both classes may declare `name`. Its position then allows the types of both fields."""
+        children = defaultdict[object, list[_Child]](list, {key: [_Child(_ANY)] for key in self._tag_keys})
         for owner, field in self._fields:
-            parts[field.keys[0]].append(_part_of(owner, field))
-        return {key: _position_of_parts(its_parts) for key, its_parts in parts.items()}
+            children[field.keys[0]].append(_child_of_field(owner, field))
+        return {key: _position_of_children(of_key) for key, of_key in children.items()}
 
     @cached_property
     def _position_of_other_keys(self) -> Position:
-        return _position_of_parts(self._under_any_key)
+        return _position_of_children(self._values_of_any_key)
 
 
 _fields_of: Final = lru_cache(maxsize=NODES_MAX)(Fields)
 
 
-def _position_of_parts(parts: Sequence[_Part]) -> Position:
-    """One position for what each member of a union has there. If none has anything, the value is an unknown field."""
-    if not parts:
+def _position_of_children(children: Sequence[_Child]) -> Position:
+    """Merge what the members of a union declare for one key or index. It is hidden if any of them hides it."""
+    if not children:
         return UNKNOWN
-    return position_of(*(part.node for part in parts), is_hidden=any(part.is_hidden for part in parts))
+    return position_of(*(child.node for child in children), is_hidden=any(child.is_hidden for child in children))
 
 
-def _alternatives_of(nodes: Iterable[Node]) -> Iterator[Node]:
-    """The nodes below any aliases, unions and root models."""
+def _concrete_types_of(nodes: Iterable[Node]) -> Iterator[Node]:
+    """Flatten aliases, unions and root models: `UserId | RootModel[list[str]]` gives `int` and `list[str]`."""
     pending = list(nodes)
     for node in pending:  # grows during the loop
-        if (inner := _wrapped_by(node)) is None:
+        if (inner := _types_stored_in_place_of(node)) is None:
             yield node
         else:
-            pending += [one for one in inner if one not in pending]
+            pending += [one for one in inner if one not in pending]  # an alias may be recursive
 
 
-def _wrapped_by(node: Node) -> Iterable[Node] | None:
-    """The nodes that decide on the plain form in place of this one. None if it does so itself."""
-    if _has_own_encoding(node):
+def _types_stored_in_place_of(node: Node) -> Iterable[Node] | None:
+    """For a type that leaves no trace in the stored data, the types that do. None for any other type.
+
+    `int | str` is stored as an int or a str, `NewType("UserId", int)` as an int, and `RootModel[list[str]]` as a list.
+    """
+    if _has_custom_encoding(node):
         return None
-    if isinstance(node, Wrapper | Union):
+    if isinstance(node, Wrapper | Union):  # a Wrapper is an alias or a NewType
         return node.children
     if isinstance(node, Model) and node.is_root:
         return [node.fields[0].node]
-    has_fields = isinstance(node.cls, type) and field_names(node.cls) is not None
-    if isinstance(node, Leaf) and node.in_model and has_fields:  # such as a Struct, which pydantic leaves to msgspec
-        return [node.mode.node(node.annotation, model=None)]
+    if _is_foreign_class_in_model(node):
+        return [_compiled_outside_model(node)]
     return None
 
 
-def _has_own_encoding(node: Node) -> bool:
-    """True if the application's serializer decides on the plain form, so that the type says nothing about it."""
+def _is_foreign_class_in_model(node: Node) -> bool:
+    """True for a class with fields, such as a msgspec Struct, that its enclosing pydantic model treats as a scalar."""
+    has_fields = isinstance(node.cls, type) and field_names(node.cls) is not None
+    return isinstance(node, Leaf) and node.in_model and has_fields
+
+
+def _compiled_outside_model(node: Node) -> Node:
+    """The node that the same annotation has outside any pydantic model, where its fields are visible."""
+    return node.mode.node(node.annotation, model=None)
+
+
+def _has_custom_encoding(node: Node) -> bool:
+    """True if the application's own serializer, such as a `@model_serializer`, may store the value in any shape."""
     if isinstance(node, Model | Record):
         return api.WHOLE in _custom_fields(node)
     return isinstance(node, AnnotatedNode) and node.needs_write
 
 
 def _custom_fields(node: Model | Record) -> frozenset[str]:
-    """The fields with both a serializer and a validator, which may reverse it, as with encryption."""
+    """The fields with both a pydantic serializer and a validator, such as one that is stored encrypted.
+
+    A serializer without a validator to reverse it is not used for storage.
+    """
     if not node.in_model:
         return frozenset()
     decorated = api.decorated(node.cls)
     return decorated.serialized & decorated.validated
 
 
-def _part_of(owner: Model | Record, field: Field) -> _Part:
-    """The type says nothing about the plain form of a field with an alias path, or with a custom encoding."""
-    if len(field.keys) > 1 or field.name in _custom_fields(owner):
-        return _Part(_ANY, is_hidden(owner.cls, field) or _has_secret([field.node]))
-    return _Part(field.node, is_hidden(owner.cls, field))
+def _child_of_field(owner: Model | Record, field: Field) -> _Child:
+    """The type of a field's stored data, and whether to mask it.
+
+    With an `AliasPath` or a custom serializer, the data does not have the shape of the annotation. A secret inside it
+    cannot be located, so the whole field is masked if it has one.
+    """
+    has_alias_path = len(field.keys) > 1
+    if has_alias_path or field.name in _custom_fields(owner):
+        return _Child(_ANY, is_hidden(owner.cls, field) or _has_secret([field.node]))
+    return _Child(field.node, is_hidden(owner.cls, field))
 
 
-def _item_of(array: Node, index: int) -> _Part | None:
-    """None beyond the end of a tuple, or of a class that is written as one."""
-    if isinstance(array, Record):
-        tag = [_Part(_ANY)] if array.tag_field else []
-        parts = tag + [_part_of(array, field) for field in array.fields]
-    elif isinstance(array, Items) and array.is_fixed:
-        parts = [_Part(item) for item in array.items]
-    else:
-        return _Part(array.items[0] if isinstance(array, Items) else _ANY)
-    return parts[index] if index < len(parts) else None
+def _child_at_index(array: Node, index: int) -> _Child | None:
+    """The type of one item in a type that is stored as an array. None if the index is beyond its fixed length."""
+    if isinstance(array, Record):  # a NamedTuple, or a Struct with `array_like=True`, whose tag comes first
+        tag = [_Child(_ANY)] if array.tag_field else []
+        children = tag + [_child_of_field(array, field) for field in array.fields]
+    elif isinstance(array, Items) and array.is_fixed:  # such as `tuple[int, str]`
+        children = [_Child(item) for item in array.items]
+    else:  # a list, a set or `Any`, whose items all have one type
+        return _Child(array.items[0] if isinstance(array, Items) else _ANY)
+    return children[index] if index < len(children) else None
 
 
 def _has_secret(nodes: Iterable[Node]) -> bool:
+    """True if any of these types contains a secret type or a hidden field, at any depth."""
     for node in (one for root in nodes for one in root.walk()):
         fields = node.fields if isinstance(node, Model | Record) else ()
         if api.is_secret(node.cls) or any(is_hidden(node.cls, field) for field in fields):
@@ -289,21 +333,25 @@ def _takes_any_key(node: Node) -> bool:
     return not isinstance(node, Model | Record) or api.config_of(node.cls).get("extra") == "allow"
 
 
-def _meaning_of_string(node: Node) -> type | None:
-    """The class that a JSON string stands for in this node. None if its values need no strings."""
+def _class_of_strings_in(node: Node) -> type | None:
+    """The class of the stored values that this type writes as JSON strings. None if it writes none, as `int` does.
+
+    For example, `bytes` are written as base64. A UUID or a date gives `str`, because it is stored as a string too.
+    """
     cls = node.cls
-    if not isinstance(cls, type):
+    if not isinstance(cls, type):  # such as a Literal
         return str
-    if isinstance(node, ProtobufNode):
+    if isinstance(node, ProtobufNode):  # a message may be a string in JSON, as a Timestamp is
         return cls
     if issubclass(cls, bytes | bytearray | memoryview):
         return bytes
+    # Such as `AwareDatetime`, which is not a subclass of datetime.
     is_pydantic_datetime = cls.__module__.startswith("pydantic.") and cls.__name__.endswith("Datetime")
     if cls is datetime.datetime or is_pydantic_datetime:
         return datetime.datetime
     if node.wire_type in ("int", "bool"):
         return None
-    return float if node.wire_type == "float" else str  # a float needs a string for NaN
+    return float if node.wire_type == "float" else str  # JSON has no number for "NaN" and "Infinity"
 
 
 UNTYPED: Final = position_of(_ANY)

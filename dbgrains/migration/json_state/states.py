@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.migration.json_state.contents import Content, ListContent, MapContent, MapKeys, ValueContent
-from dbgrains.migration.json_state.values import NOTHING, ValueConverter
+from dbgrains.migration.json_state.values import NO_VALUE, ValueConverter
 from dbgrains.state.access.declared import DeclaredList, DeclaredMap, DeclaredState, declared_states
 
 
@@ -33,7 +33,7 @@ class StateJson:
             assert self.keys is not None
             return MapContent(self.keys, converter, {key: converter.read(payload) for key, payload in entries})
         if not stored.version:  # so that a put creates the grain, even with a value that equals the default
-            return ValueContent(self.name, converter, NOTHING)
+            return ValueContent(self.name, converter, NO_VALUE)
         payload = state.payload_in(stored)
         return ValueContent(self.name, converter, converter.default if payload is None else converter.read(payload))
 

@@ -44,7 +44,10 @@ _INT_BITS_MAX: Final = 4096
 
 
 def to_json(position: Position, plain: Any, *, masks: bool) -> Json:
-    """With `masks`, each secret and each unknown field is replaced by `MASK`."""
+    """Convert decoded MessagePack to JSON. `position` describes its declared type, which the data may not match.
+
+    With `masks`, `MASK` replaces each secret, and each field that the class lacks, which may have been a secret.
+    """
     if plain is None:
         return None
     if masks and position.is_secret:
@@ -58,11 +61,14 @@ def to_json(position: Position, plain: Any, *, masks: bool) -> Json:
             return [to_json(inner, item, masks=masks) for inner, item in zip(positions, items, strict=True)]
     elif position.has_scalars and type(plain) is not msgspec.Raw:
         return _scalar(position, plain)
-    return _undescribed(position, plain, masks=masks)
+    return _mismatched(position, plain, masks=masks)
 
 
-def _undescribed(position: Position, plain: Any, *, masks: bool) -> Json:
-    """The JSON of a value without the shape of its type. Any part of it may be one of that type's secrets."""
+def _mismatched(position: Position, plain: Any, *, masks: bool) -> Json:
+    """The JSON of data that does not match its type, such as a list where a model is declared.
+
+    The type cannot locate its secrets in such data, so all of it is masked if the type has any.
+    """
     if masks and position.has_secret:
         return MASK
     return to_json(UNTYPED, plain, masks=masks) if type(plain) in (dict, list, tuple) else _scalar(UNTYPED, plain)
@@ -88,25 +94,27 @@ def key_to_json(fields: Fields, key: object) -> Json:
 
 
 def is_tagged(value: Json) -> bool:
+    """True for an object such as `{"$bytes": "aGk="}`, which stands for a value that JSON lacks."""
     return type(value) is dict and len(value) == 1 and next(iter(value)) in TAGS
 
 
-def comparable(value: Json) -> Hashable:
-    """A form that is equal for equal JSON, whatever the order of keys. 1 equals 1.0, but not true."""
+def comparison_key(value: Json) -> Hashable:
+    """A hashable key that is equal for equal JSON, whatever the order of keys. 1 equals 1.0, but not true."""
     if type(value) is dict:
-        return frozenset((key, comparable(item)) for key, item in value.items())
+        return frozenset((key, comparison_key(item)) for key, item in value.items())
     if type(value) is list:
-        return tuple(map(comparable, value))
+        return tuple(map(comparison_key, value))
     if type(value) is bool:
         return bool, value
     return float(value) if type(value) is Decimal else value
 
 
-def comparable_forms(position: Position, plain: Any) -> set[Hashable]:
-    """The `comparable` JSON of a plain form, with and without masks."""
+def comparison_keys_of(position: Position, plain: Any) -> set[Hashable]:
+    """The `comparison_key` of stored data's JSON, with and without masks. An unedited file may have either."""
     masked = to_json(position, plain, masks=True)
-    exact = [to_json(position, plain, masks=False)] if mask_count(masked) else []
-    return set(map(comparable, [masked, *exact]))
+    if not mask_count(masked):
+        return {comparison_key(masked)}
+    return {comparison_key(masked), comparison_key(to_json(position, plain, masks=False))}
 
 
 def mask_count(value: Json) -> int:
@@ -116,7 +124,10 @@ def mask_count(value: Json) -> int:
 
 
 def _object(fields: Fields, plain: Mapping[Any, object], *, masks: bool) -> Json:
-    """A JSON object if the keys allow that, and otherwise a `$map`."""
+    """A JSON object if all keys become strings. Otherwise pairs: `{(1, 2): "a"}` gives `{"$map": [[[1, 2], "a"]]}`.
+
+    A dict that looks like a tag, such as `{"$bytes": "x"}`, needs pairs too, or it would be read back as bytes.
+    """
     pairs = [
         [key_to_json(fields, key), to_json(fields.position(key), value, masks=masks)]
         for key, value in plain.items()
@@ -127,12 +138,17 @@ def _object(fields: Fields, plain: Mapping[Any, object], *, masks: bool) -> Json
 
 
 def _scalar(position: Position, plain: Any) -> Json:
+    """Convert a stored scalar to JSON, so that it can be read back without loss.
+
+    A value that JSON lacks becomes a string. `b"hi"` gives "aGk=" in a field that is declared as `bytes`. In an `Any`
+    field that would be read back as a `str`, so it is tagged with its type: `{"$bytes": "aGk="}`.
+    """
     cls = type(plain)
     if cls is bool or (cls is int and plain.bit_length() <= _INT_BITS_MAX) or (cls is float and math.isfinite(plain)):
         return plain
-    if cls is str and (plain.isascii() or plain.encode(errors="ignore").decode() == plain):  # no lone surrogate
+    if cls is str and (plain.isascii() or not _has_lone_surrogate(plain)):
         return plain
-    if cls is bytes and position.message_class is not None:
+    if cls is bytes and position.message_class is not None:  # a Protobuf message is stored as its bytes
         return message_to_json(position.message_class, plain)
     if cls is bytes:
         text = b64encode(plain).decode()
@@ -140,6 +156,12 @@ def _scalar(position: Position, plain: Any) -> Json:
         text = plain.isoformat()
     elif cls is float:
         text = str(Decimal(plain))  # NaN, Infinity or -Infinity
-    else:
+    else:  # such as a huge int, or damaged bytes
         return {"$msgpack": b64encode(packed(plain, dump)).decode()}
-    return text if position.string_means is cls else {_TAG_OF[cls]: text}
+    needs_tag = position.class_of_strings is not cls
+    return {_TAG_OF[cls]: text} if needs_tag else text
+
+
+def _has_lone_surrogate(text: str) -> bool:
+    """True for a string that UTF-8 cannot encode."""
+    return text.encode(errors="ignore").decode() != text

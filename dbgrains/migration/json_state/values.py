@@ -14,7 +14,7 @@ from dbgrains.errors import StorageUnavailableError
 from dbgrains.migration.json_state.from_json import from_json
 from dbgrains.migration.json_state.mistakes import InvalidJsonError, Mistake
 from dbgrains.migration.json_state.positions import UNTYPED, Position, position_of
-from dbgrains.migration.json_state.to_json import ABSENT, Json, comparable, mask_count, to_json
+from dbgrains.migration.json_state.to_json import ABSENT, Json, comparison_key, mask_count, to_json
 from dbgrains.migration.load_errors import innermost, reason_of
 from dbgrains.serialization.defaults import DIGESTED
 from dbgrains.serialization.nodes import MismatchError
@@ -36,15 +36,17 @@ class Value:
     payload: bytes | None
     """None for a default, which is not stored."""
     plain: Any
+    """The dicts, lists and scalars that its MessagePack decodes to without a class."""
     error: str = ""
     """The reason why it does not load."""
     old_version: int = 0
     """The version of `plain`, if its upgrade has failed. The JSON names it, because a put must run that upgrade."""
-    is_canonical: bool = False
+    round_trips: bool = False
     """True if loading and saving it gives the same bytes, so that it has no unknown fields."""
 
     @cached_property
-    def exact(self) -> Json:
+    def unmasked(self) -> Json:
+        """The JSON with its secrets. Most values have none, and then need no second conversion."""
         return self._json(masks=False) if mask_count(self.masked) else self.masked
 
     @cached_property
@@ -52,11 +54,17 @@ class Value:
         return self._json(masks=True)
 
     @cached_property
-    def forms(self) -> set[Hashable]:
-        """The `comparable` form of each JSON that stands for this value."""
+    def comparison_keys(self) -> set[Hashable]:
+        """The `comparison_key` of the masked and of the unmasked JSON. A file may have either for this value."""
         if self.plain is ABSENT:
             return set()
-        return {comparable(self.masked)} if self.masked is self.exact else {*map(comparable, (self.masked, self.exact))}
+        if self.masked is self.unmasked:
+            return {comparison_key(self.masked)}
+        return {comparison_key(self.masked), comparison_key(self.unmasked)}
+
+    @property
+    def exists(self) -> bool:
+        return self.plain is not ABSENT
 
     def _json(self, *, masks: bool) -> Json:
         if self.plain is ABSENT:
@@ -65,7 +73,8 @@ class Value:
         return {_VERSION: self.old_version, _VALUE: found} if self.old_version else found
 
 
-NOTHING: Final = Value(UNTYPED, None, ABSENT)
+NO_VALUE: Final = Value(UNTYPED, None, ABSENT)
+"""What a new grain, entry or item has before a put."""
 
 
 class ValueConverter:
@@ -80,16 +89,16 @@ class ValueConverter:
 
     @cached_property
     def default(self) -> Value:
-        """The value of a `State` that is not stored. `NOTHING` if that differs each time."""
+        """The value of a `State` that is not stored. `NO_VALUE` if that differs each time."""
         state = self._state
         assert isinstance(state, DeclaredValue)
         if state.default_factory is not None and DIGESTED.of_factory(state.default_factory).is_generated:
-            return NOTHING
+            return NO_VALUE
         return self._unstored(state.new_default())
 
     def masked_json_of(self, loaded: object) -> Json:
         """For an object of the application. None if it cannot be encoded."""
-        return None if (value := self._unstored(loaded)) is NOTHING else value.masked
+        return None if (value := self._unstored(loaded)) is NO_VALUE else value.masked
 
     def is_valid(self, payload: bytes) -> bool:
         """True if the bytes of a `State` load, and fit its indexes."""
@@ -101,49 +110,59 @@ class ValueConverter:
         return True
 
     def _unstored(self, loaded: object) -> Value:
-        """`NOTHING` if the object cannot be encoded."""
+        """`NO_VALUE` if the object cannot be encoded."""
         if loaded is None:
             return Value(self.position, None, None)
         packed = self._state.codec.pack(loaded)
-        return NOTHING if packed is None else Value(self.position, None, self._plain_of(packed))
+        return NO_VALUE if packed is None else Value(self.position, None, self._plain_of(packed))
 
     def read(self, payload: bytes) -> Value:
-        """A value as it loads, with its unknown fields. As it is stored if it does not load, or differs each time."""
+        """The value to show for stored bytes. If they do not load, it has their raw content and an `error`."""
         try:
-            reloaded = self._reload(payload)
-            if reloaded == payload:
-                return Value(self.position, payload, self._plain_of(payload), is_canonical=True)
-            if _version_of(reloaded) != _version_of(payload):  # an upgrade leaves no unknown fields
-                plain = self._plain_of(reloaded)
-            elif self._reload(payload) == reloaded:
-                plain = _with_unknown_fields(self.position, self._plain_of(reloaded), self._plain_of(payload))
-            else:
-                plain = self._plain_of(payload)
+            saved_again = self._load_and_save(payload)
+            if saved_again == payload:
+                return Value(self.position, payload, self._plain_of(payload), round_trips=True)
+            return Value(self.position, payload, self._plain_of_outdated(payload, saved_again))
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             return self._unloadable(payload, error)
-        return Value(self.position, payload, plain)
+
+    def _plain_of_outdated(self, payload: bytes, saved_again: bytes) -> Any:
+        """The data to show for bytes that change when the class loads and saves them, as after gaining a field.
+
+        That is what the grain sees, plus the stored fields that the class lacks, so that a put can preserve them.
+        """
+        was_upgraded = _version_of(saved_again) != _version_of(payload)
+        if was_upgraded:  # the upgrade function has decided on all old fields
+            return self._plain_of(saved_again)
+        if self._load_and_save(payload) != saved_again:  # loading generates something, such as an id: do not show it
+            return self._plain_of(payload)
+        return _with_unknown_fields(self.position, self._plain_of(saved_again), self._plain_of(payload))
 
     def replace(self, stored: Value, given: Json, path: str) -> Value:
-        """Validate and encode `given`. Returns `stored` itself if that is equal, and then it need not be valid.
+        """Validate and encode the operator's JSON for a value. Raises InvalidJsonError, whose paths start at `path`.
 
-        Raises InvalidJsonError.
+        Returns `stored` itself if the JSON does not change it. So an invalid stored value that was not edited does not
+        block the repair of the rest of its grain.
         """
-        if stored.forms and comparable(given) in stored.forms:
+        if stored.exists and comparison_key(given) in stored.comparison_keys:
             return stored
         self._check_version(stored, path)
         version, given = self._split_version(given)
-        plain = from_json(self.position, given, stored.plain, path)
+        plain = from_json(self.position, given, stored.plain, path)  # fills the masks with the stored secrets
         payload = self._encode(plain, version, stored, path)
-        if stored.payload is not None and version == self._state.version and not stored.is_canonical:
+        may_have_unknown_fields = stored.payload is not None and not stored.round_trips
+        if may_have_unknown_fields and version == self._state.version:  # an upgrade drops them
             payload = self._keep_unknown_fields(payload, plain, stored)
         new = Value(self.position, payload, self._plain_of(payload))
-        return stored if stored.forms and are_equal(new.exact, stored.exact) else new
+        # Validation may have normalized the edit away, as when a validator turns "ADA" back into the stored "ada".
+        return stored if stored.exists and are_equal(new.unmasked, stored.unmasked) else new
 
-    def _reload(self, payload: bytes) -> bytes:
+    def _load_and_save(self, payload: bytes) -> bytes:
         codec = self._state.codec
         return codec.pack(codec.decode(payload, self._caller)) or payload
 
     def _plain_of(self, payload: bytes) -> Any:
+        """Decode bytes to dicts, lists and scalars, without validation. If that fails, wrap them as they are."""
         codec = self._state.codec
         try:
             return with_written_keys(codec.node, codec.unpack_plain(payload))
@@ -152,8 +171,10 @@ class ValueConverter:
             return msgspec.Raw(body)
 
     def _unloadable(self, payload: bytes, error: Exception) -> Value:
+        """The raw content of bytes that do not load, with the reason, so that an operator can correct it."""
         version, reason = _version_of(payload), reason_of(error, payload, self._plain_of)
-        if not any(step >= version for step in self._state.upgrades):
+        needs_upgrade = any(from_version >= version for from_version in self._state.upgrades)
+        if not needs_upgrade:
             return Value(self.position, payload, self._plain_of(payload), reason)
         reason = f"its upgrade from version {version} fails with {type(error.__cause__ or error).__name__}: {reason}"
         return Value(self.position, payload, self._plain_of(payload), reason, old_version=version)
@@ -166,7 +187,10 @@ class ValueConverter:
             raise InvalidJsonError.at(path, str(error)) from None
 
     def _split_version(self, given: Json) -> tuple[int, Json]:
-        """The version of the JSON, which is the current one unless it names another, and the JSON without that."""
+        """Split `{"$version": 1, "$value": x}` into 1 and x. Any other JSON has the current version.
+
+        `get` prints that wrapper for a value whose upgrade fails.
+        """
         current = self._state.version
         if type(given) is dict and given.keys() == {_VERSION, _VALUE} and given[_VERSION] in range(1, current):
             return int(given[_VERSION]), given[_VALUE]
@@ -188,7 +212,11 @@ class ValueConverter:
         return payload
 
     def _keep_unknown_fields(self, payload: bytes, given_plain: Any, stored: Value) -> bytes:
-        """Add the unknown fields that a save would keep, and then those of edited items, which a save would lose."""
+        """Add the stored fields that the class lacks to the new `payload`. Newer code may still need them.
+
+        The codec restores them as in a normal save. It cannot recognize an edited item of a list, so the fields of
+        such items come from `given_plain`, where they still have their indexes.
+        """
         codec = self._state.codec
         payload = codec.with_unknown_fields(payload, stored.payload or b"") or payload
         if stored.old_version:
@@ -200,7 +228,7 @@ class ValueConverter:
 
 def are_equal(one: Json, other: Json) -> bool:
     """For JSON that was converted from plain forms. Python's own comparison is faster, but takes 1 for true."""
-    return one == other and comparable(one) == comparable(other)
+    return one == other and comparison_key(one) == comparison_key(other)
 
 
 def _version_of(payload: bytes) -> int:
@@ -209,9 +237,9 @@ def _version_of(payload: bytes) -> int:
 
 
 def _with_unknown_fields(position: Position, loaded: Any, source: Any) -> Any:
-    """`loaded` is the plain form of what the class has read from `source`. Add the fields that it has ignored.
+    """Copy `loaded`, which a class has read from `source`, and add the fields that the class has ignored, at any depth.
 
-    A save can only match list items by their content. Here they still have their indexes.
+    For a class with only the field `a`, `{"a": 1}` and the source `{"a": "1", "b": 2}` give `{"a": 1, "b": 2}`.
     """
     if type(loaded) is type(source) is dict and (fields := position.fields(loaded)) is not None:
         known = {key: _with_unknown_fields(fields.position(key), item, source.get(key)) for key, item in loaded.items()}

@@ -38,7 +38,7 @@ from dbgrains.migration.json_state.contents import ValueContent
 from dbgrains.migration.json_state.mistakes import InvalidJsonError
 from dbgrains.migration.json_state.states import states_of
 from dbgrains.migration.json_state.to_json import MASK
-from dbgrains.migration.json_state.values import NOTHING
+from dbgrains.migration.json_state.values import NO_VALUE
 from tests.support.migration import grain_with
 
 
@@ -107,16 +107,16 @@ def through_text(value):
 
 
 def shown(state, found, *, masks=True):
-    return through_text(found.masked if masks else found.exact)
+    return through_text(found.masked if masks else found.unmasked)
 
 
 def replacement(state, given, before):
     """None if `given` changes nothing."""
-    after = ValueContent(state.name, state.converter, before).replaced_by(given).value
+    after = ValueContent(state.name, state.converter, before).after_put(given).value
     return None if after is before else after
 
 
-def put(state, given, before=NOTHING):
+def put(state, given, before=NO_VALUE):
     """The value after a put; `before` itself if nothing changes."""
     found = replacement(state, given, before) or before
     return None if found.payload is None else state.declared.codec.decode(found.payload)
@@ -205,7 +205,7 @@ def test_key_of_any_map_converts_back(data):
     state = states_of(grain_with(entries=StateMap(annotation, int)), None)["entries"]
     key = state.declared.key_codec.encode(data.draw(keys))
 
-    assert list(state.content_of(StoredValues(1, {})).replaced_by({state.keys.name_of(key): 1}).entries) == [key]
+    assert list(state.content_of(StoredValues(1, {})).after_put({state.keys.name_of(key): 1}).entries) == [key]
 
 
 NOON = datetime(2026, 12, 24, 12, tzinfo=UTC)
