@@ -124,8 +124,9 @@ class Office(Grain):
     staff = StateList(Staff, maxlen=9)
 
     async def hire(self) -> None:
-        await self.login.save(Login(user="ada", token="hunter2"))
-        await self.staff.append(Staff(login=self.login.value))
+        login = Login(user="ada", token="hunter2")
+        await self.login.save(login)
+        await self.staff.append(Staff(login=login))
 
 
 async def test_secret_field_of_a_typed_dict_is_hidden():

@@ -57,7 +57,8 @@ def test_commands_of_the_manual(tmp_path, monkeypatch):
                 command, output = (step, "") if step.startswith("psql") else step.split("\n", 1)
                 assert shell(command) == output
 
-            assert "it has changed since version 1" in shell("dbgrains state put - < ticket.json", code=1)
+            assert shell("dbgrains state put - < ticket.json") == "0 changed, 1 unchanged\n"
+            assert "conflict: you have edited data" in shell("sed s/open/late/ ticket.json | dbgrains state put -", 1)
             assert "line 1 (ticket/acme:17): dta" in shell(
                 "sed s/data/dta/ acme.jsonl | sort | dbgrains state put -", 2
             )
