@@ -57,7 +57,8 @@ class LinePlan:
         """True if only the grain's version shows that the edited states are as they were read."""
         self.changes: dict[str, Change] = {}
         self.reason_to_skip = ""
-        self.left_alone: list[str] = []
+        self._has_edits = False
+        self.changed_elsewhere: list[str] = []
         """The states that were not edited, and have changed since they were read."""
         if self.uses_digests:
             self._plan_by_digests(line.digests or {})
@@ -65,10 +66,13 @@ class LinePlan:
             self._plan_by_version(None if forces else line.version)
 
     def fields_that_force_overwrites(self) -> set[str]:
-        """The stored fields that this plan keeps, and that `--force` would replace by the line's."""
-        if not self.stored.values.version:
+        """The stored fields that this plan keeps, and that `--force` would replace by the line's.
+
+        Empty if there is no reason to force the line: its grain is gone, or its edits succeed.
+        """
+        if not self.stored.values.version or (self._has_edits and not self.reason_to_skip):
             return set()
-        kept = self._contents if self.reason_to_skip else self.left_alone
+        kept = self._contents if self.reason_to_skip else self.changed_elsewhere
         return {path for name in kept for path in self._contents[name].fields_differing_from(self.line.state[name])}
 
     def _plan_by_version(self, version: int | None) -> None:
@@ -93,9 +97,11 @@ class LinePlan:
         writable, conflicts = [], []
         for name, given in self.line.state.items():
             digest = digests.get(name)
-            if digest is not None and digest.content == digest_of(given):  # not edited
+            is_edited = digest is None or digest.content != digest_of(given)
+            self._has_edits |= is_edited
+            if not is_edited:
                 if name in changed:
-                    self.left_alone.append(name)
+                    self.changed_elsewhere.append(name)
             elif name not in self._contents:
                 writable.append(name)  # `_convert` reports the unknown name
             elif not (is_recreated or name in changed or self._is_upgraded(name, digest)):

@@ -111,7 +111,7 @@ class _Put:
     def add(self, plan: LinePlan) -> None:
         """Count a line that needs no member, or keep its request for `send`. Raises InvalidJsonError."""
         result = self.result
-        result.left_alone.update(plan.left_alone)
+        result.changed_elsewhere.update(plan.changed_elsewhere)
         result.force_would_overwrite.update(plan.fields_that_force_overwrites())
         if plan.reason_to_skip:
             result.add_skipped(plan.line.name, plan.reason_to_skip)

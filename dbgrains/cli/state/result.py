@@ -27,7 +27,7 @@ class Result:
     """The reason for each of the first skipped grains."""
     fields: Counter[str] = field(default_factory=Counter)
     """The fields that were changed."""
-    left_alone: Counter[str] = field(default_factory=Counter)
+    changed_elsewhere: Counter[str] = field(default_factory=Counter)
     """The states that were not edited, and have changed since they were read."""
     force_would_overwrite: Counter[str] = field(default_factory=Counter)
     """The stored fields that were kept, and differ from the file."""
@@ -49,7 +49,7 @@ class Result:
 
     def as_json(self) -> dict[str, object]:
         """The output of `--json`. It omits the empty counters."""
-        counters = {"fields": self.fields, "left_alone": self.left_alone}
+        counters = {"fields": self.fields, "changed_elsewhere": self.changed_elsewhere}
         if not self.has_late_conflicts:
             counters["force_would_overwrite"] = self.force_would_overwrite
         totals = {
@@ -64,7 +64,7 @@ class Result:
 def print_result(result: Result, *, is_dry_run: bool) -> None:
     """Only the totals go to standard output."""
     _print_counts("Fields to change:" if is_dry_run else "Changed fields:", result.fields)
-    _print_counts("Not edited, but changed since the file was read, and so left alone:", result.left_alone)
+    _print_counts("Not edited, but changed since the file was read, and so not written:", result.changed_elsewhere)
     for grain, reason in result.reasons.items():
         say(f"Skipped {grain}: {reason}", stderr=True)
     if more := result.skipped - len(result.reasons):

@@ -65,15 +65,15 @@ async def cluster(site):
         yield cluster
 
 
-async def test_unedited_state_is_left_alone_and_named(site, cluster):
+async def test_unedited_state_is_kept_and_named(site, cluster):
     [line] = await site.get(Account)
     await inside(cluster, Account, "a", pay)
 
     assert await site.put(Account, edited(line, city="Rome")) == (1, 0, {})
 
     result = site.result
-    assert (result.fields, result.left_alone) == ({"profile.city": 1}, {"cents": 1})
-    assert result.force_would_overwrite == {"cents": 1}
+    assert (result.fields, result.changed_elsewhere) == ({"profile.city": 1}, {"cents": 1})
+    assert not result.force_would_overwrite, "a successful repair must not suggest --force"
     state = await state_of(site)
     assert (state["profile"]["city"], state["profile"]["pin"], state["cents"]) == ("Rome", "0815", 105)
     assert await site.put(Account, edited(line, city="Rome")) == (0, 1, {}), "a repeated put"
@@ -84,7 +84,7 @@ async def test_original_file_undoes_a_repair_only_with_force(site, cluster):
     await site.put(Account, edited(line, city="Rome"))
 
     assert await site.put(Account, line) == (0, 1, {})
-    assert (site.result.left_alone, site.result.force_would_overwrite) == ({"profile": 1}, {"profile.city": 1})
+    assert (site.result.changed_elsewhere, site.result.force_would_overwrite) == ({"profile": 1}, {"profile.city": 1})
     assert await site.put(Account, line, forces=True) == (1, 0, {})
     assert (await state_of(site))["profile"]["city"] == "Rom"
 
@@ -207,7 +207,7 @@ async def test_other_json_of_the_same_bytes_is_no_conflict(site, edit):
     async with site.running(new):
         assert await site.put(new, edited(line, city="Rome")) == (1, 0, {})
 
-    assert not site.result.left_alone
+    assert not site.result.changed_elsewhere
     state = await state_of(site, cls=new)
     assert (state["profile"]["city"], state["visited"]["first"]["city"]) == ("Rome", "Bern")
 
