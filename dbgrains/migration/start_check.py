@@ -60,7 +60,7 @@ async def check_at_start(cluster: CoreCluster, store: SchemaStore) -> None:
 
 
 def _mark_old_schemas_as_empty(review: ProgramReview, empty_kinds: set[str]) -> None:
-    """These kinds have no stored grain yet, so their earlier schemas have no data.
+    """Record that the earlier schemas of the `empty_kinds` have no data, because no grain is stored yet.
 
     Without this mark, the next start would find the grains that this code stores, and take them for old data.
     """
@@ -119,7 +119,7 @@ def _kinds_storing(subject: Subject) -> set[str]:
 
 
 async def _kinds_without_grains(store: SchemaStore, kinds: Collection[str]) -> set[str]:
-    """Those of `kinds` that have no stored grain, as far as a short search can tell."""
+    """The `kinds` that have no stored grain, as far as a short search can tell."""
     empty = set()
     with suppress(TimeoutError, DbgrainsError):  # for example without permission to SCAN
         async with asyncio.timeout(SEARCH_S):

@@ -39,11 +39,7 @@ class MemberCheck:
 
     async def _differences_of(self, member: Member) -> list[Subject]:
         """The states, methods and messages that `member` lacks, adds or defines otherwise than the program does."""
-        report = await self._ask_unless_gone(member, DescribeSchemas(sorted(self._review.record.settings)))
-        if report is not None and report.has_old_digests:
-            self.has_old_members = True
-            report = await self._ask_unless_gone(member, DescribeSchemas())  # the digests that it has recorded
-        if report is None:
+        if (report := await self._report_of(member)) is None:
             return []
         digests = {Subject(Role(role), kind, name): digest for role, kind, name, digest in report.digests}
         old_record = self._review.record.old_record if report.has_old_digests else None
@@ -51,9 +47,21 @@ class MemberCheck:
         for kind, own in self._review.schemas.items():
             theirs = {subject: digest for subject, digest in digests.items() if subject.kind == kind}
             if kind in member.kinds:
-                differing += (own.layouts.keys() ^ theirs.keys()) - self._review.failures.keys()
+                on_one_side_only = own.layouts.keys() ^ theirs.keys()
+                differing += on_one_side_only - self._review.failures.keys()  # those could not be described here
             differing += _edited(own, theirs, old_record)
         return differing
+
+    async def _report_of(self, member: Member) -> SchemaReport | None:
+        """The digests of a member's schemas, or None if it has left.
+
+        The digests of 0.8.0 are useful only as keys of its record, so such a member is asked again without settings.
+        """
+        report = await self._ask_unless_gone(member, DescribeSchemas(sorted(self._review.record.settings)))
+        if report is None or not report.has_old_digests:
+            return report
+        self.has_old_members = True
+        return await self._ask_unless_gone(member, DescribeSchemas())
 
     async def _ask_unless_gone(self, member: Member, request: DescribeSchemas) -> SchemaReport | None:
         """A crashed member stays listed for some seconds, so retry until it replies or is no longer listed."""

@@ -26,7 +26,8 @@ KEYS_MAX: Final = 1000
 """Entries that are rewritten concurrently."""
 
 _SEND_S: Final = 0.001
-"""The time for a request to leave, before the scan occupies the event loop again."""
+
+_ALL_KINDS: Final = ""
 
 
 class StateScan:
@@ -49,6 +50,7 @@ class StateScan:
         self._state_checks = {kind: StateCheck(check, kind, flags) for kind in application_kinds(check.program)}
         self._unsent: list[RewriteState] = []
         self._unsent_key_count = 0
+        """The map entries and list items in those edits."""
         self._writing: asyncio.Task[None] | None = None
         """The request that the members work on while the scan goes on."""
         self.grains = self.writes = 0
@@ -59,7 +61,7 @@ class StateScan:
         """Check every grain, and wait for the last writes. The members write one batch while the next is checked."""
         show_progress = progress_reporter("grains checked" if self._sender is None else "grains migrated")
         try:
-            async for batch in scan_grains(backend, "", self._collections_to_read):
+            async for batch in scan_grains(backend, _ALL_KINDS, self._collections_to_read):
                 for grain in batch:
                     await self._visit(await self._with_unrecorded_collections(backend, grain))
                     self.grains += 1
@@ -136,7 +138,7 @@ class StateScan:
             )
         await self._wait_for_writes()
         self._writing = new_task(self._write(self._sender, edits), name="dbgrains migrate")
-        await asyncio.sleep(_SEND_S)
+        await asyncio.sleep(_SEND_S)  # let the request leave before the scan occupies the event loop again
 
     async def _wait_for_writes(self) -> None:
         if (writing := self._writing) is not None:

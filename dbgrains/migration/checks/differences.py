@@ -65,7 +65,7 @@ class Dropped(Difference):
     filled_siblings: tuple[Filled, ...]
     """The fields of the same object that are not stored."""
     filled_with_same_type: tuple[Filled, ...]
-    """Those of them whose default has the type of the stored value."""
+    """The `filled_siblings` whose default has the type of the stored value."""
 
 
 class Comparison:

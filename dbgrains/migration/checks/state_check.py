@@ -42,7 +42,8 @@ class StateCheck:
         self._schema = check.review.schemas[kind]
         self._cls = cast("type | None", check.program.kinds[kind].class_with_states)
         self._is_migration = flags is not None and self._cls is not None
-        self._flags = flags if flags and self._is_migration else MigrationFlags()
+        """False too for a kind without a class, whose stored states would all look removed."""
+        self._flags = flags or MigrationFlags()
         self._states = self._described_states()
         self._single_values = [state for state in self._states.values() if isinstance(state, DeclaredValue)]
         self._upgrade_checks = {
@@ -89,20 +90,18 @@ class StateCheck:
         ]
 
     def _report_and_decide(self, name: str, checked: CheckedValue, grain: str) -> bool:
-        """Add a value of the state `name` to the report. Returns True if the migration must write it.
-
-        A value that a write would damage stays as it is. Any other is reported as it will be after the migration.
-        """
+        """Add a stored value of the state `name` to the report. Returns True if the migration must write it."""
         subject, unaccepted = self._subject(name), self._check.without_accepted(checked)
-        if not self._is_migration or not unaccepted.is_safe_to_write:
+        if not self._is_migration or not unaccepted.is_safe_to_write:  # the value stays as it is
             self._check.count(subject, unaccepted, grain)
             return False
-        if self._flags.erases and checked.removed:
+        # The report shows the result of the migration, so it omits what this write repairs or erases.
+        erases_fields = self._flags.erases and bool(checked.removed)
+        if erases_fields:
             self._check.report.erased.update(checked.removed)
-            self._check.count(subject, CheckedValue(), grain)
-            return True
-        self._check.count(subject, CheckedValue(unaccepted.questions, removed=checked.removed), grain)
-        return checked.is_outdated
+        after_write = CheckedValue() if erases_fields else CheckedValue(unaccepted.questions, removed=checked.removed)
+        self._check.count(subject, after_write, grain)
+        return erases_fields or checked.is_outdated
 
     # --- states that the class declares -------------------------------------------------------------------
 
@@ -125,8 +124,8 @@ class StateCheck:
         state = self._states.get(name)
         if not isinstance(state, DeclaredMap | DeclaredList) or self._recorded_risks(name, Cause.FORM):
             # The code no longer has such a collection: it was removed, or a map has become a list, for example.
-            collections = (one for one in self._states.values() if not isinstance(one, DeclaredValue))
-            return self._check_removed(name, payload, collections)
+            possible_successors = (one for one in self._states.values() if not isinstance(one, DeclaredValue))
+            return self._check_removed(name, payload, possible_successors)
         if isinstance(state, DeclaredMap):
             risks = self._risks_to_key(state, key)
         else:
@@ -141,35 +140,50 @@ class StateCheck:
         return [Risk(subject, subject.path, Cause.KEYS, consequence, "restore the type of the keys")]
 
     def _check_payload(self, state: DeclaredState, payload: bytes) -> CheckedValue:
-        """Check that a stored value loads unchanged, and for an old version, that its upgrade loses nothing."""
-        subject = self._subject(state.name)
         version, _ = split_version(payload)
         if version == state.version:
             return self._check_loading(state, payload)
-        upgrade_check = self._upgrade_checks[state.name]
-        runs = upgrade_check.run(payload)
-        loaded = self._check_loading(state, payload, is_upgrade_untested=not runs)
-        upgrade_risks = upgrade_check.risks_of(version, runs, unread=loaded.removed)
-        # A write normally keeps the stored fields that the class lacks. The result of an upgrade function has none.
-        has_function = self._schema.layouts[subject].first_upgrade(version) is not None
-        removed = () if has_function else loaded.removed
-        return CheckedValue([*loaded.risks, *upgrade_risks], is_outdated=True, removed=removed)
+        return self._check_other_version(state, payload, version)
 
-    def _check_loading(
-        self, state: DeclaredState, payload: bytes, *, is_upgrade_untested: bool = False
-    ) -> CheckedValue:
-        """Load a value as the class that decodes it: the state's own, or the parameter of its upgrade function."""
-        subject, program = self._subject(state.name), self._check.program
+    def _check_other_version(self, state: DeclaredState, payload: bytes, version: int) -> CheckedValue:
+        """A value of an old version can lose data twice: when it is decoded, and then in an upgrade function."""
+        upgrade_check = self._upgrade_checks[state.name]
+        upgrade_runs = upgrade_check.run(payload)
+        if not upgrade_runs and (failure := self._load_failure(state, payload)):
+            decoded = CheckedValue([failure])
+        else:
+            decoded = self._check_loading(state, payload)
+        risks = [*decoded.risks, *upgrade_check.risks_of(version, upgrade_runs, undecoded_paths=decoded.removed)]
+        # Stored fields that the class lacks normally stay stored. An upgrade function's result replaces them too.
+        has_upgrade_function = any(step >= version for step in state.upgrades)
+        return CheckedValue(risks, is_outdated=True, removed=() if has_upgrade_function else decoded.removed)
+
+    def _load_failure(self, state: DeclaredState, payload: bytes) -> Risk | None:
+        """The finding if a grain could not load this value, as when an upgrade function raises."""
+        try:
+            state.codec.decode(payload, self._check.program)
+        except Exception as error:  # noqa: BLE001 - an upgrade function may raise anything
+            value_check = self._check.value_check_of(self._subject(state.name))
+            return value_check.risk_of_load_error(error, self._round_trip_of(state, payload))
+        return None
+
+    def _check_loading(self, state: DeclaredState, payload: bytes) -> CheckedValue:
+        return self._check.value_check_of(self._subject(state.name)).check(self._round_trip_of(state, payload))
+
+    def _round_trip_of(self, state: DeclaredState, payload: bytes) -> RoundTrip:
+        """How to decode a stored value and encode it again, without upgrading it.
+
+        An old version is decoded as the class that its upgrade function takes, and any other as the state's class.
+        """
         version, stored = split_version(payload)
         codec = state.codec.reader_of(version)
-
-        def reload() -> bytes:
-            if is_upgrade_untested:
-                state.codec.decode(payload, program)  # raises if the version is too new, or an upgrade function fails
-            return codec.pack(codec.decode(stored, program))
-
-        graph = self._schema.reader_graph_of(subject, version)
-        return self._check.value_check_of(subject).check(RoundTrip(stored, reload, graph, unpacked, version))
+        return RoundTrip(
+            stored=stored,
+            reload=lambda: codec.pack(codec.decode(stored, self._check.program)),
+            graph=self._schema.reader_graph_of(self._subject(state.name), version),
+            parse=unpacked,
+            version=version,
+        )
 
     # --- stored states that the class lacks ---------------------------------------------------------------
 

@@ -48,18 +48,22 @@ class UpgradeCheck:
             return []
         return runs
 
-    def risks_of(self, version: int, runs: Sequence[UpgradeRun], unread: Collection[str]) -> Iterator[Risk]:
-        """For a value of an old version. `unread` has the stored paths that the first function's parameter lacks."""
+    def risks_of(self, version: int, runs: Sequence[UpgradeRun], undecoded_paths: Collection[str]) -> Iterator[Risk]:
+        """What the upgrade of one value of an old `version` loses.
+
+        `undecoded_paths` are stored fields that no function has got, because the class of its parameter lacks them.
+        """
         recorded = self._check.value_check_of(self._subject).recorded_risks(self._subject.path, Cause.UPGRADE)
         yield from (risk for risk in recorded if risk.affects(version))
         yield from self._cached_missing_functions(version)
         for run in runs:
             for difference in self._comparison.differences(run.argument, run.result):
-                if isinstance(difference, Dropped) and difference.path not in unread:
+                if isinstance(difference, Dropped) and difference.path not in undecoded_paths:
                     yield from self._risks_of_dropped_field(run, difference)
                 elif isinstance(difference, Changed):
                     self._note_indexes_on(difference.path)
-                    yield from self._risks_of_changed_field(run, difference, is_unread=difference.path in unread)
+                    is_undecoded = difference.path in undecoded_paths
+                    yield from self._risks_of_changed_field(run, difference, is_undecoded=is_undecoded)
 
     def _call(self, step: int, argument: object) -> object:
         """Call the function that takes version `step`. Its argument and result are plain data."""
@@ -68,17 +72,18 @@ class UpgradeCheck:
         return unpacked(encoded)
 
     def _missing_functions(self, version: int) -> list[Risk]:
-        """A risk for each step from `version` on whose function may have been deleted before the record began."""
-        recorded = list(self._history.layouts_of(self._subject))
-        first_recorded_version = min(layout.version for layout, _ in recorded)
-        known_steps = {
-            step for layout, oldest_version in recorded for step in layout.upgrades if step >= oldest_version
-        }
+        """A risk for each upgrade function that a value of this `version` may need, and that the code lacks.
+
+        For example, a value has version 1, and the first recorded code has `version=3` and a function only for step 2.
+        Step 1 may have needed none, or its function may have been deleted too early. Nothing shows which.
+        """
+        first_recorded_version = min(layout.version for layout, _ in self._history.layouts_of(self._subject))
+        known_steps = self._history.upgrade_steps_of(self._subject) | self._state.upgrades.keys()
         risk = partial(Risk, self._subject, self._subject.path, Cause.UPGRADE, advice="restore the function")
         return [
             risk(f"version {step} has no upgrade function, and no record shows that it needs none")
             for step in range(version, first_recorded_version)
-            if step not in known_steps and step not in self._state.upgrades
+            if step not in known_steps
         ]
 
     def _risks_of_dropped_field(self, run: UpgradeRun, dropped: Dropped) -> Iterator[Risk]:
@@ -90,10 +95,10 @@ class UpgradeCheck:
             consequence = "the upgrade function drops it, and adds other fields. Does its data belong in one of them?"
             yield Risk(self._subject, dropped.path, Cause.REMOVED, consequence, _COPY_ADVICE)
 
-    def _risks_of_changed_field(self, run: UpgradeRun, change: Changed, *, is_unread: bool) -> Iterator[Risk]:
+    def _risks_of_changed_field(self, run: UpgradeRun, change: Changed, *, is_undecoded: bool) -> Iterator[Risk]:
         """A change is what an upgrade function is for. But a field that it has forgotten gets its default."""
         risk = partial(Risk, self._subject, change.path, advice=_COPY_ADVICE)
-        if is_unread:
+        if is_undecoded:
             advice = "add it to the class that the function takes, and pass it on"
             yield risk(Cause.CHANGED, "the upgrade function drops it", advice=advice)
         elif change.is_default and (use := self._use_of(run, change.path)) is not Use.USED:

@@ -93,7 +93,11 @@ def _unequal_places(left: object, right: object, place: tuple[object, ...] = ())
 
 
 def names_in(function: object) -> set[str]:
-    """The attributes, keywords and strings in a function's code, and in the functions and methods that it uses."""
+    """The attributes, keywords and strings in a function's code, and in the functions and methods that it uses.
+
+    A function that sets a field on purpose has its name among them. Each name is also looked up in the function's
+    module and in that module's classes, so that `New.from_old(old)` includes the code of `from_old`.
+    """
     if isinstance(function, partial):
         return names_in(function.func) | function.keywords.keys()
     scope: dict[str, object] = getattr(function, "__globals__", {})
@@ -103,7 +107,7 @@ def names_in(function: object) -> set[str]:
     while pending:
         match pending.pop():
             case CodeType() as code:
-                pending += (*code.co_names, *code.co_consts)
+                pending += (*code.co_names, *code.co_consts)  # constants include keywords and nested functions
             case tuple() | frozenset() as constants:
                 pending += constants
             case str() as name if name not in names:

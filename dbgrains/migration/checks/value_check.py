@@ -78,7 +78,7 @@ class ValueCheck:
         try:
             differences = _differences_in(round_trip, Comparison(round_trip.graph, self._nodes))
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
-            return CheckedValue([self._risk_of_load_error(error, round_trip)])
+            return CheckedValue([self.risk_of_load_error(error, round_trip)])
         invisible_risks = self._risks_without_difference(round_trip.version)
         visible_risks = [risk for difference in differences for risk in self._cached_risks_of(difference)]
         return CheckedValue(
@@ -96,7 +96,7 @@ class ValueCheck:
         """Some edits keep a value's bytes but change their meaning, as when two members of an enum swap numbers."""
         return [risk for risk in self._risks if risk.cause is Cause.REINTERPRETED and risk.affects(version)]
 
-    def _risk_of_load_error(self, error: Exception, round_trip: RoundTrip) -> Risk:
+    def risk_of_load_error(self, error: Exception, round_trip: RoundTrip) -> Risk:
         """The error's message may name fields, but must not reveal stored data."""
         classes = round_trip.graph.classes.values()
         field_keys = {key for described in classes for field in described.fields for key in field.keys}

@@ -80,6 +80,10 @@ class History:
             if subject in entry.schema.layouts and subject not in entry.retired:
                 yield entry.schema.layouts[subject], entry.oldest_versions.get(subject.name, 1)
 
+    def upgrade_steps_of(self, subject: Subject) -> set[int]:
+        """The versions of a state that may still be stored, and for which some deployment has had a function."""
+        return {step for layout, oldest in self.layouts_of(subject) for step in layout.upgrades if step >= oldest}
+
     def oldest_version_of(self, subject: Subject) -> int:
         return min((version for _, version in self.layouts_of(subject)), default=1)
 

@@ -46,7 +46,7 @@ _KEEP_DEFINITION: Final = "keep the old definition until the stored work has end
 
 _MIGRATE_FIRST: Final = "run `dbgrains migrate` before you rely on it"
 
-_CHECK: Final = "run `dbgrains migrate --check`, and if it passes, `dbgrains migrate`"
+_RUN_THE_CHECK: Final = "run `dbgrains migrate --check`, and if it passes, `dbgrains migrate`"
 
 
 @dataclass(frozen=True)
@@ -154,7 +154,7 @@ def _of_field(subject: Subject, edit: Edit) -> Risk | None:
     """The risk of a new field, or of a field's new default or key. None for any other edit."""
     risk, is_state = partial(Risk, subject, edit.path), subject.role is Role.STATE
     match edit:
-        case type_edits.FieldAdded() if edit.field.default is None:
+        case type_edits.FieldAdded() if edit.field.default is None:  # a required field
             return risk(Cause.UNREADABLE, "values without this new field do not load", "give it a default")
         case type_edits.FieldAdded() if edit.field.default == GENERATED_DEFAULT:
             consequence = "values without this new field get another one each time they load"
@@ -179,16 +179,19 @@ def _of_field(subject: Subject, edit: Edit) -> Risk | None:
 
 
 def _of_type(subject: Subject, edit: Edit) -> Risk | None:
-    """Most of these edits are harmless for the values that are really stored, which only the check can tell."""
+    """The risk of an edit of a type, such as `int` to `str`. None for any other edit.
+
+    The advice is mostly to run the check, because only the stored values show whether any of them is affected.
+    """
     risk = partial(Risk, subject, edit.path)
     match edit:
         case type_edits.TypeChanged():
             types = f"the type was {_word_for(edit.old)}, and is {_word_for(edit.new)}"
-            return risk(Cause.UNREADABLE, f"values may change or not load: {types}", _CHECK)
+            return risk(Cause.UNREADABLE, f"values may change or not load: {types}", _RUN_THE_CHECK)
         case type_edits.LimitTightened():
-            return risk(Cause.UNREADABLE, f"values that violate {edit.name}={edit.limit} do not load", _CHECK)
+            return risk(Cause.UNREADABLE, f"values that violate {edit.name}={edit.limit} do not load", _RUN_THE_CHECK)
         case type_edits.ChoiceRemoved():
-            return risk(Cause.UNREADABLE, f"the stored value {json.dumps(edit.value)} does not load", _CHECK)
+            return risk(Cause.UNREADABLE, f"the stored value {json.dumps(edit.value)} does not load", _RUN_THE_CHECK)
         case type_edits.ChoiceRenumbered():
             advice = f"write `{edit.name} = {json.dumps(edit.value)}`"
             return risk(Cause.REINTERPRETED, f"a stored {edit.name} loads as another member", advice)
