@@ -39,7 +39,7 @@ class Action(Enum):
     """Inspect members and grains: their location, activity and queues."""
 
     OPERATE = "operate"
-    """Drain a member, deactivate a grain, retry a failed reminder, or read grain state."""
+    """Drain a member, deactivate a grain, retry a failed reminder, or read, change and delete grain state."""
 
 
 class Right(NamedTuple):
