@@ -42,7 +42,8 @@ class FileCheck:
         """Pass each valid line's plan to `take`, which may raise InvalidJsonError. Raises ConfigError at the end."""
         show_progress = progress_reporter("lines checked")
         while len(self._mistakes) < MISTAKES_MAX and (batch := _next_batch(items)):
-            lines = {item.line: line for item in batch if (line := self._parse(item)) is not None}
+            # The numbers need not be unique, because a whole array may stand in one line of the file.
+            lines = [(item.line, line) for item in batch if (line := self._parse(item)) is not None]
             async for number, line, stored in self._with_stored_grains(lines):
                 try:
                     take(LinePlan(line, self._states_of(line.grain.kind), stored, forces=self._forces))
@@ -76,12 +77,12 @@ class FileCheck:
         self._line_numbers[digest] = number
 
     async def _with_stored_grains(
-        self, lines: dict[int, GivenLine]
+        self, lines: list[tuple[int, GivenLine]]
     ) -> AsyncIterator[tuple[int, GivenLine, StoredGrain]]:
         """The values of all lines are read together. Large maps and lists are read for one line at a time."""
-        wanted = {key_form(line.grain.kind, line.grain.identity): self._collections_in(line) for line in lines.values()}
+        wanted = {key_form(line.grain.kind, line.grain.identity): self._collections_in(line) for _, line in lines}
         found = {grain.identity: grain for grain in await read_grains(self._backend, wanted)}
-        for number, line in lines.items():
+        for number, line in lines:
             yield number, line, await self._read_rest(line, found.get(line.grain))
 
     async def _read_rest(self, line: GivenLine, grain: ScannedGrain | None) -> StoredGrain:

@@ -79,6 +79,14 @@ async def test_unedited_state_is_kept_and_named(site, cluster):
     assert await site.put(Account, edited(line, city="Rome")) == (0, 1, {}), "a repeated put"
 
 
+async def test_array_in_one_line_writes_every_grain(site, cluster):
+    grains = [{"grain": f"account/{name}", "state": {"cents": cents}} for name, cents in (("b", 1), ("c", 2), ("d", 3))]
+
+    assert await site.put(Account, grains) == (3, 0, {})
+
+    assert [(await state_of(site, name))["cents"] for name in "bcd"] == [1, 2, 3]
+
+
 async def test_original_file_undoes_a_repair_only_with_force(site, cluster):
     [line] = await site.get(Account)
     await site.put(Account, edited(line, city="Rome"))
