@@ -17,7 +17,7 @@ DIRECTORIES = (ROOT / "examples", ROOT / "deploy")
 SOURCES = {".py", ".proto", ".go", ".html", ".ini", ".yaml", ".yml", ".json", ".conf", ".hcl", ".toml", "Dockerfile"}
 """The suffixes or names of the files that are published as a page with one code block."""
 
-RELEASE_NOTES = (ROOT / "CHANGELOG.md", ROOT / "UPGRADING.md")
+RELEASE_NOTES = (ROOT / "CHANGELOG.md", ROOT / "UPGRADING.md", ROOT / "UPGRADING-ARCHIVE.md")
 """Excluded from the search, where their older forms would compete with the manual."""
 
 CODE_OR_LINK = re.compile(r"^```.*?^```|\[(?P<text>[^][]*)\]\((?P<path>[^)\s:#]+)(?P<anchor>#[^)\s]*)?\)", re.M | re.S)

@@ -13,7 +13,7 @@ from dbgrains.testing.postgres_server import binaries
 from tests.released.changes import CHECKOUT, PROGRAMS, Outcome, changes_in, check
 from tests.released.packages import PREVIOUS, ROOT, environment_of, unpack
 
-NOTES = (ROOT / "UPGRADING.md").read_text(encoding="utf-8")
+NOTES = "\n".join((ROOT / name).read_text(encoding="utf-8") for name in ("UPGRADING.md", "UPGRADING-ARCHIVE.md"))
 CHANGES = list(dict.fromkeys(changes_in(NOTES)))
 
 

@@ -13,6 +13,8 @@ from tests.architecture.source import ROOT, TUTORIAL
 
 pytestmark = pytest.mark.slow
 
+TESTING_GUIDE = ROOT / "docs" / "guides" / "testing.md"
+
 
 def run_pytest(directory, page, *options):
     """Run pytest with the configuration that `page` shows, and return its output."""
@@ -33,11 +35,14 @@ def test_service_passes_its_tests(tmp_path):
     assert "3 passed" in run_pytest(tmp_path, TUTORIAL)
 
 
-def test_testing_guide_passes_its_tests(tmp_path):
-    guide = ROOT / "docs" / "guides" / "testing.md"
+@pytest.mark.parametrize(("page", "count"), [("testing.md", 5), ("simulation.md", 3)])
+def test_testing_guide_passes_its_tests(page, count, tmp_path):
+    guide = TESTING_GUIDE.with_name(page)
     (tmp_path / "test_library.py").write_text("\n".join(block.text for block in examples(guide)), encoding="utf-8")
 
-    assert "8 passed" in run_pytest(tmp_path, guide, "-p", "dbgrains.testing.pytest_plugin", "--simulation-seeds", "1")
+    output = run_pytest(tmp_path, TESTING_GUIDE, "-p", "dbgrains.testing.pytest_plugin", "--simulation-seeds", "1")
+
+    assert f"{count} passed" in output
 
 
 @pytest.fixture(params=["DBGRAINS_REDIS", pytest.param("DBGRAINS_POSTGRES", marks=pytest.mark.thorough)])

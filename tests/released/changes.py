@@ -1,4 +1,4 @@
-"""Read the "Changed behavior" tables of UPGRADING.md, and check their programs. README.md has the rules."""
+"""Read the "Changed behavior" tables of the upgrade notes, and check their programs. README.md has the rules."""
 
 from __future__ import annotations
 
@@ -73,5 +73,5 @@ def _check_same(now: Outcome, other: Outcome, source: str) -> None:
 
 def _section(text: str, level: str, title: str) -> str:
     found = re.search(rf"^{level} {re.escape(title)}.*?(?=^{level} |\Z)", text, re.MULTILINE | re.DOTALL)
-    assert found, f"UPGRADING.md lacks a section '{level} {title}'"
+    assert found, f"the upgrade notes lack a section '{level} {title}'"
     return found[0]

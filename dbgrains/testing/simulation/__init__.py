@@ -11,5 +11,5 @@
     checkers    invariants that a history must satisfy
     storm       randomized fault tests: run a seed, replay it, shrink a failing schedule and report it
 
-Use it through `dbgrains.testing.pytest_plugin`. See `docs/guides/testing.md` for a guide.
+Use it through `dbgrains.testing.pytest_plugin`. See `docs/guides/simulation.md` for a guide.
 """
