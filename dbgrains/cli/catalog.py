@@ -51,7 +51,7 @@ GROUPS: Final = {
         ),
         "events": Command(
             "commands.events_command:events",
-            "List recent cluster events, such as joins, evictions, expired leases and event loop stalls.",
+            "List recent cluster events, such as joins, blocked members, expired leases and event loop stalls.",
         ),
         "dashboard": Command(
             "commands.dashboard_command:dashboard", "Serve the web dashboard on localhost until Ctrl-C."

@@ -55,7 +55,7 @@ class GossipConfig:
 @holds_seconds
 @dataclass(frozen=True, kw_only=True)
 class FailureDetectionConfig:
-    """Settings that determine when a silent member is suspected, and when it is declared dead and blocked (evicted)."""
+    """Settings that determine when a silent member is suspected, and when it is declared dead and blocked."""
 
     probe_timeout_s: Seconds = seconds(0.5)
     """The timeout for one gossip exchange. It is extended while this member itself is lagging."""
@@ -65,7 +65,7 @@ class FailureDetectionConfig:
 
     suspicion_s: Seconds = seconds(2.0)
     """Time that a suspect has to refute a suspicion that other members share, in addition to the gossip propagation
-    time. Keep it above the longest process pause you accept, or healthy members will be evicted.
+    time. Keep it above the longest process pause you accept, or healthy members will be blocked.
     """
 
     suspicion_max_s: Seconds = seconds(4.0)
@@ -77,7 +77,7 @@ class FailureDetectionConfig:
     """
 
     unreachable_s: Seconds = seconds(5.0)
-    """A member that still sends messages but accepts no connections is evicted after this long, because its grains
+    """A member that still sends messages but accepts no connections is blocked after this long, because its grains
     cannot be called. Keep it above the longest interruption that a firewall or address change may cause.
     """
 
@@ -116,7 +116,7 @@ class FailureDetectionConfig:
             raise ConfigError(
                 f"failure_detection: got probe_timeout_s={self.probe_timeout_s:g}, suspicion_s={self.suspicion_s:g}, "
                 f"suspicion_max_s={self.suspicion_max_s:g}; expected probe_timeout_s < suspicion_s <= suspicion_max_s, "
-                "otherwise one lost response evicts a member"
+                "otherwise one lost response blocks a member"
             )
 
 
@@ -135,7 +135,7 @@ class ActivationBudgetConfig:
     """The number of activations that may start immediately, so that the crash of a small member delays no calls."""
 
     window_s: Seconds = seconds(10.0)
-    """Time that the limit applies after a member was last suspected or evicted. Keep it above the lease's `ttl_s`,
+    """Time that the limit applies after a member was last suspected or blocked. Keep it above the lease's `ttl_s`,
     because reactivation starts only when the lease has expired.
     """
 

@@ -300,7 +300,7 @@ class DemoReport:
     """Time from the SIGKILL to the first response from one of the killed member's counters."""
     last_back_s: float | None = None
     given_up_s: float | None = None
-    """Time from the SIGKILL until the client saw that the member was evicted."""
+    """Time from the SIGKILL until the client saw that the member was blocked."""
     replaced_s: float | None = None
     """Time that the replacement process took to start and join."""
     healed_s: float | None = None

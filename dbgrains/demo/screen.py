@@ -175,7 +175,7 @@ def _numbers(report: DemoReport) -> Table:
     if report.given_up_s is not None and report.replaced_s is not None and report.healed_s is not None:
         table.add_row(
             "recovery",
-            f"{report.killed} was evicted after {report.given_up_s:.2f} s; its replacement joined in "
+            f"{report.killed} was blocked after {report.given_up_s:.2f} s; its replacement joined in "
             f"{report.replaced_s:.2f} s, and membership converged {report.healed_s:.2f} s later",
         )
     failed = ", ".join(f"{name} {count}" for name, count in sorted(report.errors.items())) or "none"

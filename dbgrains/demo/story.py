@@ -184,10 +184,10 @@ class _Story:
             await asyncio.sleep(0.05)
 
     def _on_topology_change(self, change: TopologyChanged, report: DemoReport) -> None:
-        """Record when the client sees that the killed member has been evicted."""
+        """Record when the client sees that the killed member has been blocked."""
         if report.given_up_s is None and self._dead_id not in change.topology:
             report.given_up_s = self._loop.time() - self._killed_at
-            self._screen.tell(f"The other members evicted {self._killed} {report.given_up_s:.1f} s after the SIGKILL.")
+            self._screen.tell(f"The other members blocked {self._killed} {report.given_up_s:.1f} s after the SIGKILL.")
 
     async def _replace_killed(self, report: DemoReport) -> None:
         """Step 4: start a replacement with the same name and port. It joins as a new member."""

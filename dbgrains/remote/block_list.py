@@ -1,4 +1,4 @@
-"""BlockList: the incarnations that were declared dead and evicted. It never adopts the blocks in a peer's hello."""
+"""BlockList: the incarnations that were declared dead and blocked. It never adopts the blocks in a peer's hello."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from dataclasses import dataclass
 from typing import Final
 
 BLOCKED_MAX: Final = 10_000
-"""The size limit of a block list. The oldest entries are evicted; those members are long gone."""
+"""The size limit of a block list. The oldest entries are dropped; those members are long gone."""
 
 
 @dataclass(frozen=True, slots=True)
 class BlockedMember:
-    """An incarnation that was declared dead and evicted. This process rejects its connections."""
+    """An incarnation that was declared dead and blocked. This process rejects its connections."""
 
     member_id: str
     reason: str

@@ -17,7 +17,7 @@ REPLACED_S: Final = 60.0
 """The TTL of an entry whose address now leads to another incarnation."""
 
 GONE_MAX: Final = 10_000
-"""The size limit. The oldest entries are evicted."""
+"""The size limit. The oldest entries are dropped."""
 
 
 class GonePeers:

@@ -40,7 +40,7 @@ async def probe(parts: RemoteParts, key: PeerKey) -> tuple[HandshakeRefusedError
 async def successor_of(parts: RemoteParts, key: PeerKey) -> str | None:
     """The member ID under which a lost peer's process has rejoined. None if it has not, as far as can be known.
 
-    An evicted member rejoins after a delay, and its actors other than grains survive that. So its address is probed
+    A blocked member rejoins after a delay, and its actors other than grains survive that. So its address is probed
     before their watchers are notified:
 
         response                                                result
@@ -65,7 +65,7 @@ async def successor_of(parts: RemoteParts, key: PeerKey) -> str | None:
 
 
 async def greet_blocked(parts: RemoteParts, key: PeerKey) -> None:
-    """Probe a blocked (evicted) member and publish the rejection, so that both sides find out who has blocked whom.
+    """Probe a blocked member and publish the rejection, so that both sides find out who has blocked whom.
 
     If the two sides of a network partition have blocked each other, neither would otherwise connect to the other again.
     """

@@ -46,7 +46,7 @@ def is_deliberate(error: BaseException) -> bool:
 
 
 class RecentBugs:
-    """The bugs that were reported recently. Beyond BUGS_MAX, the oldest is evicted."""
+    """The bugs that were reported recently. Beyond BUGS_MAX, the oldest is dropped."""
 
     def __init__(self) -> None:
         self._expiries: dict[Hashable, float] = {}

@@ -53,7 +53,7 @@ class ObservedMailbox(MailboxWrapper):
         self._notify("started")
 
     def push(self, item: Queued) -> Queued | None:
-        """Add `item`. On overflow, return the item that was left out: `item` itself, or the evicted oldest one."""
+        """Add `item`. On overflow, return the item that was left out: `item` itself, or the dropped oldest one."""
         self._notify("posted", item[0])
         refused = self.inner.push(item)
         if refused is None:

@@ -11,10 +11,10 @@ can replace by compare-and-swap. Registrations are heartbeats. The list gives al
     there is no list                         new cluster or data loss; recreate the list
     data is older than on the last read      restored from a backup; recreate the list
     several registrations are gone           data loss; recreate the list
-    one is gone before it expired            its member is evicted, but stays listed for one TTL
+    one is gone before it expired            its member is removed, but stays listed for one TTL
 
 A recreated list has a new *generation*, which tells members without a registration to re-register instead of
-considering themselves evicted. For one TTL it is *unsettled* and reported without a number, so that all can do so.
+considering themselves removed. For one TTL it is *unsettled* and reported without a number, so that all can do so.
 
 Safety: a numbered list never omits a member that may still run grains. A member suspends its grains before its
 registration is one TTL old, others delete the registration only after that or with proof that its process has exited,
@@ -44,7 +44,7 @@ from dbgrains.model.topology import Member
 UNREAD_TTLS: Final = 4
 """After this many TTLs without reading the list, a member renews only following a successful read.
 
-Otherwise it would stay listed while its grains are suspended. The limit is generous so that a flaky registry evicts no
+Otherwise it would stay listed while its grains are suspended. The limit is generous so that a flaky registry removes no
 members.
 """
 
@@ -67,7 +67,7 @@ class Registration(msgspec.Struct, frozen=True):
     """Incremented on each write, because a registry may not give an unchanged value a new version."""
 
     blocked: tuple[str, ...] = ()
-    """The ids that this member has blocked: its votes for their eviction."""
+    """The ids that this member has blocked: its votes for their removal."""
 
     ttl_s: float = 0.0
     """The TTL that the member relies on. A process with a shorter TTL must still wait this long to delete the entry."""
@@ -294,7 +294,7 @@ def used_twice(member: Member) -> str:
 def explain_change(snapshot: Snapshot, own: OwnRegistration) -> RegistrationChange:
     """Classify why a member's registration differs from what the member last wrote.
 
-    The registry keeps no record of who deleted an entry, so an eviction is told from data loss by what else is missing.
+    The registry keeps no record of who deleted an entry, so a removal is told from data loss by what else is missing.
     After `DataLoss` the member registers again. After `Removed` it may have to give up its grains.
     """
     stored = snapshot.registrations.get(own.member_id)
@@ -322,7 +322,7 @@ def explain_change(snapshot: Snapshot, own: OwnRegistration) -> RegistrationChan
         return DataLoss()
     if snapshot.list is None:
         return DataLoss()
-    # Evictions remove one member at a time, and the evicting member stays registered.
+    # Members are removed one at a time, and the member that removes them stays registered.
     missing = snapshot.list.members.keys() - snapshot.registrations.keys()
     is_more_than_eviction = len(missing) > 1 or not snapshot.registrations
     return DataLoss() if is_more_than_eviction else Removed()

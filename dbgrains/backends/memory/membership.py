@@ -18,7 +18,7 @@ from dbgrains.model.topology import Member
 from dbgrains.state.memory import MemoryStateStore
 
 REACHED_AGAIN_S: Final = 0.25
-"""Interval at which an evicted process checks whether the members can reach it again."""
+"""Interval at which a blocked process checks whether the members can reach it again."""
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class InMemoryAgent:
             self._report(cluster)
 
     def evict(self, cluster: str, member_id: str) -> None:
-        """Remove a member as if it had been declared dead, and notify it of its eviction."""
+        """Remove a member as if it had been declared dead, and notify it."""
         table = self._table(cluster)
         lost = [s for s in table.listeners.values() if s.member.id == member_id]
         self.deregister(cluster, member_id)
@@ -75,7 +75,7 @@ class InMemoryAgent:
             services.lost("its registration was removed")
 
     def count_votes(self, cluster: str) -> None:
-        """Evict the members that a majority has blocked. Only members with a view-based lookup vote."""
+        """Remove the members that a majority has blocked. Only members with a view-based lookup vote."""
         table = self._table(cluster)
         voters = [s for s in table.listeners.values() if s.uses_views and s.member.id in table.members]
         for member_id in list(table.members):

@@ -20,7 +20,7 @@ the lookup relies on views for ownership (`uses_views`).
     another process registered our ID           fail to start, or end this incarnation
     another member registered our address       the older member ends, and is rejected while the newer one lives
     * the majority blocked this member          end this incarnation; its row expires before others take over
-    * this process rejoins after eviction       register only when the majority can reach it
+    * this process rejoins after its removal    register only when the majority can reach it
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class RedisProvider:
 
     `url` names one server, Sentinels or a Redis Cluster, as for `RedisIdentityStorage`, and may be the same server. The
     renewal interval, TTL and timeout come from the cluster's `LeaseConfig`. `allow_eviction` accepts a server that may
-    evict keys.
+    drop keys.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class RedisProvider:
             )
             if services.uses_views and not services.is_client:
                 # The member list assigns the grains, so a dead member's grains are unavailable until it is unlisted.
-                # Renewals carry our votes to evict members, so renew as soon as we declare one dead.
+                # Renewals carry our votes to block members, so renew as soon as we declare one dead.
                 services.on_block(lambda _: self._refreshing.refresh_soon())
                 await self._wait_until_reached(services, client)  # do not own grains that no peer can call
             await self._renew(services, client)
@@ -232,7 +232,7 @@ class RedisProvider:
         """Register or renew this member's row in the member list. `beat.lua` describes the arguments and the reply.
 
         If the list alone assigns the grains (`uses_views`), two more rules apply. A member whose row has expired is
-        evicted. And each member votes against the peers that it has declared dead: a majority stops their renewals.
+        removed. And each member votes against the peers that it has declared dead: a majority stops their renewals.
         """
         lease, member = services.config.lease, services.member
         ttl_us, gap_us = _microseconds(lease.ttl_s), _microseconds(lease.gap_s)
@@ -241,7 +241,7 @@ class RedisProvider:
         block_votes = "\n".join(sorted(services.blocked & (self._reported or {}).keys())) if uses_views else ""
         arguments = (
             member.id, ttl_us,
-            self._generation,  # changes after data loss, so the script can distinguish a lost row from an eviction
+            self._generation,  # changes after data loss, so the script can distinguish a lost row from a removal
             member.address, data,
             self._yields_to,  # the member that has taken our address, if any: we must not displace it in turn
             uses_views, block_votes,
@@ -268,7 +268,7 @@ class RedisProvider:
                     largest_before = int(rows.pop(0))  # only a heartbeat's reply has it, ahead of the rows
                     match self._standing(services, generation.decode(), int(number), largest_before):
                         case Standing.IS_LOST:
-                            services.lost("it may have been evicted while the membership list was lost")
+                            services.lost("it may have been removed while the membership list was lost")
                             return False
                         case Standing.WAITS:
                             self._waits = True

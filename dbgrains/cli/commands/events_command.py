@@ -24,7 +24,7 @@ def events(
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Stream new events until Ctrl-C.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """List recent cluster events, such as joins, evictions, expired leases and event loop stalls.
+    """List recent cluster events, such as joins, blocked members, expired leases and event loop stalls.
 
     Each member retains its latest 200 events. `--follow --json` prints one JSON value per line.
     """

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 
 _SKIP_EVICTION_CHECK: Final = inf
-"""A time of a first attempt that is later than any eviction, so the idempotency cache cannot have lost the key."""
+"""A time of a first attempt that is later than any removal, so the idempotency cache cannot have lost the key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ def _deliver_once(cell: GrainCell, message: object, sender: ReplyTo, headers: He
     is_job = key.startswith(JOB_KEY_PREFIX)
     digest = message.digest(sent_digest) if isinstance(message, CallMessage) and not is_job else sent_digest
     # If an earlier attempt may have run, the cache must reach back to that attempt. Otherwise it rejects the retry,
-    # because it may have evicted the key, and the call would run twice.
+    # because it may have dropped the key, and the call would run twice.
     may_have_run = UNSURE_HEADER in headers
 
     caches = cell.hosted.idempotency_caches
@@ -100,7 +100,7 @@ def _deliver_once(cell: GrainCell, message: object, sender: ReplyTo, headers: He
 
 
 def _first_attempt_at(cell: GrainCell, headers: Headers, deadline: float | None) -> float:
-    """When a retried call was first sent. If the idempotency cache may have evicted its key since, it rejects the
+    """When a retried call was first sent. If the idempotency cache may have dropped its key since, it rejects the
     retry, which could run twice. An actor that detects duplicates itself does not need that protection.
     """
     if cell.hosted.kind.deduplicates(cell.actor):

@@ -41,7 +41,7 @@ STORAGE_RETRIES: Final = 8
 STORAGE_BACKOFF_MAX_S: Final = 0.5
 
 FAILURES_MAX: Final = 10_000
-"""Identities in backoff per kind. Beyond this the oldest entry is evicted."""
+"""Identities in backoff per kind. Beyond this the oldest entry is dropped."""
 
 STARTS_WITHOUT_TURN_MAX: Final = 16
 """Consecutive activations that may stop without running the oldest queued request, before that request fails."""

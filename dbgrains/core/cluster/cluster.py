@@ -112,7 +112,7 @@ class CoreCluster(MessagingClient, GrainCalls):
         self.gossip = Gossip(self.system, self.config, serializers)
         """Gossip between the members: their heartbeats, and custom keys."""
         self.block_list = ClusterBlockList(lambda: None if self._node is None else self._node.gossiper)
-        """The incarnations that are evicted from the cluster, with reasons. Can be changed."""
+        """The members that were declared dead and blocked, with reasons. Can be changed."""
 
     def _new_remote(self, config: RemoteConfig | None, transport: Transport | None) -> Remote:
         has_policy = self.config.access is not None
@@ -235,7 +235,7 @@ class CoreCluster(MessagingClient, GrainCalls):
         await self._internals.lifecycle.start()
 
     async def _join(self, former_ids: frozenset[str]) -> Node:
-        """Join as a new incarnation, and hand it the calls that were held since the previous one was evicted."""
+        """Join as a new incarnation, and hand it the calls that were held since the previous one was blocked."""
         node = self._node = Node(self, former_ids)
         node.plugins += [create(node) for create in self._internals.hooks.node_plugins]
         dispatcher = await node.start()
@@ -372,7 +372,7 @@ class CoreCluster(MessagingClient, GrainCalls):
         remedy = {
             ClusterState.NEW: "Start it: await cluster.start_member(), or write `async with cluster:`.",
             ClusterState.STARTING: "Wait for it: await cluster.joined.",
-            ClusterState.REJOINING: "It was evicted from the cluster; retry in a moment.",
+            ClusterState.REJOINING: "It was blocked by the cluster; retry in a moment.",
         }.get(self.state, "Make another Cluster to join again.")
         return ClusterNotRunningError(f"{what}: cluster {self.name!r} is {self.state.value}. {remedy}")
 

@@ -32,10 +32,10 @@ if TYPE_CHECKING:
     from dbgrains.core.cluster.garbage_collection.freezer import Freezer
 
 REJOIN_PAUSE_MAX_S: Final = 30.0
-"""Maximum backoff before a member that is evicted repeatedly rejoins."""
+"""Maximum backoff before a member that is blocked repeatedly rejoins."""
 
 ATTEMPT_PAUSE_MAX_S: Final = 5.0
-"""Maximum backoff between failed join attempts, unless earlier evictions have made it longer."""
+"""Maximum backoff between failed join attempts, unless earlier blocks have made it longer."""
 
 log = get_logger(__name__)
 
@@ -50,7 +50,7 @@ class ClusterState(Enum):
     RUNNING = "running"
     """This process has joined, and can call grains."""
     REJOINING = "rejoining"
-    """This process was evicted, and is joining with a new member ID."""
+    """The cluster has blocked this process, which is joining with a new member ID."""
     STOPPING = "stopping"
     """This process is shutting down."""
     STOPPED = "stopped"
@@ -67,7 +67,7 @@ class StopReason(Enum):
 
 @dataclass(frozen=True, slots=True)
 class JoinedAgain:
-    """Published on the event stream when this process has rejoined after it was evicted from the cluster.
+    """Published on the event stream when this process has rejoined after the cluster blocked it.
 
     Its former activations are gone. Its other actors still exist, under PIDs with the new member ID.
     """
@@ -75,9 +75,9 @@ class JoinedAgain:
     member_id: str
     """The new member ID."""
     former_id: str
-    """The member ID that was evicted."""
+    """The member ID that was blocked."""
     reason: str
-    """The reason for the eviction."""
+    """The reason for the block."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +170,7 @@ class Lifecycle:
         if self.state is ClusterState.STARTING:
             self._enter(ClusterState.RUNNING)
         self._cluster.joined.reach()
-        if node.lost_reason is not None:  # evicted while the extensions were starting
+        if node.lost_reason is not None:  # blocked while the extensions were starting
             self.lost(node.lost_reason)
 
     # --- shutdown -----------------------------------------------------------------------------------------
@@ -294,13 +294,13 @@ class Lifecycle:
     async def _rejoin(self, reason: str) -> None:
         """Replace the lost node, with backoff. If this returns without having joined, `_rejoin_ended` shuts down.
 
-        Recent evictions lengthen the first pause, and `rejoins_max` limits them. `rejoin_attempts_max` limits the
-        attempts for this eviction, except those that fail because the database is down.
+        Recent blocks lengthen the first pause, and `rejoins_max` limits them. `rejoin_attempts_max` limits the
+        attempts for this block, except those that fail because the database is down.
         """
         cluster, config, system = self._cluster, self._cluster.config, self._cluster.system
         former_id = cluster.member_id
         policy = RestartPolicy(config.rejoins_max, config.rejoin_window_s)
-        if debuggers.was_used.is_set():  # each long stop at a breakpoint causes an eviction
+        if debuggers.was_used.is_set():  # each long stop at a breakpoint gets the member blocked
             self._losses = Failures()
         may_rejoin, self._losses = policy.after_failure(self._losses, system.clock.now())
         earlier_evictions = len(self._losses) - 1
@@ -323,7 +323,7 @@ class Lifecycle:
                 log.warning("rejoin attempt failed", cluster=cluster.name, attempt=attempt, error=str(error))
                 is_database_down = isinstance(error, StorageError)
                 if is_database_down:
-                    text = f"nothing was run: this process was evicted and cannot rejoin without its database ({error})"
+                    text = f"nothing was run: this process was blocked and cannot rejoin without its database ({error})"
                     cluster._reject_held_calls(StorageUnavailableError(text, retry_after_s=ATTEMPT_PAUSE_MAX_S))
                 else:
                     rejections += 1
@@ -345,7 +345,7 @@ class Lifecycle:
     def _rejoin_ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("rejoin failed", cluster=self._cluster.name, **failure_fields(error))
-        # If the new incarnation was evicted before this callback ran, a newer task is rejoining already.
+        # If the new incarnation was blocked before this callback ran, a newer task is rejoining already.
         if self.state is ClusterState.REJOINING and task is self._rejoining:
             self.begin_shutdown()
 

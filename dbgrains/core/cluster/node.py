@@ -1,6 +1,6 @@
 """Node: one incarnation of this process in the cluster.
 
-An evicted incarnation never returns; the process creates a new Node with a new ID. A Node owns what belongs to an
+A blocked incarnation never returns; the process creates a new Node with a new ID. A Node owns what belongs to an
 incarnation: its ID, its activations, and what it has cached about other members. It is also the `ClusterServices` that
 the provider and the lookup receive.
 
@@ -72,7 +72,7 @@ log = get_logger(__name__)
 
 @with_old_members
 class Node:
-    """One incarnation, and its components. Only `start`, `stop` and `lost` change `phase`. An eviction calls `lost`
+    """One incarnation, and its components. Only `start`, `stop` and `lost` change `phase`. A block calls `lost`
     during any await, so code that has waited reads `phase` again. A lost node runs no grains, but still needs `stop`.
     """
 
@@ -86,7 +86,7 @@ class Node:
         self.kinds = {} if cluster.is_client else cluster.kinds
         self.member = Member(id=new_member_id(config.node_name, system.draw_ulid()), address="")
         self.former_ids = former_ids
-        """The IDs of this process's evicted incarnations."""
+        """The IDs of this process's blocked incarnations."""
         self.phase = Phase.JOINING
         self.lost_reason: str | None = None
         self.plugins: list[NodePlugin] = []
@@ -133,7 +133,7 @@ class Node:
             raise
         if self.phase is Phase.LOST:
             await self.stop(graceful=False)
-            if self.reachability.has_failed:  # members evict an unreachable process before its own check gives up
+            if self.reachability.has_failed:  # members block an unreachable process before its own check gives up
                 raise self.reachability.error()
             raise ClusterNotRunningError(f"{self.member.id} was blocked while it joined {self.cluster_name!r}")
         self.phase = Phase.JOINED
@@ -150,7 +150,7 @@ class Node:
         await self.leaving.run()
 
     def lost(self, reason: str) -> None:
-        """Handle an eviction or the loss of the lease: fence the grains, and let the `Lifecycle` rejoin or stop."""
+        """Handle a block or the loss of the lease: fence the grains, and let the `Lifecycle` rejoin or stop."""
         if self.phase in MEMBER_PHASES:
             self.phase, self.lost_reason = Phase.LOST, reason
             self.gossiper.machine.retire()  # peers will stop responding, which must not make us declare them dead
@@ -162,14 +162,14 @@ class Node:
                 reason=reason,
                 activations=fenced_count,
                 **self.log_fields,
-                help="this member was evicted or has lost its lease. It drops its grains, and rejoins or shuts down",
+                help="this member was blocked or has lost its lease. It drops its grains, and rejoins or shuts down",
             )
             self.notify("lost its membership", reason)
             if self._hard_fence is not None:  # the grains are fenced, so the process no longer needs to be killed
                 self._hard_fence.ended()
             self.cluster._internals.lifecycle.lost(reason)
         elif self.phase is not Phase.LOST and not self.policy.has_leases:
-            # Evicted while leaving. The others will not wait for this member, and no lease fences its grains.
+            # Blocked while leaving. The others will not wait for this member, and no lease fences its grains.
             fence_all(self.activator, reason)
             for cell in self.activator.cells():
                 self.activator.drop(cell, reason)

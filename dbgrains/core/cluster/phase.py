@@ -16,7 +16,7 @@ class Phase(Enum):
     ABORTING = auto()
     """Stopping without an announcement, as a crash would."""
     LOST = auto()
-    """Evicted by the other members, or its lease is gone."""
+    """Blocked by the other members, or its lease is gone."""
 
 
 MEMBER_PHASES: Final = (Phase.JOINING, Phase.JOINED)
@@ -42,5 +42,5 @@ class JoinPolicy(Enum):
 
     @property
     def has_leases(self) -> bool:
-        """True if a database or the provider fences an evicted member, and so decides who survives a partition."""
+        """True if a database or the provider fences a blocked member, and so decides who survives a partition."""
         return self is not JoinPolicy.UNORDERED_VIEWS

@@ -38,7 +38,7 @@ class ReachabilityCheck:
         return self._first_failed_at is not None
 
     async def wait_until_reached(self) -> None:
-        """Repeat the check until it passes, it raises, or the node is evicted."""
+        """Repeat the check until it passes, it raises, or the node is blocked."""
         node = self._node
         while node.phase is not Phase.LOST and not await self.is_reached_by(node.topology.members):
             await asyncio.sleep(node.config.lease.renew_interval_s)
@@ -46,7 +46,7 @@ class ReachabilityCheck:
     async def is_reached_by(self, members: Sequence[Member]) -> bool:
         """Check once. One member is enough, and UnreachableError is raised after `REACHED_WITHIN_S` without one.
 
-        A process that rejoins under ordered views waits for a majority instead, which would otherwise evict it again.
+        A process that rejoins under ordered views waits for a majority instead, which would otherwise block it again.
         """
         node = self._node
         peers = [member for member in members if member.id != node.member.id and member.id not in node.former_ids]

@@ -1,6 +1,6 @@
 """TopologyListener: applies changes in the membership to the rest of a node.
 
-The gossiper decides which members are alive, suspected or evicted (`membership/protocol`). This listener passes its
+The gossiper decides which members are alive, suspected or blocked (`membership/protocol`). This listener passes its
 decisions on to the location cache, the dispatcher, the lookup, the connections and the event stream.
 """
 
@@ -180,10 +180,10 @@ class TopologyListener:
         self._node.members.suspect(event.member_id)
 
     def blocked_by(self, peer: Hello, reason: str) -> None:
-        """Handle a handshake that a member rejected because it has evicted this incarnation.
+        """Handle a handshake that a member rejected because it has blocked this incarnation.
 
-        After a partition each side has evicted the other. If both obeyed, the whole cluster would stop, so a rejection
-        by a member that this one has evicted too applies only if that member's side is the one that survives.
+        After a partition each side has blocked the other. If both obeyed, the whole cluster would stop, so a rejection
+        by a member that this one has blocked too applies only if that member's side is the one that survives.
         """
         node = self._node
         if peer.member_id not in node.blocked:

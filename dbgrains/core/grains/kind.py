@@ -198,7 +198,7 @@ class ClusterKind:
         return self.stays is False
 
     def deduplicates(self, actor: Any) -> bool:
-        """True if `actor` persists idempotency keys itself, so that a retry is safe after the cache evicted its key."""
+        """True if `actor` persists idempotency keys itself, so that a retry is safe after the cache dropped its key."""
         return False
 
     def __repr__(self) -> str:

@@ -103,7 +103,7 @@ class GrainCalls:
 
         A key has 1 to 256 printable characters, and is scoped to one method of the grain. A
         duplicate must pass and omit the same arguments, or it fails with the code `idempotency_key_reused`. If the
-        activation may have evicted the key, an automatic retry fails as `MAY_HAVE_RUN` instead of running twice.
+        activation may have dropped the key, an automatic retry fails as `MAY_HAVE_RUN` instead of running twice.
         Streams ignore the key, and their `timeout` applies to each batch of items.
 
         Raises `InvalidIdentityError` for an invalid identity, and `ConfigError` for an invalid timeout or key.

@@ -1,7 +1,7 @@
 """Cluster membership: gossip, failure detection and the block list.
 
 **A member is declared dead in `protocol.Membership._declare_dead_members`**, by the rule in
-`failure_detector.liveness`. A dead member is *blocked*: its id is evicted from the cluster permanently, and its process
+`failure_detector.liveness`. A dead member is *blocked*: its id is rejected permanently, and its process
 must rejoin with a new id. Blocking does not move grains. They are reactivated elsewhere once the member's lease has
 expired (`dbgrains/lookups`).
 

@@ -1,4 +1,4 @@
-"""The block list API, `cluster.block_list`: the members that were declared dead or evicted by an operator.
+"""The block list API, `cluster.block_list`: the members that were blocked, as dead or by an operator.
 
 A block applies to one member id. The process can rejoin at the same address at any time, with a new id. Blocks spread
 by gossip, and each member drops them `block_expiry_s` after receipt. `blocks` implements the replication.
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class MemberBlocked:
-    """Published on the event stream when any member blocks (evicts) a member."""
+    """Published on the event stream when any member blocks a member."""
 
     member_id: str
     reason: str
@@ -40,7 +40,7 @@ class MemberCleared:
 
 
 class ClusterBlockList:
-    """The member ids that have been evicted from the cluster: `cluster.block_list`."""
+    """The member ids that have been blocked: `cluster.block_list`."""
 
     def __init__(self, gossiper: Callable[[], Gossiper | None]) -> None:
         self._gossiper = gossiper
@@ -69,7 +69,7 @@ class ClusterBlockList:
         return entry is not None and entry.blocked
 
     def block(self, member_id: str, reason: str) -> None:
-        """Evict a member. All members close their links to it, and its process rejoins with a new id."""
+        """Block a member. All members close their links to it, and its process rejoins with a new id."""
         self._running("block").block(check_name("member id", member_id), check_text("reason", reason))
 
     def clear(self, member_id: str) -> None:

@@ -1,4 +1,4 @@
-"""The replicated block list: the member ids that have been evicted from the cluster.
+"""The replicated block list: the member ids that have been blocked.
 
 Each id has one versioned entry, either blocked or cleared. A higher version wins. At equal versions, blocked wins over
 cleared, and the earlier block wins so that the original reason is kept. Merging is therefore order-independent.
@@ -160,6 +160,6 @@ class BlockListReplica:
         changes = [(id_, entry) for id_, entry in blocks.items() if before.get(id_) != entry]
         for id_, _ in changes:
             self._received_at[id_] = now
-        for id_ in before.keys() - blocks.keys():  # evicted by the size limit
+        for id_ in before.keys() - blocks.keys():  # dropped by the size limit
             del self._received_at[id_]
         return changes

@@ -28,9 +28,9 @@ class TopologyChanged:
     joined: tuple[Member, ...]
     """The members that were added."""
     left: tuple[Member, ...]
-    """The members that were removed, whether they shut down or were evicted."""
+    """The members that were removed, whether they shut down or were blocked."""
     blocked: frozenset[str]
-    """The ids of the members that have been evicted."""
+    """The ids of the members that have been blocked."""
 
 
 class MemberList:
@@ -60,7 +60,7 @@ class MemberList:
 
     @property
     def blocked(self) -> frozenset[str]:
-        """The IDs of the members that have been evicted."""
+        """The IDs of the members that have been blocked."""
         return self._blocked
 
     @property
@@ -87,7 +87,7 @@ class MemberList:
         return MemberFilter(labels or {}).choose(found)
 
     def update(self, members: Iterable[Member] | Topology, blocked: frozenset[str] = frozenset()) -> None:
-        """Replace the topology. `blocked` has the ids of evicted members."""
+        """Replace the topology, and the ids of the `blocked` members."""
         new = members if isinstance(members, Topology) else Topology(members)
         old = self.topology
         self._blocked = blocked

@@ -214,7 +214,7 @@ class Membership:
         return self._take_steps()
 
     def retire(self) -> None:
-        """Record that this member was evicted."""
+        """Record that this member was blocked."""
         if self._role is Role.MEMBER:
             self._role = Role.EVICTED
 

@@ -107,7 +107,7 @@ class BlocksExpired:
 
 @dataclass(frozen=True, slots=True)
 class BlockedByOthers:
-    """This member has been evicted."""
+    """This member has been blocked."""
 
     reason: str
 

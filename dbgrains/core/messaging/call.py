@@ -173,7 +173,7 @@ class ClusterCall(Future):
             return
         if self.unknown_outcome is None and error.outcome is Outcome.MAY_HAVE_RUN:
             self.unknown_outcome = error
-            # The receiver deduplicates retries with a cache, from which it may have evicted this attempt. The header
+            # The receiver deduplicates retries with a cache, from which it may have dropped this attempt. The header
             # tells it how long before the deadline the call was first sent. If its cache does not reach back that far,
             # it rejects the retry instead of running the call twice. A job may have set a longer time already.
             if self.repeatable and UNSURE_HEADER not in (self.call_headers or ()):

@@ -75,7 +75,7 @@ class Dispatcher:
     """Sends this process's calls to the members that host their grains, and retries the calls that fail. A grain whose
     location is unknown has a `Route`, which locates it, and queues its calls so that they stay in order.
 
-    A process that is evicted from the cluster rejoins as a new incarnation, with a new dispatcher.
+    A process that the cluster has blocked rejoins as a new incarnation, with a new dispatcher.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class Dispatcher:
         self._closed_error: DbgrainsError | None = None
         """The error for calls that would need a route or a retry, once this incarnation has ended."""
         self._held: _HeldCalls | None = None
-        """The calls that wait for this process to rejoin. None unless it has been evicted from the cluster."""
+        """The calls that wait for this process to rejoin. None unless the cluster has blocked it."""
         self.leaving_members = LeavingMembers(self)
         if remote is not None:
             remote.on_goodbye = self.leaving_members.keep_call_order
@@ -131,7 +131,7 @@ class Dispatcher:
         In a burst, locating is deferred to a later event-loop iteration. That calls this again, with `was_deferred`.
         """
         kind, identity = call.kind, call.identity
-        if self._held is not None:  # this process was evicted from the cluster
+        if self._held is not None:  # the cluster has blocked this process
             self._held.add(call)
         elif (kind, identity) in self.routes:
             # This comes before the shortcuts below, which would let the call overtake those that wait in the route.
@@ -180,7 +180,7 @@ class Dispatcher:
     def _cached_location(self, kind: str, identity: str) -> CachedLocation | None:
         """Return the remote member to which the grain's calls were last sent, or None if the grain must be located.
 
-        An entry that leads through a *relay*, a third member that forwards calls, is evicted once it is unnecessary.
+        An entry that leads through a *relay*, a third member that forwards calls, is dropped once it is unnecessary.
         """
         if self.remote is None:  # only remote locations are cached
             return None
@@ -258,7 +258,7 @@ class Dispatcher:
         """Handle a failed attempt: retry the call if that is safe and may help, or else pass `error` to its caller.
 
         The first of these cases applies. An error from the grain itself is final. A call that its host is too old for
-        goes to another member. A retryable call waits for this process to rejoin if it was evicted, and otherwise goes
+        goes to another member. A retryable call waits for this process to rejoin if it was blocked, and otherwise goes
         to the route of its grain. Any other call fails.
         """
         has_reached_grain = error.outcome is Outcome.RAN or isinstance(error, ActorFailedError)
@@ -281,7 +281,7 @@ class Dispatcher:
             self._evict_stale_location(call)
         should_retry = self._should_retry(call, error)
         if self._held is not None and (should_retry or isinstance(error, ClusterNotRunningError)):
-            # This process was evicted from the cluster. The call is retried once it has rejoined.
+            # The cluster has blocked this process. The call is retried once it has rejoined.
             call.last_error = error
             self._held.add(call)
         elif should_retry:
@@ -404,7 +404,7 @@ class Dispatcher:
     # --- this process leaves or rejoins -------------------------------------------------------------------
 
     def hold_calls(self, reason: DbgrainsError) -> None:
-        """Hold the queued calls and all new ones, because this process was evicted from the cluster and must rejoin."""
+        """Hold the queued calls and all new ones, because the cluster has blocked this process, which must rejoin."""
         if self._held is None:
             self._closed_error = reason
             self._held = _HeldCalls(reason, QueueLimit(self.system, self.config, "for this process to rejoin"))
@@ -416,7 +416,7 @@ class Dispatcher:
         """Send the held calls, and any that return later, through the dispatcher of the next incarnation."""
 
         def resend(call: ClusterCall) -> None:
-            # The grains of the evicted incarnation have lost their lease, so their calls must not take effect.
+            # The grains of the blocked incarnation have lost their lease, so their calls must not take effect.
             if (fenced := rejection(call.call_headers)) is not None:
                 call.fail_without_retry(fenced)
             elif not call.done:
@@ -451,7 +451,7 @@ class Dispatcher:
 
 
 class _HeldCalls:
-    """The calls of an evicted incarnation. They keep their order and deadlines while the process rejoins."""
+    """The calls of a blocked incarnation. They keep their order and deadlines while the process rejoins."""
 
     def __init__(self, reason: DbgrainsError, limit: QueueLimit) -> None:
         self.queue = RequestQueue[ClusterCall](limit)

@@ -37,7 +37,7 @@ class LeavingMembers:
         return self._dispatcher.system.now() < self._shutdown_deadline
 
     def add(self, member: Member, *, is_announced: bool) -> None:
-        """Handle a member that has left the membership list. Call this before evicting its cached locations.
+        """Handle a member that has left the membership list. Call this before dropping its cached locations.
 
         Without an announcement, the member may have crashed, or its link may only be slow. It then gets no new calls.
         """

@@ -1,7 +1,7 @@
 """Caches which member hosts each remote grain.
 
-A cached location is only a hint. If it is stale, the member that gets the call rejects it, and the entry is evicted. So
-the eviction rules (LRU, a TTL, and all entries of a member that leaves) limit memory and do not affect correctness.
+A cached location is only a hint. If it is stale, the member that gets the call rejects it, and the entry is dropped. So
+the removal rules (LRU, a TTL, and all entries of a member that leaves) limit memory and do not affect correctness.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ class LocationCache:
         return location
 
     def forget(self, kind: str, identity: str, member_id: str | None = None) -> bool:
-        """Evict an entry, and return whether there was one. With `member_id`, only if it is on that member."""
+        """Drop an entry, and return whether there was one. With `member_id`, only if it is on that member."""
         location = self.peek(kind, identity, member_id)
         if location is None:
             return False
@@ -106,7 +106,7 @@ class LocationCache:
         return True
 
     def forget_member(self, member_id: str) -> int:
-        """Evict all entries of a member, without scanning the others. Returns their number."""
+        """Drop all entries of a member, without scanning the others. Returns their number."""
         removed = self._by_member.pop(member_id, {})
         for location in removed.values():
             del self.locations[location.kind][location.identity]

@@ -12,7 +12,7 @@ Three rules keep a call from overtaking an earlier one:
 2. Send a trial. While a crashed owner's lease is valid, or a member is leaving, the grain may become free between two
    calls: the target would reject the first and run the second. A caller that awaits its calls cannot notice that, but
    the caller of a buffered one-way call has continued. So such a call is sent alone, and the rest await its response.
-3. Await calls to a leaving member. Its cached locations are evicted, so a new call could reach the next owner before
+3. Await calls to a leaving member. Its cached locations are dropped, so a new call could reach the next owner before
    an earlier call is rejected by the old one. `Route.start_after` orders new calls after the last call in flight.
 
 `Route._find_target` is the retry loop, and `target_search` has its steps. The loop runs in a task, which a route does

@@ -47,7 +47,7 @@ FIRST_WARNING_S: Final = 3600.0
 """Delay before an outdated member first logs a warning. The interval then doubles."""
 
 KNOWN_MAX: Final = 10_000
-"""Size limit of the comparison cache. The oldest are evicted, and fetched again if needed."""
+"""Size limit of the comparison cache. The oldest are dropped, and fetched again if needed."""
 
 log = get_logger(__name__)
 

@@ -38,7 +38,7 @@ class Auditor:
     """Periodically checks that every activation on this member has its ownership record in the database, and that
     every record of this member has an activation.
 
-    The protocol never loses the record of an active grain, but an operator can delete the key or the server can evict
+    The protocol never loses the record of an active grain, but an operator can delete the key or the server can drop
     it. Another member could then claim the identity, so the auditor drops the activation.
 
     A record without an activation remains if all replies to a claim were lost, or a release was abandoned. It pins the

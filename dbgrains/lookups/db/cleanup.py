@@ -79,7 +79,7 @@ class Sweeper:
 
 
 class LeaseRevoker:
-    """Prevents blocked (evicted) members from renewing their leases, on all shards.
+    """Prevents blocked members from renewing their leases, on all shards.
 
     A member that is partitioned from its peers may still reach the database. It would keep renewing its lease, and its
     grains would be unreachable until the partition heals. So members mark a blocked member's lease as killed (KILL).

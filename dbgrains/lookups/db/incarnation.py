@@ -38,7 +38,7 @@ class Incarnation:
     """One run of a member under one member ID, from `join` to `leave`. It holds a lease on every database shard. A
     *fence* enforces a lease inside the process: grains check it before each turn, and cannot run once it is shut.
 
-    An evicted member rejoins as a new incarnation, which inherits the highest tokens seen so far.
+    A blocked member rejoins as a new incarnation, which inherits the highest tokens seen so far.
     """
 
     def __init__(
@@ -156,7 +156,7 @@ class Incarnation:
         return None
 
     def _start_maintenance(self) -> None:
-        """Start the loops that audit this member's records, and clean up after dead and evicted members."""
+        """Start the loops that audit this member's records, and clean up after dead and blocked members."""
         storage, services, stop = self.storage, self.services, self._stop_loops
         reconcilers = [session.reconciler for session in self._sessions]
         auditor = Auditor(reconcilers, services, self.activations, stop, batch_max=storage.batch_max)

@@ -470,7 +470,7 @@ class Step:
 
 
 _REASONS_FOR_FINAL_CODES: Final = {
-    LeaseCode.KILLED: "the cluster evicted this member (its lease row is marked killed)",
+    LeaseCode.KILLED: "the cluster blocked this member (its lease row is marked killed)",
     LeaseCode.SWEPT: "its lease expired so long ago that its row was removed",
     LeaseCode.DUPLICATE: "another process uses the same member id",
 }
@@ -633,7 +633,7 @@ def reason_not_to_claim(lease: ShardLease, now: float) -> str | None:
     if lease.phase is Phase.NEW:
         return "the member has no lease yet"
     if lease.phase is Phase.ENDED:
-        return "the member has left the cluster or was evicted"
+        return "the member has left the cluster or was blocked"
     if now >= lease.valid_until:
         return "the member could not renew its lease in time"
     if lease.failures >= FAILURES_UNTIL_UNAVAILABLE:

@@ -52,7 +52,7 @@ def find_lost_members(events: Iterable[SharedEvent], present: Collection[str], n
         elif event.what == "blocked" or (event.text == LEFT_SILENTLY and event.about not in left_gracefully):
             # It was declared dead, or it vanished from the provider without announcing a shutdown.
             before = failed.get(event.about)
-            if before is None or before.reason == LEFT_SILENTLY:  # an eviction has a better reason
+            if before is None or before.reason == LEFT_SILENTLY:  # a block has a better reason
                 failed[event.about] = LostMember(id=event.about, at=event.at, reason=event.text, is_replaced=False)
         already_seen.add(event.about)
     recent = [one for one in failed.values() if one.at > now - SHOWN_S]

@@ -1,7 +1,7 @@
 """PayloadCache: messages that other subscribers of this process have yet to get, so that each is received only once.
 
 The cache holds one contiguous range of messages per topic, and the topic specifies where it starts (see `flights`).
-Eviction is always safe: a miss only makes the topic resend a delivery.
+Dropping an entry is always safe: a miss only makes the topic resend a delivery.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from dbgrains.remote.serializer import Serializers
 
 IDLE_S: Final = 60.0
-"""The messages of a topic are evicted when no delivery has used them for this long."""
+"""The messages of a topic are dropped when no delivery has used them for this long."""
 
 MESSAGE_OVERHEAD_BYTES: Final = 200
 """Estimated memory per message in addition to its payload. It also limits the number of tiny messages."""
@@ -65,7 +65,7 @@ class PayloadCache:
         entry = self._entries.setdefault(deliver.topic, _Entry(epochs))
         self._entries.move_to_end(deliver.topic)
         entry.used_at = self._now()
-        # Read first, because the changes below may evict these messages.
+        # Read first, because the changes below may drop these messages.
         omitted = entry.read(deliver.sequence, carried_from - 1) if deliver.cached_count else None
         if deliver.cached_count and (omitted is None or entry.epochs != epochs):
             return None
@@ -88,7 +88,7 @@ class PayloadCache:
         self.size_bytes += _size_of(batch)
 
     def trim(self) -> None:
-        """Evict idle topics, and the oldest messages of the least recently used topics while the cache is too large."""
+        """Drop idle topics, and the oldest messages of the least recently used topics while the cache is too large."""
         while self._entries:
             topic, entry = next(iter(self._entries.items()))
             if not entry.batches or entry.used_at < self._now() - IDLE_S:

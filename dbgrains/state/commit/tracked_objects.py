@@ -19,7 +19,7 @@ from dbgrains.state.encoding.versioned import VersionedCodec
 T = TypeVar("T")
 
 EVICTION_BYTES: Final = 1_000_000
-"""The size of a map's tracked entries at which the first ones are evicted."""
+"""The size of a map's tracked entries at which the first ones are dropped."""
 
 _ENTRY_BYTES: Final = 500
 """The approximate memory of a tracked entry besides its data."""
@@ -47,7 +47,7 @@ class TrackedEntries(Generic[T]):
         self._encode = encode
         self._bytes_until_eviction = EVICTION_BYTES
         self.mutated_count = 0
-        """The number of mutated entries at the last eviction."""
+        """The number of mutated entries at the last removal."""
 
     def add(self, key: bytes, value: T, stored: bytes | None, snapshot: bytes | None = None) -> None:
         if not _can_change(value):
@@ -73,7 +73,7 @@ class TrackedEntries(Generic[T]):
     def _evict(self) -> None:
         """Drop the unchanged entries that the application can no longer reach, so that a scan needs bounded memory.
 
-        The next eviction comes when the size has doubled. That keeps the total cost linear if most entries stay.
+        The next removal comes when the size has doubled. That keeps the total cost linear if most entries stay.
         """
         mutated = self._mutated()
         self.mutated_count = len(mutated)

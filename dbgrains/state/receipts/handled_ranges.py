@@ -79,7 +79,7 @@ _NONE_UNFINISHED: Final[Mapping[Position, DoneCalls]] = MappingProxyType({})
 class HandledRanges(msgspec.Struct, frozen=True, gc=False):
     """The messages of one topic that a grain has handled, as ranges of positions such as `7-3` (epoch 7, message 3).
     A message may cause several numbered *calls* of the handler, which are tracked until it is known to be finished. The
-    record's size is limited, so it evicts old entries, and remembers up to which position it can no longer tell.
+    record's size is limited, so it drops old entries, and remembers up to which position it can no longer tell.
 
     It is immutable, so that a transaction that fails has nothing to undo.
     """
@@ -98,7 +98,7 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
     """Not stored, because a handler finishes after its last write."""
     unfinished: Mapping[Position, DoneCalls] = _NONE_UNFINISHED
     calls_unknown_until: Position = BEFORE_ALL_MESSAGES
-    """The newest message that was evicted from `unfinished`."""
+    """The newest message that was dropped from `unfinished`."""
 
     @classmethod
     def of(cls, value: bytes) -> HandledRanges:
@@ -167,7 +167,7 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
         return self._is_in_exact_range(position) if calls is None else calls.has(call)
 
     def may_be_partly_handled(self, position: Position) -> bool:
-        """True if the record may have evicted the single calls of this message."""
+        """True if the record may have dropped the single calls of this message."""
         if position > self.calls_unknown_until or self._calls_of(position) is not None:
             return False
         return self._is_in_exact_range(position) or self.uncertain_until(position) is not None
@@ -192,7 +192,7 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
     def with_done(self, position: Position, call: int) -> HandledRanges:
         """Return a copy in which handler call number `call` for the message at `position` is done.
 
-        That message becomes the `latest`. If the record gets too large, its oldest entries are evicted.
+        That message becomes the `latest`. If the record gets too large, its oldest entries are dropped.
         """
         calls = (self._calls_of(position) or DoneCalls()).with_done(call)
         if position == self.latest:  # a further call for the same message

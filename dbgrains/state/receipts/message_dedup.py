@@ -142,7 +142,7 @@ class HandledMessages:
         Returns None if the handler must run. Raises StateError for a dead letter that is too old to decide that.
         `is_nested` means that an outer transaction began before this call, and so may have read state already.
 
-        A record has a limited size and evicts old positions, so a message is a duplicate, new, or too old to tell.
+        A record has a limited size and drops old positions, so a message is a duplicate, new, or too old to tell.
         """
         name = PREFIX + encoded(message.topic)
         position = Position(message.epoch, message.sequence)
@@ -244,7 +244,7 @@ class HandledMessages:
 
         def on_saved() -> None:
             # Look the record up again, because other calls may have been saved since. Reinserting it moves it to the
-            # end of the dict, where it is the last to be evicted.
+            # end of the dict, where it is the last to be dropped.
             self._saved[name] = self._saved.pop(name, record).with_done(position, call)
             if evicted is not None:
                 self._saved.pop(evicted, None)

@@ -122,7 +122,7 @@ class LeasedProvider:
         return await services.is_reached_by(lists[0])
 
     async def _renew(self, services: ClusterServices) -> bool:
-        """Renew once. Returns False if this member was evicted."""
+        """Renew once. Returns False if this member was blocked."""
         lease = services.config.lease
         began = services.clock.boottime()  # read before the request, so that the lease expires here first
         # `renew` runs later, at the registry. It adds the numbered member list, or None if this member is not listed.

@@ -36,7 +36,7 @@ REPLY_BYTES_MAX: Final = 8 * 1024 * 1024
 """Total size of the replies that one activation caches. For older calls it records only that they ran."""
 
 EVICTION_DELAY_MIN_S: Final = 0.01
-"""The shortest time between evictions by timer, so that keys which expire close together share one."""
+"""The shortest time between removals by timer, so that keys which expire close together share one."""
 
 CallLater: TypeAlias = Callable[[float, Callable[[], None]], asyncio.TimerHandle]
 
@@ -89,7 +89,7 @@ class IdempotencyCache:
 
     @property
     def evicted_until(self) -> float:
-        """The completion time of the last evicted run. A call that was sent before it may have run without a trace."""
+        """The completion time of the last dropped run. A call that was sent before it may have run without a trace."""
         return self._completed.evicted_until
 
     @property
@@ -205,7 +205,7 @@ class IdempotencyCache:
 
 class _CompletedRuns:
     """The cached outcomes of calls, by idempotency key. At most `count_max` are cached, each for at most `ttl_s`, and
-    their replies total at most `REPLY_BYTES_MAX`. The oldest are evicted first.
+    their replies total at most `REPLY_BYTES_MAX`. The oldest are dropped first.
     """
 
     __slots__ = ("_on_empty", "_reply_bytes", "_timer", "by_key", "evicted_until", "settings")

@@ -30,7 +30,7 @@ class IdempotencyCaches:
         self._caches: dict[str, IdempotencyCache] = {}
         self.get = self._caches.get
         self._evicted_until: dict[str, float] = {}
-        """All that remains of a dropped cache: `IdempotencyCache.evicted_until`, if it has evicted a reply."""
+        """All that remains of a dropped cache: `IdempotencyCache.evicted_until`, if it has dropped a reply."""
         self._emptied: set[str] = set()
 
     @cached_property

@@ -1,4 +1,4 @@
-"""Deactivation of all grains of a member: `drain` for a graceful shutdown, `fence_all` and `drop` after an eviction.
+"""Deactivation of all grains of a member: `drain` for a graceful shutdown, `fence_all` and `drop` once it is blocked.
 
 A drain activates nothing new. It stops grains in the order of `DrainQueue`: those that need a turn `STOPPING_MAX` at a
 time, and then the idle ones in bulk. Queued callers get an error that says that their call did not start, and which

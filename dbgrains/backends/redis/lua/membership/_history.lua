@@ -5,14 +5,14 @@
 --   the member has seen a later list   restored from a backup                   new generation
 --   a list but no rows                 their key was deleted                    new generation
 --   created in the future              the clock stepped back                   new generation
---   a listed row is missing            it was deleted; its member is evicted    closed for `quarantine`
+--   a listed row is missing            it was deleted; its member is removed    closed for `quarantine`
 --   closed for less than an earlier    the creator had other settings, which    closed for `quarantine`
 --     member's `quarantine`              the members reject
 --   idle for over `gap`                no member renewed, or the clock jumped   rows and quarantine age by `gap` only
 --   clock before `last`                the clock stepped back                   rows last at most one ttl, and
 --                                                                                 expired rows stay expired
 --
--- In a new generation, members without a row re-register instead of being evicted. The list has no number for one
+-- In a new generation, members without a row re-register instead of being removed. The list has no number for one
 -- `quarantine`, because an unlisted member may still be running that long, and a replaced primary may keep renewing
 -- registrations for part of it. `seen` is the highest number that any member had before; a member with a lower number
 -- may have been excluded from a view.

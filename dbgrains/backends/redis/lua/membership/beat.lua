@@ -5,7 +5,7 @@
 -- changed, the member re-registers. If it did not and the row is missing, other members removed it.
 -- A new member displaces one with the same address, which is dead or misconfigured. It does not displace `yields_to`,
 -- the member that displaced it earlier.
--- With `uses_views` (1 or 0), a member whose row expired is also evicted, because others may have taken over.
+-- With `uses_views` (1 or 0), a member whose row expired is also removed, because others may have taken over.
 -- `unwanted` lists the members that this one has blocked, one per line. A member blocked by the majority cannot renew.
 -- Its row expires normally, so no member takes over while it may still run grains. (Releases that do not send
 -- `unwanted` do not check for revocation either.)
