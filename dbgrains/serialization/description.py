@@ -70,6 +70,11 @@ def json_of(value: object) -> Any:
     return json.loads(json.dumps(msgspec.to_builtins(value, enc_hook=plain_of)))
 
 
+def stored_limits_of(node: AnnotatedNode) -> dict[str, str]:
+    """Outside models, stored data loads even if it violates pydantic's constraints."""
+    return dict(_limits_in(one for one in node.metadata if node.in_model or isinstance(one, msgspec.Meta)))
+
+
 class Describer:
     """Describes stored annotations, and collects their classes."""
 
@@ -132,9 +137,7 @@ class Describer:
         return Object(tuple(Field(str(position), item) for position, item in enumerate(items)), is_positional=True)
 
     def _constrained(self, inner: Type, node: AnnotatedNode) -> Type:
-        """Outside models, stored data loads even if it violates pydantic's constraints."""
-        enforced = (one for one in node.metadata if node.in_model or isinstance(one, msgspec.Meta))
-        return _with_stored_limits(inner, dict(_limits_in(enforced)))
+        return _with_stored_limits(inner, stored_limits_of(node))
 
     def _of_leaf(self, node: nodes.Node) -> Type:
         if node.cls is typing.Literal:

@@ -26,7 +26,8 @@ _CHECK: Final = "stored data"
 async def examine_member_schemas(observer: Observer, members: Sequence[Member]) -> list[Finding]:
     async def examine(member: Member) -> list[Finding]:
         try:
-            return _findings((await ask(observer, member, DescribeSchemas(), SchemaReport)).edits)
+            request = DescribeSchemas(wants_old_digests=False)
+            return _findings((await ask(observer, member, request, SchemaReport)).edits)
         except DbgrainsError as error:
             return _not_checked(error)
 

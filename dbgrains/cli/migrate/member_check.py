@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.cli.migrate.edit_sender import RETRY_FOR_S, RETRY_S, ask, is_transient
 from dbgrains.cli.observer import Observer
 from dbgrains.errors import ClusterStateError, DbgrainsError
-from dbgrains.migration.schemas.edits import edits_of
-from dbgrains.migration.schemas.old_record import OldRecord
-from dbgrains.migration.schemas.program_review import ProgramReview
-from dbgrains.migration.schemas.schema import Role, Schema, Subject
+from dbgrains.migration.checks.program_check import ProgramCheck
+from dbgrains.migration.schemas.old_digests import old_digests_of
+from dbgrains.migration.schemas.schema import Role, Subject
 from dbgrains.migration.service import DescribeSchemas, SchemaReport
 
 if TYPE_CHECKING:
@@ -22,8 +20,8 @@ SUBJECTS_NAMED_MAX: Final = 5
 
 
 class MemberCheck:
-    def __init__(self, observer: Observer, review: ProgramReview) -> None:
-        self._observer, self._review = observer, review
+    def __init__(self, observer: Observer, check: ProgramCheck) -> None:
+        self._observer, self._check = observer, check
         self.has_old_members = False
         """True once a member of 0.8.0 has replied."""
 
@@ -39,29 +37,17 @@ class MemberCheck:
 
     async def _differences_of(self, member: Member) -> list[Subject]:
         """The states, methods and messages that `member` lacks, adds or defines otherwise than the program does."""
-        if (report := await self._report_of(member)) is None:
+        review = self._check.review
+        request = DescribeSchemas(sorted(review.record.settings), wants_old_digests=False)
+        if (report := await self._ask_unless_gone(member, request)) is None:
             return []
-        digests = {Subject(Role(role), kind, name): digest for role, kind, name, digest in report.digests}
-        old_record = self._review.record.old_record if report.has_old_digests else None
-        differing: list[Subject] = []
-        for kind, own in self._review.schemas.items():
-            theirs = {subject: digest for subject, digest in digests.items() if subject.kind == kind}
-            if kind in member.kinds:
-                on_one_side_only = own.layouts.keys() ^ theirs.keys()
-                differing += on_one_side_only - self._review.failures.keys()  # those could not be described here
-            differing += _edited(own, theirs, old_record)
-        return differing
-
-    async def _report_of(self, member: Member) -> SchemaReport | None:
-        """The digests of a member's schemas, or None if it has left.
-
-        The digests of 0.8.0 are useful only as keys of its record, so such a member is asked again without settings.
-        """
-        report = await self._ask_unless_gone(member, DescribeSchemas(sorted(self._review.record.settings)))
-        if report is None or not report.has_old_digests:
-            return report
-        self.has_old_members = True
-        return await self._ask_unless_gone(member, DescribeSchemas())
+        self.has_old_members |= report.has_old_digests
+        own = await old_digests_of(self._check.program, request.settings) if report.has_old_digests else review.digests
+        theirs = {Subject(Role(role), kind, name): digest for role, kind, name, digest in report.digests}
+        edited = [subject for subject in own.keys() & theirs.keys() if own[subject] != theirs[subject]]
+        on_one_side_only = (own.keys() ^ theirs.keys()) - review.failures.keys()  # those could not be described here
+        shared_kinds = member.kinds & review.schemas.keys()
+        return edited + [subject for subject in on_one_side_only if subject.kind in shared_kinds]
 
     async def _ask_unless_gone(self, member: Member, request: DescribeSchemas) -> SchemaReport | None:
         """A crashed member stays listed for some seconds, so retry until it replies or is no longer listed."""
@@ -75,15 +61,3 @@ class MemberCheck:
                     raise
             await asyncio.sleep(RETRY_S)
         return None
-
-
-def _edited(own: Schema, digests: dict[Subject, str], old_record: OldRecord | None) -> Iterator[Subject]:
-    """The subjects that a member with these `digests` has too, but with another layout."""
-    shared = own.layouts.keys() & digests.keys()
-    if old_record is None:
-        yield from (subject for subject in shared if own.subject_digests[subject] != digests[subject])
-        return
-    # A member of 0.8.0 computes other digests, so its layouts are looked up in its record, and compared.
-    theirs = old_record.schema_with(own.kind, digests.values())
-    edited = edits_of(own, theirs).keys() | edits_of(theirs, own).keys()
-    yield from (subject for subject in shared if subject in edited or subject not in theirs.layouts)

@@ -133,7 +133,7 @@ async def _rewrite(
     if check.program.provider is None:  # no command can reach its member
         return await scan_with(None), False
     async with observing(address) as observer:
-        members = MemberCheck(observer, check.review)
+        members = MemberCheck(observer, check)
         await members.run()
         result = await scan_with(EditSender(observer))
         await members.run()  # a rollback meanwhile may have stored data of an old schema again

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from hashlib import sha256
 from typing import Final, NamedTuple, TypeAlias
@@ -32,26 +32,26 @@ from dbgrains.serialization.stored import decode_stored
 OLD_SCHEMA: Final = "schema "
 """Starts the name of each entry."""
 
-_OBJECTS_MAX: Final = 500
+OBJECTS_MAX: Final = 500
 """0.8.0 has recorded all further objects of a type as `other`."""
 
 
-class _OldDefault(msgspec.Struct):
+class OldDefault(msgspec.Struct, omit_defaults=True):
     digests: dict[str, str] = {}
     is_generated: bool = False
 
 
-class _OldField(msgspec.Struct):
+class OldField(msgspec.Struct, omit_defaults=True):
     name: str
     keys: tuple[str, ...]
-    type: _OldType
-    default: _OldDefault | None = None
+    type: OldType
+    default: OldDefault | None = None
 
 
-class _OldType(msgspec.Struct):
+class OldType(msgspec.Struct, omit_defaults=True):
     name: str
-    parts: tuple[_OldType, ...] = ()
-    fields: tuple[_OldField, ...] = ()
+    parts: tuple[OldType, ...] = ()
+    fields: tuple[OldField, ...] = ()
     choices: dict[str, str] = {}
     limits: dict[str, str] = {}
     is_positional: bool = False
@@ -65,23 +65,23 @@ class _OldType(msgspec.Struct):
         return (self.name == "object") + sum(one.object_count for one in inner)
 
 
-class _OldLayout(msgspec.Struct):
+class OldLayout(msgspec.Struct, omit_defaults=True):
     subject: Subject
-    type: _OldType
+    type: OldType
     form: str = ""
     """Empty for a state that is only known to have been removed."""
     key_type: str = ""
     maxlen: int = 0
-    default: _OldDefault | None = None
+    default: OldDefault | None = None
     stores_default: bool = False
     version: int = 1
-    upgrades: dict[int, _OldType] = {}
+    upgrades: dict[int, OldType] = {}
     state_names: tuple[str, ...] = msgspec.field(default=(), name="siblings")
     """The names of all states of the kind."""
 
 
 class _OldEntry(msgspec.Struct):
-    schema: _OldLayout
+    schema: OldLayout
     number: int
     """The number of its first deployment."""
     oldest_version: int
@@ -100,7 +100,7 @@ _DECODER: Final = msgspec.json.Decoder(_OldEntry)
 class OldRecord:
     def __init__(self, entries: dict[str, bytes]) -> None:
         self.entries = entries
-        """By the digest that a member of 0.8.0 reports for the layout."""
+        """By the digest of the layout."""
 
     @property
     def digest(self) -> str:
@@ -116,10 +116,6 @@ class OldRecord:
 
     def abandoned_paths(self) -> set[str]:
         return {entry.schema.subject.path for entry in self._decoded.values() if entry.is_abandoned_state}
-
-    def schema_with(self, kind: str, digests: Collection[str]) -> Schema:
-        """The schema that has the layouts with these digests, as far as they are recorded."""
-        return _schema_of(kind, (self._decoded[digest].schema for digest in digests if digest in self._decoded))
 
     @cached_property
     def _decoded(self) -> dict[str, _OldEntry]:
@@ -176,12 +172,12 @@ def _add_deployment(history: History, kind: str, entries: Mapping[Subject, _OldE
     }
 
 
-def _schema_of(kind: str, old_layouts: Iterable[_OldLayout]) -> Schema:
+def _schema_of(kind: str, old_layouts: Iterable[OldLayout]) -> Schema:
     """Convert layouts from the format of 0.8.0 to a schema, which stores each class once."""
     classes: dict[str, Object] = {}
 
-    def convert(old: _OldType) -> Type:
-        return _Converter(classes, is_cut_off=old.object_count >= _OBJECTS_MAX).convert(old, "", {})
+    def convert(old: OldType) -> Type:
+        return _Converter(classes, is_cut_off=old.object_count >= OBJECTS_MAX).convert(old, "", {})
 
     layouts = [
         Layout(
@@ -202,7 +198,7 @@ def _schema_of(kind: str, old_layouts: Iterable[_OldLayout]) -> Schema:
 
 class _Enclosing(NamedTuple):
     name: str
-    type: _OldType
+    type: OldType
 
 
 _Ancestors: TypeAlias = Mapping[str, _Enclosing]
@@ -215,11 +211,11 @@ class _Converter:
     def __init__(self, classes: dict[str, Object], *, is_cut_off: bool) -> None:
         self._classes, self._is_cut_off = classes, is_cut_off
 
-    def convert(self, old: _OldType, path: str, ancestors: _Ancestors) -> Type:
+    def convert(self, old: OldType, path: str, ancestors: _Ancestors) -> Type:
         converted = self._without_limits(old, path, ancestors)
         return Limited(converted, old.limits) if old.limits else converted
 
-    def _without_limits(self, old: _OldType, path: str, ancestors: _Ancestors) -> Type:
+    def _without_limits(self, old: OldType, path: str, ancestors: _Ancestors) -> Type:
         """Convert a type of 0.8.0, whose `name` says what it is, and whose `parts` are its member or item types."""
         if old.name == "object":
             return self._reference_to(old, path, ancestors)
@@ -235,7 +231,7 @@ class _Converter:
             return Scalar.UNKNOWN
         return Scalar.NONE if old.name == "NoneType" else Scalar(old.name)
 
-    def _reference_to(self, old: _OldType, path: str, ancestors: _Ancestors) -> Reference:
+    def _reference_to(self, old: OldType, path: str, ancestors: _Ancestors) -> Reference:
         """0.8.0 has no class names. Objects are taken for one class if they and their direct children look alike."""
         name = digest_of(_outline_of(old, 2, {**ancestors, path: _Enclosing("", old)}))[:8]
         if name not in self._classes:
@@ -244,12 +240,12 @@ class _Converter:
             self._classes[name] = Object(tuple(fields), old.is_positional, old.omits_defaults)
         return Reference(name)
 
-    def _field_of(self, old: _OldField, parent: str, ancestors: _Ancestors) -> Field:
+    def _field_of(self, old: OldField, parent: str, ancestors: _Ancestors) -> Field:
         converted = self.convert(old.type, f"{parent}.{old.name}", ancestors)
         return Field(old.name, converted, _default_of(old.default), () if old.keys == (old.name,) else old.keys)
 
 
-def _outline_of(old: _OldType, depth: int, ancestors: _Ancestors) -> object:
+def _outline_of(old: OldType, depth: int, ancestors: _Ancestors) -> object:
     """A fingerprint of a type, down to `depth` levels of objects, for finding the copies of one class.
 
     0.8.0 writes a recursive class out at its first position, and as a pointer further down. Both get one outline.
@@ -265,7 +261,7 @@ def _outline_of(old: _OldType, depth: int, ancestors: _Ancestors) -> object:
     return [cls.is_positional, cls.omits_defaults, [field.name for field in cls.fields], fields]
 
 
-def _default_of(old: _OldDefault | None) -> Default | None:
+def _default_of(old: OldDefault | None) -> Default | None:
     """0.8.0 keeps one digest for each part of a default, and that of the whole value under the empty path."""
     if old is None:
         return None

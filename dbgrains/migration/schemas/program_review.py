@@ -31,6 +31,10 @@ class ProgramReview:
     def warnings(self) -> list[Risk]:
         return [risk for review in self.by_kind.values() for risk in review.warnings]
 
+    @property
+    def digests(self) -> dict[Subject, str]:
+        return {subject: one for schema in self.schemas.values() for subject, one in schema.subject_digests.items()}
+
     def layout_of(self, subject: Subject) -> Layout | None:
         """None if the program lacks the subject, or it could not be described."""
         schema = self.schemas.get(subject.kind)
