@@ -5,4 +5,4 @@ import pytest
 
 def require_lua():
     """Return lupa's Lua 5.1, or skip the test."""
-    return pytest.importorskip("lupa.lua51", reason="lupa is not installed: it has no wheels for Python 3.15")
+    return pytest.importorskip("lupa.lua51", reason="lupa is not installed")
