@@ -72,6 +72,8 @@ format: $(VENV)/.dev $(VENV)/.node-tools  ## format the code, and apply the lint
 docs: $(VENV)/.dev  ## regenerate the generated pages, run the examples in README.md and docs/, and check links
 	$(BIN)/python -m tests.architecture.settings_page
 	$(BIN)/python -m tests.architecture.metrics_page
+	$(BIN)/python -m tests.architecture.cli_page
+	$(BIN)/python -m tests.architecture.errors_page
 	$(BIN)/python -m tests.simulation.core.cluster.stories
 	$(BIN)/python -m pytest -q tests/architecture/test_documentation.py
 

@@ -4,9 +4,9 @@ To add a command, write its function in a module of `commands/` and list it in `
 `demo_command` is a short example, and `cluster_commands` shows how to query a running cluster. Members handle such
 queries in `management/member/operator`.
 
-Then document the command in docs/reference/cli.md. `tests/multiprocess/cli/test_commands.py` runs each line there that
-starts with `$ dbgrains`, with `--timeout 30`, and expects exit code 0. It exempts the commands that need no cluster,
-which are tested in `tests/unit/cli` and `tests/multiprocess`.
+Then give the command a section and an example in `tests/architecture/cli_page.py`, and run `make docs`.
+`tests/multiprocess/cli/test_commands.py` runs each example with `--timeout 30`, and expects exit code 0. It exempts the
+commands that need no cluster, which are tested in `tests/unit/cli` and `tests/multiprocess`.
 
     options, output               shared options; exit codes and `--json`
     observer                      the cluster client that commands use

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import ast
 import re
+import shlex
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
 from dbgrains import config, errors
-from tests.architecture import metrics_page, page_types, settings_page
+from dbgrains.cli.catalog import COMMANDS
+from tests.architecture import cli_page, errors_page, markdown, metrics_page, page_types, settings_page
 from tests.architecture.pages import examples, has_top_level_await, run_examples
 from tests.architecture.source import PACKAGE, ROOT, listed, sources
 from tests.support.check_warnings import no_check_warnings
@@ -96,14 +99,29 @@ def test_every_setting_has_description():
     assert re.findall(r"^\| (`\w+`).*\|  \|$", settings_page.render(), flags=re.MULTILINE) == []
 
 
-def test_errors_page_is_complete():
-    page = (ROOT / "docs" / "reference" / "errors.md").read_text(encoding="utf-8")
+@pytest.mark.parametrize("page", [cli_page, errors_page], ids=lambda page: page.PAGE.name)
+def test_generated_page_is_up_to_date(page: ModuleType):
+    assert page.PAGE.read_text(encoding="utf-8") == page.render(), "run: make docs"
+
+
+def test_cli_page_has_each_command_once():
+    shown = [name for names, _ in cli_page.SECTIONS.values() for name in names.split()]
+
+    assert sorted(shown) == sorted(COMMANDS)
+
+
+def test_cli_examples_use_existing_options():
+    for name, *arguments in map(shlex.split, cli_page.EXAMPLES):
+        known = {flag for parameter in cli_page.commands()[name].params for flag in parameter.opts}
+
+        assert {word for word in arguments if word.startswith("-")} <= known, name
+
+
+def test_errors_page_has_each_error_once():
     classes = [each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)]
-    bases = {errors.DbgrainsError, errors.ClusterStateError, errors.RequestError, errors.MessageError}
-    bases |= {errors.StorageError, errors.StateError}
     classes.remove(errors.FeatureUnavailableError)  # nothing raises it
 
-    assert [each.__name__ for each in classes if each not in bases and f"`{each.__name__}`" not in page] == []
+    assert sorted(errors_page.names()) == sorted(each.__name__ for each in classes)
 
 
 def test_exception_tree_matches_bases():
@@ -144,4 +162,4 @@ def _exists(page: Path, target: str) -> bool:
     if not anchor or linked.suffix != ".md":
         return True
     headings = re.findall(r"^#+ (.*)$", linked.read_text(encoding="utf-8"), flags=re.MULTILINE)
-    return anchor in {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return anchor in map(markdown.anchor, headings)

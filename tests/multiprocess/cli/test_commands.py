@@ -30,7 +30,7 @@ REQUEST_TIMEOUT_S = 30.0
 async def test_documented_commands_inspect_and_drain():
     """`run`, `demo` and `bench` are left out: they start clusters of their own, which other tests do. The members here
     keep no reminders and no typed grains to `call` or `find`, and some commands go on until Ctrl-C."""
-    lines = re.findall(r"^\$ dbgrains (.+)$", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)
+    lines = re.findall(r"^\$ dbgrains (.+?) +# ", PAGE.read_text(encoding="utf-8"), flags=re.MULTILINE)
     others = ("run", "demo", "bench", "jobs", "reminders", "workflows", "topics", "dashboard", "call", "find", "index")
     others += ("state", "migrate", "export", "import", "forget", "schema")  # they need a program, a file or no cluster
     commands = [line for line in lines if shlex.split(line)[0] not in others and "--follow" not in line]
