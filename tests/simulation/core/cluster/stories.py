@@ -239,7 +239,7 @@ class Trace:
             case LeaseReply(LeaseCode.LOST_DATA):
                 return f"recreates {member}'s lease"
             case LeaseReply(LeaseCode.KILLED):
-                return f"rejects {member}'s renewal: evicted"
+                return f"rejects {member}'s renewal: blocked"
             case SaveReply(SaveCode.FENCED, owner=owner):
                 return f"rejects {member}'s write: {_name(owner) or 'no member'} owns {grain}"
             case ReassertCode.MINE:
@@ -397,7 +397,7 @@ async def a_call_finds_a_full_mailbox(trace: Trace) -> None:
 
 
 async def a_member_reaches_redis_but_no_other_member(trace: Trace) -> None:
-    """Its grains are unreachable, so the other members evict it, and Redis stops renewing its lease."""
+    """Its grains are unreachable, so the other members block it, and Redis stops renewing its lease."""
     await trace.deposit(10)
     await trace.b_joins()
     await trace.sim.add_member("c")
