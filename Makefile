@@ -74,6 +74,8 @@ docs: $(VENV)/.dev  ## regenerate the generated pages, run the examples in READM
 	$(BIN)/python -m tests.architecture.metrics_page
 	$(BIN)/python -m tests.architecture.cli_page
 	$(BIN)/python -m tests.architecture.errors_page
+	$(BIN)/python -m tests.architecture.api_page
+	$(BIN)/python -m tests.architecture.contents_page
 	$(BIN)/python -m tests.simulation.core.cluster.stories
 	$(BIN)/python -m pytest -q tests/architecture/test_documentation.py
 

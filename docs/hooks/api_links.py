@@ -27,6 +27,7 @@ def on_page_markdown(markdown: str, **_: object) -> str:
 def entry_of(name: str) -> str | None:
     """The entry of a name such as `State`, `gateway` or `workflow.step`. None if it has none, or several."""
     name = re.sub(r"^workflow\.", "WorkflowFunctions.", name.removeprefix("dbgrains."))
+    name = "run.run" if name == "run" else name  # the function has the name of its module
     found = [name] if name in _entries() else [one for one in _entries() if one.endswith(f".{name}")]
     return found[0] if len(found) == 1 else None
 

@@ -27,19 +27,15 @@ AS_TYPED: dict[str, dict[str, object]] = {
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
     for name, page in yaml.safe_load(API.read_text(encoding="utf-8")).items():
+        if not page["sections"]:  # the committed page is complete
+            continue
         uri = f"reference/api/{name}.md"
         if committed := files.get_file_from_path(uri):
             files.remove(committed)
             start = _with_classes(committed.content_string, page["sections"].pop("Settings classes"))
         else:
             start = f"# {page['title']}\n\n{page['text']}"
-        files.append(File.generated(config, uri, content="\n\n".join([start, *_summaries(page), *_sections(page)])))
-
-
-def _summaries(page: dict[str, Any]) -> Iterator[str]:
-    for section, names in page.get("summaries", {}).items():
-        rows = (f"| [`{name.removeprefix('run.')}`][dbgrains.{name}] | {text} |" for name, text in names.items())
-        yield "\n".join([f"## {section}\n\n| Name | Purpose |\n|---|---|", *rows])
+        files.append(File.generated(config, uri, content="\n\n".join([start, *_sections(page)])))
 
 
 def _sections(page: dict[str, Any]) -> Iterator[str]:

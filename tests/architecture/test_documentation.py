@@ -12,7 +12,16 @@ import pytest
 
 from dbgrains import config, errors
 from dbgrains.cli.catalog import COMMANDS
-from tests.architecture import cli_page, errors_page, markdown, metrics_page, page_types, settings_page
+from tests.architecture import (
+    api_page,
+    cli_page,
+    contents_page,
+    errors_page,
+    markdown,
+    metrics_page,
+    page_types,
+    settings_page,
+)
 from tests.architecture.pages import examples, has_top_level_await, run_examples
 from tests.architecture.source import PACKAGE, ROOT, listed, sources
 from tests.support.check_warnings import no_check_warnings
@@ -99,7 +108,7 @@ def test_every_setting_has_description():
     assert re.findall(r"^\| (`\w+`).*\|  \|$", settings_page.render(), flags=re.MULTILINE) == []
 
 
-@pytest.mark.parametrize("page", [cli_page, errors_page], ids=lambda page: page.PAGE.name)
+@pytest.mark.parametrize("page", [api_page, cli_page, contents_page, errors_page], ids=lambda page: page.PAGE.name)
 def test_generated_page_is_up_to_date(page: ModuleType):
     assert page.PAGE.read_text(encoding="utf-8") == page.render(), "run: make docs"
 

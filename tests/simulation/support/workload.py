@@ -267,7 +267,7 @@ def storm_of(seed: int) -> Storm:
     """All faults, except that total data loss is never combined with the database's clock being set back.
 
     With both, tokens can decrease once all members that saw the larger ones are gone, as listed in
-    docs/design/rare-cases.md.
+    docs/reference/limitations.md.
     """
     without = {"flush", "crash", "power", "leave"} if seed % 4 == 0 else {"clock back"}
     return replace(STORM, faults=tuple(fault for fault in ALL_FAULTS if fault not in without))
