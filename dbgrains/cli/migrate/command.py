@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated
 
-import msgspec
 import typer
 
 from dbgrains.cli.backup.databases import reading
@@ -78,7 +77,7 @@ def migrate(
 
     result = carry_out(partial(_with_prints_on_stderr, work), as_json=as_json)
     if as_json:
-        show_json(msgspec.to_builtins(result))
+        show_json(result.as_json())
     else:
         show(result)
     sys.exit(EXIT_PROBLEM_FOUND if result.has_problem or result.unrecorded else EXIT_GOOD)

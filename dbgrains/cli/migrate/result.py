@@ -14,7 +14,7 @@ EXAMPLES_SHOWN: Final = 5
 
 
 class Result(msgspec.Struct, kw_only=True):
-    """The output of `--json`."""
+    """What a check or migration has found. All fields but `erased` are the public keys of `--json`."""
 
     grains: int = 0
     writes: int = 0
@@ -37,6 +37,9 @@ class Result(msgspec.Struct, kw_only=True):
     @property
     def has_problem(self) -> bool:
         return bool(self.findings) or self.workflows.has_problem
+
+    def as_json(self) -> dict[str, object]:
+        return {key: value for key, value in msgspec.to_builtins(self).items() if key != "erased"}
 
 
 def print_details(result: Result) -> None:

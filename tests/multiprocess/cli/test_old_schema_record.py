@@ -211,7 +211,7 @@ def test_both_commands_compare_all_types_in_a_mixed_cluster(app, old):
         for release_of_command in (old, None):
             assert is_rejected(app.migrate(edited, "--yes", environment=release_of_command))
             code, result = app.migrate(deployed, "--yes", environment=release_of_command)
-            assert (code, result.get("unchecked")) == (0, []), result
+            assert (code, result.get("unchecked"), "erased" in result) == (0, [], False), result
         for release_of_command in (old, None):
             assert app.migrate(edited, "--yes", *settings, environment=release_of_command)[0] == 0
 
