@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, TypeAlias
 
 import msgspec
 
@@ -30,6 +30,10 @@ class Finding(msgspec.Struct):
     """The first grains, jobs, runs or topics that are affected."""
 
 
+_Confirmed: TypeAlias = dict[tuple[Subject, str, Cause], Finding]
+"""By subject, path and cause."""
+
+
 class Report:
     def __init__(self) -> None:
         self.totals = Counter[Subject]()
@@ -42,8 +46,8 @@ class Report:
         """By path, the number of values from which a migration erases a field or state."""
         self.notes: set[str] = set()
         """Advice that does not affect the exit code."""
-        self._confirmed: dict[tuple[Subject, str, Cause], Finding] = {}
-        """The findings and questions so far, by subject, path and cause."""
+        self._findings: _Confirmed = {}
+        self._questions: _Confirmed = {}
 
     def confirm(self, risks: Iterable[Risk], example: str) -> None:
         """Count one value for each of its `risks`."""
@@ -55,20 +59,21 @@ class Report:
 
     def add(self, risk: Risk) -> Finding:
         """Report a risk without counting a value. Risks with the same path and cause are one finding."""
-        if (key := (risk.subject, risk.path, risk.cause)) not in self._confirmed:
+        confirmed = self._questions if risk.is_question else self._findings
+        if (key := (risk.subject, risk.path, risk.cause)) not in confirmed:
             unit = _UNITS[risk.subject.role]
-            self._confirmed[key] = Finding(risk.path, risk.cause.value, risk.consequence, risk.remedy, unit=unit)
-        return self._confirmed[key]
+            confirmed[key] = Finding(risk.path, risk.cause.value, risk.consequence, risk.remedy, unit=unit)
+        return confirmed[key]
 
     @property
     def findings(self) -> list[Finding]:
-        return [one for one in self._with_totals() if one.cause != Cause.REMOVED]
+        return self._with_totals(self._findings)
 
     @property
     def questions(self) -> list[Finding]:
         """A path that has a finding needs no question."""
-        with_finding = {finding.name for finding in self.findings}
-        return [one for one in self._with_totals() if one.name not in with_finding]
+        with_finding = {path for _, path, _ in self._findings}
+        return [one for one in self._with_totals(self._questions) if one.name not in with_finding]
 
     @property
     def outdated_by_state(self) -> dict[str, int]:
@@ -78,19 +83,19 @@ class Report:
     @property
     def paths(self) -> set[str]:
         """The paths with a finding or a question."""
-        return {path for _, path, _ in self._confirmed}
+        return {path for _, path, _ in self._findings | self._questions}
 
     @property
     def damaged(self) -> set[Subject]:
         """The subjects with a finding."""
-        return {subject for subject, _, cause in self._confirmed if cause is not Cause.REMOVED}
+        return {subject for subject, _, _ in self._findings}
 
     @property
     def questioned(self) -> set[Subject]:
-        return {subject for subject, _, cause in self._confirmed if cause is Cause.REMOVED}
+        return {subject for subject, _, _ in self._questions}
 
-    def _with_totals(self) -> list[Finding]:
+    def _with_totals(self, confirmed: _Confirmed) -> list[Finding]:
         return [
-            msgspec.structs.replace(self._confirmed[subject, path, cause], total=self.totals[subject])
-            for subject, path, cause in sorted(self._confirmed)
+            msgspec.structs.replace(confirmed[subject, path, cause], total=self.totals[subject])
+            for subject, path, cause in sorted(confirmed)
         ]

@@ -155,7 +155,7 @@ class StateCheck:
             decoded = self._check_loading(state, payload)
         risks = [*decoded.risks, *upgrade_check.risks_of(version, upgrade_runs, undecoded_paths=decoded.removed)]
         # Stored fields that the class lacks normally stay stored. An upgrade function's result replaces them too.
-        has_upgrade_function = any(step >= version for step in state.upgrades)
+        has_upgrade_function = self._schema.layouts[self._subject(state.name)].first_upgrade(version) is not None
         return CheckedValue(risks, is_outdated=True, removed=() if has_upgrade_function else decoded.removed)
 
     def _load_failure(self, state: DeclaredState, payload: bytes) -> Risk | None:

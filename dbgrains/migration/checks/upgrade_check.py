@@ -33,15 +33,10 @@ class UpgradeCheck:
 
     def run(self, payload: bytes) -> list[UpgradeRun]:
         """Apply each function that a value needs. Empty if there is none, or one fails, which `ValueCheck` reports."""
-        version, stored = split_version(payload)
-        steps = sorted(step for step in self._state.upgrades if step >= version)
-        if not steps:
-            return []
         runs = []
         try:
-            argument = unpacked(stored)
-            results = self._state.codec.upgrade_results(payload, self._check.program)
-            for step, (_, encoded) in zip(steps, results, strict=True):
+            argument = unpacked(split_version(payload)[1])
+            for step, encoded in self._state.codec.upgrade_results(payload, self._check.program):
                 runs.append(UpgradeRun(step, argument, unpacked(encoded), partial(self._call, step)))
                 argument = runs[-1].result
         except Exception:  # noqa: BLE001 - a function may raise anything, and a `bytes` value is no plain data
