@@ -136,6 +136,12 @@ def positional_count(function: Callable[..., object]) -> int:
     return function.__code__.co_argcount
 
 
+def module_of(defined: object) -> str:
+    """The name of the module of a class or function. Empty without one, as for some generated Protobuf classes."""
+    module = getattr(defined, "__module__", None)
+    return module if isinstance(module, str) else ""
+
+
 def code_of(defined: object) -> CodeType | None:
     """The code of a function below its decorators. None for any other object."""
     code = getattr(inspect.unwrap(defined) if callable(defined) else defined, "__code__", None)

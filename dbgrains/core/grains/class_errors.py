@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from dbgrains.errors import ConfigError
-from dbgrains.util.introspection import code_of
+from dbgrains.util.introspection import code_of, module_of
 
 
 def reject(cls: type, name: str, defined: object, why: str) -> NoReturn:
@@ -30,4 +30,4 @@ def source_of(defined: object) -> str:
     code = code_of(defined)
     if code is not None:
         return f"{Path(code.co_filename).name}:{code.co_firstlineno}"
-    return str(defined.__module__) if isinstance(defined, type) else ""
+    return module_of(defined) if isinstance(defined, type) else ""

@@ -10,6 +10,7 @@ from dbgrains.errors import MessageError
 from dbgrains.logger import get_logger
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.message_copy import copied
+from dbgrains.util.introspection import module_of
 
 FIRST_MESSAGES: Final = 1000
 """How many messages of each class are encoded. That covers a test, and does not slow a long-running application."""
@@ -50,7 +51,7 @@ class MessageCheck:
         """Encode a message in a cluster without connections, where nothing else would."""
         cls = message.__class__
         # dbgrains registers its own messages only if the cluster has connections.
-        if issubclass(cls, CallMessage | ReplyMessage) or str(cls.__module__).startswith("dbgrains."):
+        if issubclass(cls, CallMessage | ReplyMessage) or module_of(cls).startswith("dbgrains."):
             self.finished.add(cls)
             return
         self._counts[cls] = count = self._counts.get(cls, 0) + 1

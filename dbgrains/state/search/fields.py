@@ -21,6 +21,7 @@ from dbgrains.serialization.nodes import Node
 from dbgrains.serialization.pydantic_api import is_secret
 from dbgrains.serialization.records import Field, Record, is_hidden
 from dbgrains.state.search.index import INDEXED_TYPES, IndexCodec, after_all, check_length, class_in
+from dbgrains.util.introspection import module_of
 from dbgrains.util.spelling import did_you_mean
 
 _VALUE: Final = b"\x01"
@@ -137,5 +138,5 @@ def _field_of(what: str, owner: Node, name: str, path: str) -> Field:
 
 
 def _standard_class(cls: Any) -> Any:
-    is_of_pydantic = isinstance(cls, type) and str(cls.__module__).startswith("pydantic.")
+    is_of_pydantic = isinstance(cls, type) and module_of(cls).startswith("pydantic.")
     return _PYDANTIC_MARKERS.get(cls.__name__, cls) if is_of_pydantic else cls

@@ -16,7 +16,7 @@ from functools import lru_cache
 from types import FunctionType, MethodType
 from typing import Any, Final, NamedTuple, TypeGuard
 
-from dbgrains.util.introspection import captured_values, source_text
+from dbgrains.util.introspection import captured_values, module_of, source_text
 from dbgrains.workflows.functions import WorkflowFunctions
 
 UNKNOWN: Final = object()
@@ -70,7 +70,7 @@ class _Source:
         for node in self._nodes:
             function = self._function_named(node)
             is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
-            if function is not None and is_async and not str(function.__module__).startswith(("asyncio.", "dbgrains.")):
+            if function is not None and is_async and not module_of(function).startswith(("asyncio.", "dbgrains.")):
                 yield function
 
     def _function_named(self, node: ast.AST) -> Callable[..., object] | None:
