@@ -16,6 +16,7 @@ from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.output import counted
 from dbgrains.errors import ConfigError
 from dbgrains.migration.checks.program_check import ProgramCheck
+from dbgrains.migration.checks.report import Finding
 from dbgrains.migration.checks.state_check import MigrationFlags
 from dbgrains.migration.checks.work_check import WorkCheck
 from dbgrains.migration.retirement import record_acceptance, retire_schemas
@@ -77,15 +78,21 @@ async def _prepare(backend: ExportBackend, program: Cluster, accepted: Accepted)
         return ProgramCheck(program, review)
     recorded_schemas = (entry.schema for history in record.histories.values() for entry in history.entries)
     check_accepted_names(accepted.names, recorded_schemas)
-    risk_paths = await _paths_of_all_risks(backend, program, review)
-    return ProgramCheck(program, review, Acceptance(accepted.names, risk_paths))
+    findings = await _all_findings(backend, program, review)
+    check = ProgramCheck(program, review, Acceptance(accepted.names, {finding.name for finding in findings}))
+    check.report.notes.update(
+        f"{finding.name}  is accepted too, because --accept names its state or kind: {finding.consequence}"
+        for finding in findings
+        if check.acceptance.covers_parent_of(finding.name)
+    )
+    return check
 
 
-async def _paths_of_all_risks(backend: ExportBackend, program: Cluster, review: ProgramReview) -> set[str]:
-    """The name of each finding that `--accept` could mean. This needs a scan, because some show only in the data."""
+async def _all_findings(backend: ExportBackend, program: Cluster, review: ProgramReview) -> list[Finding]:
+    """The findings and questions that `--accept` could mean. Only a scan shows which risks affect stored values."""
     check = ProgramCheck(program, review)
     result = await _scan(backend, check, StateScan(check))
-    return {one.name for one in (*result.findings, *result.questions)} | {risk.path for risk in review.risks}
+    return result.findings + result.questions
 
 
 def _check_flags(check: ProgramCheck, flags: MigrationFlags) -> None:

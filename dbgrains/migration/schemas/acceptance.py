@@ -18,7 +18,10 @@ class Acceptance:
         self._prefixes = tuple(name + step for name in self._names.difference(risk_paths) for step in (".", "["))
 
     def covers(self, risk: Risk) -> bool:
-        return risk.path in self._names or risk.path.startswith(self._prefixes)
+        return risk.path in self._names or self.covers_parent_of(risk.path)
+
+    def covers_parent_of(self, path: str) -> bool:
+        return path.startswith(self._prefixes)
 
 
 NOTHING_ACCEPTED: Final = Acceptance((), ())

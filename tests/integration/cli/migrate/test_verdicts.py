@@ -104,6 +104,16 @@ async def test_name_of_a_finding_accepts_no_other(site):
     assert found(await site.check(edited, accept=["account"])) == []
 
 
+async def test_state_without_a_finding_of_its_own_accepts_those_inside_it_with_a_note(site):
+    old, new = data_with(seats=0, price=1), data_with(users=0, price=2)
+    await store(site, grain_with(plan=State(old, default=old())), plan=old(5))
+
+    result = await site.check(grain_with(plan=State(new, default=new())), accept=["account.plan"])
+
+    assert found(result) == []
+    assert [note.split()[0] for note in result.notes] == ["account.plan.seats"]
+
+
 async def test_renamed_class_is_a_finding_until_it_is_accepted(site):
     await store(site, grain_with("wallet", balance=State(int)), balance=500)
     purse = grain_with("purse", balance=State(int))
