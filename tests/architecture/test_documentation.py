@@ -147,12 +147,11 @@ def test_documented_log_events_exist():
     page = (ROOT / "docs" / "operations" / "troubleshooting.md").read_text(encoding="utf-8")
     section = page.partition("## Log events")[2].partition("## ")[0]
     events = re.findall(r"^[|-] `([^`]+)`", section, flags=re.MULTILINE)
-    logged = {
-        node.args[0].value
-        for source in sources(PACKAGE)
-        for node in source.nodes
-        if isinstance(node, ast.Call) and node.args and isinstance(node.args[0], ast.Constant)
-    }
+    logged = set()
+    for node in (node for source in sources(PACKAGE) for node in source.nodes):
+        match node:
+            case ast.Call(args=[ast.Constant(event), *_]) | ast.Assign([ast.Name("event")], ast.Constant(event)):
+                logged.add(event)
 
     assert events
     assert [event for event in events if event not in logged] == []
