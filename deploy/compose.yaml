@@ -11,7 +11,7 @@ name: booking
 services:
   redis:
     image: redis:8
-    # noeviction: evicting a lease or state is data loss. everysec: a Redis crash can lose up to two seconds.
+    # noeviction: dropping a lease or state is data loss. everysec: a Redis crash can lose up to two seconds.
     command: >
       redis-server --dir /data --save "" --appendonly yes --appendfsync everysec
       --maxmemory 600mb --maxmemory-policy noeviction --bind 0.0.0.0 --protected-mode no

@@ -49,11 +49,16 @@ class SyncCluster:
     until `close` or process exit.
 
     Each forked process joins separately. If the cluster was already running at the fork and has no provider, calls in
-    the child raise `ClusterNotRunningError`, because the child would activate its own copy of each grain.
+    the child raise `ClusterNotRunningError`, because the child would activate its own copy of each grain. Forking
+    after the first call works with `redis=` or `postgres=`, but not if you passed `Topics`, `Reminders`, a store, a
+    provider or a lookup. In that case, call `close` before the fork.
 
-    A call after `close` starts a new `Cluster`. Publishers, PIDs, subscribed functions and in-memory reminders of the
-    previous one do not carry over, and a `PostgresStateStore` cannot be reused. Register custom serializers in the
-    `attach` method of an extension, which runs for each new cluster.
+    In `atexit` handlers and Celery's `worker_process_shutdown`, wrap calls in a `with` block of the cluster.
+
+    A call after `close`, or after the process was removed from the cluster, starts a new `Cluster`. Publishers, PIDs,
+    subscribed functions and in-memory reminders of the previous one do not carry over, and a `PostgresStateStore`
+    cannot be reused. Register custom serializers in the `attach` method of an extension, which runs for each new
+    cluster.
 
     Grain references in results, also in lists, tuples, sets and dicts, are blocking too. A reference in a field of an
     object stays asynchronous. Pass its calls to `run`.

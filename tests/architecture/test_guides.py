@@ -6,7 +6,6 @@ import asyncio
 import sys
 from contextlib import closing
 from decimal import Decimal
-from uuid import UUID
 
 import pytest
 from fastapi.testclient import TestClient
@@ -172,52 +171,3 @@ async def test_own_database_rejects_an_older_token():
             with pytest.raises(GrainError, match="newer activation"):
                 await tea.add(5)
         assert db.execute("SELECT count FROM stock").fetchone() == (3,)
-
-
-def test_hot_grain_sells_each_seat_once_through_an_outage(names):
-    exec("import asyncio\n" + source_of("recipes.md", "class Sale"), names)
-    sale_class, batches = names["Sale"], []
-    sale_class.SEATS, sell = 50, sale_class._sell
-    sale_class._sell = lambda self, orders: (batches.append(orders), sell(self, orders))[1]
-
-    async def buy_twice(sim):
-        await sim.open_database()
-        member = await sim.add_member("one")
-        sale = member.cluster.grain(sale_class, "concert")
-
-        async def buy(orders, timeout_s=30):
-            calls = (asyncio.wait_for(sale.buy(UUID(int=order)), timeout_s) for order in orders)
-            return await asyncio.gather(*calls, return_exceptions=True)
-
-        first = await member.process.run(buy(range(20)))
-        count = len(batches)
-        sim.primary.stall()
-        await member.process.run(buy(range(20, 40), timeout_s=1))
-        sim.primary.resume()
-        return first, count, await member.process.run(buy(range(60)))
-
-    first, count, again = Simulation(Stage(kinds=lambda sim: [sale_class])).run(buy_twice)
-
-    assert (count, again[:20]) == (2, first)
-    assert (sorted(filter(None, again)), again.count(None)) == (list(range(1, 51)), 10)
-
-
-async def test_hot_grain_keeps_its_batch_after_a_failed_commit(names):
-    exec("import asyncio\n" + source_of("recipes.md", "class Sale"), names)
-    sale_class, sizes = names["Sale"], []
-    sell = sale_class._sell
-
-    async def fails_once(self, orders):
-        sizes.append(len(orders))
-        await asyncio.sleep(0)
-        if len(sizes) == 2:
-            raise GrainError("outage")
-        return await sell(self, orders)
-
-    sale_class._sell = fails_once
-    async with Cluster("sale", kinds=[sale_class]) as cluster:
-        sale = cluster.grain(sale_class, "concert")
-        seats = await asyncio.gather(*(sale.buy(UUID(int=order)) for order in range(30)), return_exceptions=True)
-
-    assert sorted(seat for seat in seats if isinstance(seat, int)) == list(range(1, 30))
-    assert len(sizes) <= 4

@@ -266,7 +266,12 @@ class SeesAll:
 
 
 def bounded(capacity: int, overflow: Overflow | str = Overflow.ERROR) -> MailboxFactory:
-    """Return a factory of bounded mailboxes for `Props.with_mailbox`."""
+    """Return a factory of bounded mailboxes for `Props.with_mailbox`. `overflow` applies when a mailbox is full:
+
+    * `"error"` (default) rejects the message, and a request raises OverloadedError.
+    * `"drop_newest"` and `"drop_oldest"` make that message a dead letter.
+    * `"wait"` lets requests and `send_wait` wait for capacity. A `send` becomes a dead letter.
+    """
     check_count("mailbox capacity", capacity)
     policy = Overflow(overflow)
     if policy is Overflow.WAIT:

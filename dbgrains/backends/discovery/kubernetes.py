@@ -49,6 +49,10 @@ class KubernetesProvider(RegistryProvider):
     the service account. All members of a cluster must use the same `namespace`. The token in `token_path` is reread for
     each request, because Kubernetes rotates it. `ca_path` is the API server's CA certificate.
 
+    Objects are named after the cluster, so its name may contain only `a-z`, `0-9`, `.` and `-`. Network policies must
+    let members reach each other and the API server. If members address each other through a headless Service, set
+    `publishNotReadyAddresses: true`, because they connect before they are ready.
+
     The cluster's `LeaseConfig` sets the renewal interval, TTL and timeout.
     """
 

@@ -62,7 +62,16 @@ def export(
     """Export state, reminders, jobs, workflows and topics to a file.
 
     An export from PostgreSQL is one consistent snapshot. For a consistent export from Redis, export from a server that
-    was started on an RDB copy. With --program, the file also contains the values as JSON.
+    was started on an RDB copy. Only its owner can read the file. Custom stores cannot be exported or imported.
+
+    --postgres takes precedence over --redis. There, an export needs only SELECT, and also works on a standby. Set
+    hot_standby_feedback = on for that, or replication can cancel a long export.
+
+    For --kind, the runs of a workflow are a kind of their own, such as order.fulfil.
+
+    With --program, each line also has its values as JSON under "readable", in the dashboard's forms. A large grain
+    spans several lines. If a line would exceed the 128 MB that import accepts by default, its JSON is shortened, bytes
+    first, and the command names the grain.
     """
     if prefix is not None and not (prefix and kind):  # an unset shell variable must not export other tenants
         raise typer.BadParameter("--prefix needs a text and a kind, as in `--kind ticket --prefix acme:`")

@@ -75,10 +75,13 @@ def run(
     """Run an application's cluster in one or more member processes.
 
     Ctrl-C or SIGTERM starts a graceful shutdown. A second Ctrl-C, or a SIGTERM after two seconds, exits immediately.
+    An earlier second SIGTERM is ignored, as in `cluster_lifespan`, because systemd and `uv run` can both deliver one.
     Exits with 0 after a graceful shutdown, 74 if that lost pending saves or on_stopping hooks, 69 if Redis or another
     server is unavailable at startup, and 78 for a configuration error.
 
     Workers are restarted unless they were drained. If the application fails to load at startup, the command exits.
+    When a worker crashes, the processes that it started, such as a process pool, are ended too. To let one survive,
+    start it with start_new_session=True.
 
     --dev uses the server on port 6379 if there is one, and sets DBGRAINS_REDIS for the members if that is unset.
     --dev-port always sets it. Once all members have joined, --dev prints the variables that a second terminal needs.

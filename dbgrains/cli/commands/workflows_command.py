@@ -122,11 +122,17 @@ def workflows(
     --retry resumes failed runs only with --state failed, and declined ones with --state declined. A run that refuses
     the change is reported and skipped. An outage stops the command early.
 
+    Without --state, --retry selects the blocked, paused and failing runs, --cancel those that have not ended, and
+    --delete those that have.
+
     Exits with 1 if the output has a run that needs repair, or if a change does not apply to the run.
 
     --check replays the unfinished runs of the cluster, or of the workflow or export file in the argument, against the
     code of --program. It runs no step and changes no run. It exits with 1 if runs would block, have no workflow or
     skip a signal, or if reminders or jobs could not run.
+
+    Name a workflow for --check if several programs share the cluster. With an export file, the program still needs a
+    redis= or postgres= URL, but the check does not connect to it.
     """
     flags: dict[Command, bool] = {"retry": retry, "cancel": cancel, "terminate": terminate, "delete": delete}
     command: Command | None = next((command for command, is_given in flags.items() if is_given), None)

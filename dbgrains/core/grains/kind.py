@@ -97,7 +97,7 @@ class ClusterKind:
     * `idle_timeout_s` deactivates a grain that has received no message from others for that long. Topic messages and
       messages from its children reset the time; its own timers do not. By default, an idle grain stays active
       unless its member is full and evicts it.
-    * `max_active` limits the activations per member. Beyond it, the least recently used grain is deactivated.
+    * `max_active` limits the activations per member. Beyond it, the least recently used grain is evicted.
     * `mailbox_count_max` limits the queued messages of one activation. None uses the cluster's setting.
     * `guarantee` applies while the database is unreachable and the lease cannot be confirmed. `"strict"` (default)
       suspends the grain, so it never has two activations. `"available"` keeps it running for up to
@@ -110,6 +110,17 @@ class ClusterKind:
       it has timers that `on_started` created. None (default) migrates it only if that loses nothing: it has no timers,
       and its class declares state or `on_stopping`, or the object has no attributes. A full member evicts by the same
       rule, except that timers from `on_started` only make a grain the last choice.
+
+    A member is full when only a reserve of its memory is left: 5% of its limit, within 20 to 512 MB, and never over
+    10%. The limit is that of the host or cgroup with the least free memory, where caches that the kernel can free count
+    as free. Eviction leaves each kind 1,000 grains, or 100 once half of the reserve is used too. A full member never
+    evicts:
+
+    * Grains of a kind with `stays=True`, grains listed in `always`, topics and workflow runs.
+    * Grains that have attributes, but neither state nor `on_stopping`, and grains with a running task as an attribute,
+      unless their kind has `stays=False`.
+    * Grains with a pending `save_later` or reply, children, watches, or timers that `on_started` did not create.
+    * Grains that are subscribed by PID, or whose idempotency keys exist only in memory.
     """
 
     copies_messages: ClassVar[bool] = True

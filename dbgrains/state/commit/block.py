@@ -288,6 +288,13 @@ class Block:
         The default statement timeout, a lost connection, a deadlock and a serialization failure count as outages. Your
         code gets asyncpg's exception. If that escapes, the caller's `GrainError` is `retryable`, unless the method had
         other side effects. Constraint violations and timeouts that you set are ordinary errors.
+
+        If you catch a statement's error, wrap the statement in a savepoint with `async with connection.transaction():`.
+        The state is written on the same connection, so undo a `SET LOCAL ROLE` or `SET LOCAL search_path` before the
+        block ends.
+
+        Statements run at the database's default isolation level. With `serializable`, even different grains often
+        conflict: retry the call, or add `?default_transaction_isolation=read%20committed` to the URL.
         """
         return (await self._sql_transaction()).database.connection
 

@@ -41,6 +41,7 @@ def group_commit(method: F) -> F:
 
     The calls that share a write are a *group*. It ends at a queued call of a method without the decorator, and takes no
     further call after 128 calls, 1,000 changes, 1 MB or 10 ms. A call that waits delays the earlier calls' replies.
+    A large value gains little, because each call still encodes it.
 
     Topic messages and reminders commit alone. So does a job with a key, a timeout or its own `attempts`, and one that
     may have run before, such as a retry or the backlog of a queue that has just started. With `turn_timeout_s` or

@@ -79,7 +79,7 @@ spec:
   selector: {app: booking}
   ports: [{name: tcp-members, port: 8090, targetPort: members, appProtocol: tcp}]
 ---
-# When nodes are drained, evict one member at a time.
+# When nodes are drained, stop one member at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: booking}

@@ -20,7 +20,7 @@ spec:
       containers:
       - name: redis
         image: redis:8
-        # noeviction: evicting a lease or state is data loss. maxmemory: a full Redis rejects writes instead of being
+        # noeviction: dropping a lease or state is data loss. maxmemory: a full Redis rejects writes instead of being
         # killed. Rewriting the append-only file can double the memory usage.
         command: [redis-server, --dir, /data, --save, "", --appendonly, "yes", --maxmemory, 600mb,
                   --maxmemory-policy, noeviction, --bind, "0.0.0.0", --protected-mode, "no",
