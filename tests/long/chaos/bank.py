@@ -88,11 +88,19 @@ class Account(Book, workflow_orders.Account):
 
 
 class Fund(Book):
-    """The hot account. Every customer sends it several gifts at once, which share their writes."""
+    """The hot account. Every customer sends it several gifts at once, which share their writes.
+
+    Only one of those reads a page. On a saturated member each read ends a group, and the callers would time out.
+    """
 
     @group_commit
     async def give(self, gift: int) -> None:
-        await self._append(Entry(self.context.identity, gift))
+        entry, summary = Entry(self.context.identity, gift), self.summary.value
+        if gift % GIFTS == GIFTS - 1 and summary.entry_count:
+            (await self.pages.get(summary.entry_count - 1)).append(entry)
+        else:
+            await self.pages.put(summary.entry_count, [entry])
+            summary.entry_count += 1
         if gift % GIFTS == 1:
             raise GrainError("the gift is not allowed", code="declined")
 
