@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from datetime import timedelta
 from functools import partial
 from typing import Final
@@ -21,6 +21,7 @@ from benchmarks.http.durable_http.service import (
     EXPIRING,
     READY_S,
     RETENTION_S,
+    SHARED_PORT,
     STEPS,
     WORKFLOW_PATH,
     Databases,
@@ -88,19 +89,27 @@ def new_cluster(url: str, *, expiring: bool = False) -> Cluster:
 
 
 def on_redis(databases: Databases) -> AbstractAsyncContextManager[Service]:
-    return _start(databases.redis, databases.flags)
+    return _start(databases.redis, databases)
 
 
 def on_postgres(databases: Databases) -> AbstractAsyncContextManager[Service]:
-    return _start(databases.postgres, databases.flags)
+    return _start(databases.postgres, databases)
 
 
 @asynccontextmanager
-async def _start(url: str, flags: list[str]) -> AsyncIterator[Service]:
-    async with await MemberProcess.start(__name__, url, *flags, ready_timeout_s=READY_S) as process:
+async def _start(url: str, databases: Databases) -> AsyncIterator[Service]:
+    async with AsyncExitStack() as stack:
+        port, workers = 0, list[MemberProcess]()
+        for _ in range(databases.workers):
+            worker = await MemberProcess.start(
+                __name__, url, *databases.flags, environment={SHARED_PORT: str(port)}, ready_timeout_s=READY_S
+            )
+            workers.append(await stack.enter_async_context(worker))
+            port = worker.announcement["port"]
 
         async def stored_total() -> int:
-            await process.terminate()  # so that a new member loads the counters from the database
+            for worker in workers:
+                await worker.terminate()  # so that a new member loads the counters from the database
             async with new_cluster(url) as cluster:
                 counters = [cluster.grain(SavingCounter, str(number), timeout=READY_S) for number in range(COUNTERS)]
                 carts = [cluster.grain(Cart, str(number), timeout=READY_S) for number in range(COUNTERS)]
@@ -110,7 +119,6 @@ async def _start(url: str, flags: list[str]) -> AsyncIterator[Service]:
                 total += sum(await asyncio.gather(*(counter.get() for counter in grouped)))
                 return total + sum(await asyncio.gather(*(cart.get() for cart in carts)))
 
-        port = process.announcement["port"]
         has_retained = partial(asyncio.to_thread, post, port, "/retained")
         yield Service(
             port,

@@ -6,6 +6,7 @@ import asyncio
 import gc
 import json
 import logging
+import os
 import socket
 import urllib.request
 from collections.abc import Awaitable, Callable, Mapping
@@ -32,6 +33,9 @@ RETENTION_S: Final = 1
 LIFETIME_S: Final = 2 * RETENTION_S
 EXPIRING: Final = "--expiring"
 
+SHARED_PORT: Final = "BENCHMARK_SHARED_PORT"
+"""The environment variable with the port of a system's first worker, on which the others listen too."""
+
 _NO_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -57,6 +61,9 @@ class Databases:
     postgres: str
     expiring: bool = False
     """Whether the systems delete keys and runs after `RETENTION_S`. Otherwise these outlast the benchmark."""
+
+    workers: int = 1
+    """The processes of dbgrains. Each serves HTTP, and is a member."""
 
     @property
     def flags(self) -> list[str]:
@@ -114,7 +121,7 @@ async def serve(app: Any) -> None:
     gc.set_threshold(*THRESHOLD)
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
     server = uvicorn.Server(uvicorn.Config(app, http="httptools", log_level="warning", access_log=False))
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with socket.create_server(("127.0.0.1", int(os.getenv(SHARED_PORT, "0"))), reuse_port=True) as listener:
         serving = asyncio.create_task(server.serve([listener]))
         while not server.started and not serving.done():
             await asyncio.sleep(0.01)

@@ -46,19 +46,19 @@ def available(*, peers: bool) -> dict[str, Start]:
 
 @asynccontextmanager
 async def running(
-    systems: Mapping[str, Start], *, expiring: bool = False, delay_s: float = 0
+    systems: Mapping[str, Start], *, expiring: bool = False, delay_s: float = 0, workers: int = 1
 ) -> AsyncIterator[dict[str, Service]]:
     """Run the systems on new databases. These are in the temporary directory, so TMPDIR must be on a real disk."""
     async with AsyncExitStack() as stack:
         redis = EmbeddedRedis(persistent=True, options={"appendfsync": "always"}, skip_quarantine=True)
         postgres = postgres_server.PostgresServer(settings=("fsync=on", "max_connections=200", "shared_buffers=128MB"))
         await stack.enter_async_context(redis)
-        databases = Databases(redis.url, stack.enter_context(postgres).dsn, expiring)
+        databases = Databases(redis.url, stack.enter_context(postgres).dsn, expiring, workers)
         if delay_s:
             socket = f"{postgres.dsn.partition('host=')[2]}/.s.PGSQL.5432"
             redis_port, postgres_port = [
                 await stack.enter_async_context(relay_to(one, delay_s)) for one in (redis.port, socket)
             ]
             postgres_url = f"postgresql://postgres@127.0.0.1:{postgres_port}/postgres?sslmode=disable"
-            databases = Databases(f"redis://127.0.0.1:{redis_port}", postgres_url, expiring)
+            databases = Databases(f"redis://127.0.0.1:{redis_port}", postgres_url, expiring, workers)
         yield {name: await stack.enter_async_context(start(databases)) for name, start in systems.items()}
