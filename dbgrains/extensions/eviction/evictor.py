@@ -60,7 +60,7 @@ class Evictor(NodePlugin):
         activator, now = self._node.activator, self._node.clock.now()
         if self._is_evicting or activator.closed is not None:
             return
-        started_count = sum(hosted.started_count for hosted in activator.kinds.values())
+        started_count = sum(kind.hosted.started_count for kind in self._kinds.values())
         has_rejected = activator.rejected_count > self._rejected_count
         has_changed = started_count > self._started_count or self._evicted_since_check > 0
         if has_rejected or has_changed or now >= self._next_check_at:

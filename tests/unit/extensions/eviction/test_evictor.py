@@ -10,9 +10,10 @@ import weakref
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Cluster, ClusterConfig, Grain, OverloadedError, State
+from dbgrains import Cluster, ClusterConfig, Grain, OverloadedError, State, workflow
 from dbgrains.cli.commands.top_command import trouble_of
 from dbgrains.config import LeaseConfig
+from dbgrains.core.cluster.internals import internals
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.client.survey import Survey
 from dbgrains.telemetry.prometheus import page
@@ -355,3 +356,25 @@ async def test_few_large_grains_are_evicted_only_as_a_last_resort(container, mon
 
     assert warnings_in(logs) == ["evicting idle grains" if evicts else "cannot evict grains"]
     assert evicts or "keeps up to 1,000 until memory is about to run out" in logs[-1]["help"]
+
+
+class Errand(Grain):
+    @workflow
+    async def run(self) -> None: ...
+
+
+async def test_new_runs_do_not_speed_up_checks(container, monkeypatch):
+    monkeypatch.setattr("dbgrains.extensions.eviction.evictor.IDLE_CHECK_INTERVAL_S", 3600)
+    async with Cluster("shop", kinds=[Errand, Order]) as cluster:
+        await cluster.grain(Order, "first").place()
+        await until(lambda: container.readings > 1)
+        readings, ticks = container.readings, []
+        internals(cluster).node.heartbeat.on_tick.append(lambda: ticks.append(None))
+
+        while len(ticks) < 5:
+            await cluster.grain(Errand, "one").run()
+        assert container.readings <= readings + 1  # the first order may have started after the last reading
+
+        readings = container.readings
+        await cluster.grain(Order, "second").place()
+        await until(lambda: container.readings > readings)
