@@ -55,7 +55,8 @@ def migrate(
     Run it with --check before a deployment, and without afterwards, while the service runs. It can be repeated at any
     time. Exits with 1 if the code of --program would lose, change or fail to load data. Such data is not rewritten.
 
-    In CI, use --check with --schema-file. It exits with 1 if the code differs from that file.
+    In CI, use --check with --schema-file. It exits with 1 if the code differs from that file. A default that varies
+    between runs, such as the time, is no difference.
     """
     if address.program is None:
         raise typer.BadParameter(f"which code? Give --program MODULE:CLUSTER, or set {PROGRAM_VARIABLE}")
