@@ -21,14 +21,16 @@ PANELS: Final = (
     ("HTTP: change one line of an order", "durable_http", "64 connections, change"),
     ("HTTP: 90% reads, 10% changes", "durable_http", "64 connections, 90% reads"),
     ("HTTP: one hot key, with @group_commit", "durable_http", "64 connections, hot key, `@group_commit`"),
+    ("Delay of a committed message (shorter is better)", "delays", "`outbox.publish`, 2 members, idle"),
     ("Workflows of three steps", "workflows", "64 connections"),
+    ("Workflows, with two workers", "workflows", "64 connections, two workers"),
     ("Remote calls between actors", "remote_peers", "256 callers"),
     ("Background jobs", "outbox", "jobs completed"),
 )
 """The title of each panel, its benchmark, and its row there."""
 
-_FIGURE: Final = re.compile(r"(?P<label>(?P<number>[\d,.]+) (?P<prefix>[kM]?)/s)(?: ±(?P<spread>\d+)%)?")
-_PREFIXES: Final = {"": 1, "k": 1e3, "M": 1e6}
+_FIGURE: Final = re.compile(r"(?P<label>(?P<number>[\d,.]+) (?P<unit>[kM]?/s|ms))(?: ±(?P<spread>\d+)%)?")
+_UNITS: Final = {"/s": 1, "k/s": 1e3, "M/s": 1e6, "ms": 1e-3}
 
 _TEXT, _OURS, _OTHERS = "#768390", "#14a39a", "#9aa5b1"
 _PANEL_WIDTH, _NAME_WIDTH, _BAR_WIDTH, _LINE = 440, 175, 170, 20
@@ -36,25 +38,25 @@ _PANEL_WIDTH, _NAME_WIDTH, _BAR_WIDTH, _LINE = 440, 175, 170, 20
 
 class Bar(NamedTuple):
     system: str
-    rate: float
+    value: float
     spread: float
     label: str
 
 
 def bars_in(section: str, scenario: str) -> list[Bar]:
-    """The rates in one row of a section's comparison."""
+    """The figures in one row of a section's comparison."""
     rows = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| ")]
     cells = next((row for row in rows if row[0] == scenario), [])
     found = ((system, _FIGURE.match(cell)) for system, cell in zip(rows[0] if rows else [], cells, strict=False))
     return [
-        Bar(system, _rate_of(figure), int(figure["spread"] or 0) / 100, figure["label"])
+        Bar(system, _value_of(figure), int(figure["spread"] or 0) / 100, figure["label"])
         for system, figure in found
         if figure
     ]
 
 
-def _rate_of(figure: re.Match[str]) -> float:
-    return float(figure["number"].replace(",", "")) * _PREFIXES[figure["prefix"]]
+def _value_of(figure: re.Match[str]) -> float:
+    return float(figure["number"].replace(",", "")) * _UNITS[figure["unit"]]
 
 
 def draw(sections: Mapping[str, str]) -> str:
@@ -75,12 +77,12 @@ def draw(sections: Mapping[str, str]) -> str:
 def _panel(title: str, bars: Sequence[Bar]) -> Iterator[str]:
     """Each panel has its own scale, from zero. A whisker shows the spread."""
     yield f'<text y="15" font-size="14" font-weight="600">{escape(title)}</text>'
-    scale = _BAR_WIDTH / max(bar.rate * (1 + bar.spread) for bar in bars)
+    scale = _BAR_WIDTH / max(bar.value * (1 + bar.spread) for bar in bars)
     for line, bar in enumerate(bars, start=1):
         middle, color = line * _LINE + 14, _OURS if bar.system.startswith("dbgrains") else _OTHERS
-        low, high = (_NAME_WIDTH + max(0, bar.rate * (1 + sign * bar.spread)) * scale for sign in (-1, 1))
+        low, high = (_NAME_WIDTH + max(0, bar.value * (1 + sign * bar.spread)) * scale for sign in (-1, 1))
         yield f'<text x="{_NAME_WIDTH - 8}" y="{middle + 4}" text-anchor="end">{escape(bar.system)}</text>'
-        yield f'<rect x="{_NAME_WIDTH}" y="{middle - 7}" width="{bar.rate * scale:.1f}" height="14" fill="{color}"/>'
+        yield f'<rect x="{_NAME_WIDTH}" y="{middle - 7}" width="{bar.value * scale:.1f}" height="14" fill="{color}"/>'
         whisker = f"M{low:.1f} {middle - 4}v8m0 -4H{high:.1f}m0 -4v8"
         yield f'<path d="{whisker}" stroke="#636e7b" stroke-width="1.5" fill="none"/>'
         yield f'<text x="{high + 6:.1f}" y="{middle + 4}">{escape(bar.label)}</text>'

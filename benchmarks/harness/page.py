@@ -30,14 +30,14 @@ ROOT: Final = Path(__file__).parents[2]
 PAGE: Final = ROOT / "docs" / "reference" / "benchmarks.md"
 DETAILS_PAGE: Final = ROOT / "benchmarks" / "README.md"
 
-IN_MANUAL: Final = (
-    "durable_http", "workflows", "outbox", "delays", "remote_peers", "lookups", "pubsub", "gossip", "failover",
-    "memory", "scaling",
-)  # fmt: skip
+IN_MANUAL: Final = ("durable_http", "workflows", "outbox", "delays", "remote_peers", "failover", "memory", "scaling")
 """The benchmarks on `PAGE`. The results of any other go to `DETAILS_PAGE`."""
 
 SELECTION: Final = (
     *IN_MANUAL,
+    "lookups",
+    "pubsub",
+    "gossip",
     "steady_state",
     "local_request",
     "remote_request",
@@ -59,17 +59,15 @@ TOTAL_S: Final = 1980.0
 LIBRARIES: Final = ("uvloop", "hiredis", "grpcio", "asyncpg", "fastapi", "uvicorn")
 PEERS: Final = ("casty", "celery", "dbos", "granian", "lapinbeam", "restate-sdk", "thespian", "xoscar")
 
-_INTRODUCTION: Final = f"""\
+_INTRODUCTION: Final = """\
 # Benchmarks
 
 These results help you to choose a system and to [size a cluster](../operations/sizing.md).
-[More benchmarks](../../benchmarks/README.md) has the other results, and the commands that repeat them on your machine.
-Callers, members and databases share one machine and communicate over loopback, so expect higher latencies on a real
-network.
+[More benchmarks](../../benchmarks/README.md) has those of identity lookups, pub/sub, gossip and local calls, and the
+commands that repeat them all on your machine.
 
-{textwrap.fill(f"Most results have a *baseline*, which each section defines. {LEGEND}", 120)}
-
-Compare figures only within a table, because the speed of a shared machine changes from minute to minute."""
+Callers, members and databases share one machine, so expect higher latencies on a real network. Compare figures only
+within a table, because the speed of that machine varies. [Environment](#environment) explains the notation."""
 
 _DETAILS_INTRODUCTION: Final = """\
 # More benchmarks
@@ -77,9 +75,12 @@ _DETAILS_INTRODUCTION: Final = """\
 `make bench` gives an overview of your machine in a few minutes. `make bench-page` installs the other systems and
 repeats this page and the manual's [benchmarks](../docs/reference/benchmarks.md), or with `ARGS=workflows` one section.
 `make bench ARGS=--help` lists all benchmarks, including those without published results.
-The manual's page explains the notation, and lists the [environment](../docs/reference/benchmarks.md#environment)."""
+The manual's page has the [environment and the notation](../docs/reference/benchmarks.md#environment)."""
 
 _ENVIRONMENT: Final = "Environment"
+
+_SIZING: Final = "Sizing"
+"""The one section that is written by hand."""
 
 _QUICK: Final = """\
 !!! warning
@@ -112,7 +113,8 @@ def render(
 ) -> dict[str, str]:
     """The sections by title. In `results`, None is a benchmark that failed, and no rows is one that was skipped."""
     sections = {describe(name).title: _section(name, rows, quick=quick) for name, rows in results.items()}
-    return sections | {_ENVIRONMENT: _table(["Item", "Value"], list(facts.items()))}
+    notation = _wrapped(f"Most results have a *baseline*, which each section defines. {LEGEND}")
+    return sections | {_ENVIRONMENT: f"{_table(['Item', 'Value'], list(facts.items()))}\n\n{notation}"}
 
 
 def update(
@@ -136,18 +138,21 @@ def update(
 
 def read() -> dict[str, str]:
     """The sections of both pages by title."""
-    texts = (path.read_text(encoding="utf-8") for path in (PAGE, DETAILS_PAGE))
+    texts = (path.read_text(encoding="utf-8") for path in (PAGE, DETAILS_PAGE) if path.exists())
     parts = (part.partition("\n") for text in texts for part in text.split("\n## ")[1:])
     return {title: body.strip() for title, _, body in parts}
 
 
 def write(sections: Mapping[str, str]) -> None:
     """Write each section to its page."""
+    by_hand = {title: text for title, text in read().items() if title == _SIZING}
     in_manual = [*(describe(name).title for name in IN_MANUAL), _ENVIRONMENT]
     PAGE.write_text(_joined(_INTRODUCTION, in_manual, sections), encoding="utf-8")
 
     details = [describe(name).title for name in dict.fromkeys([*SELECTION, *NAMES]) if name not in IN_MANUAL]
-    DETAILS_PAGE.write_text(_joined(_DETAILS_INTRODUCTION, details, sections), encoding="utf-8")
+    DETAILS_PAGE.write_text(
+        _joined(_DETAILS_INTRODUCTION, [*details, _SIZING], {**sections, **by_hand}), encoding="utf-8"
+    )
 
 
 def _section(name: str, rows: Sequence[Row] | None, *, quick: bool) -> str:
@@ -192,16 +197,16 @@ def _comparison(rows: Sequence[Row]) -> str:
         scenario, _, system = row.name.rpartition(": ")
         by_scenario[scenario][system] = row
     systems = list(dict.fromkeys(system for found in by_scenario.values() for system in found))
-    lines = []
-    for scenario, found in by_scenario.items():
-        cells = [_cell(found[system]) if system in found else "" for system in systems]
-        ratios = [row.ratio for system, row in found.items() if system.startswith("dbgrains")]
-        lines.append([scenario, *cells, "<br>".join(ratio_text(ratio) for ratio in ratios if ratio is not None)])
-    return _table(["Scenario", *systems, "dbgrains ÷ baseline"], lines)
+    lines = [
+        [scenario, *(_cell(found[system], system) if system in found else "" for system in systems)]
+        for scenario, found in by_scenario.items()
+    ]
+    return _table(["Scenario", *systems], lines)
 
 
-def _cell(row: Row) -> str:
-    return "<br>".join(filter(None, (quantity(row.value, row.unit), row.detail)))
+def _cell(row: Row, system: str) -> str:
+    ratio = f"ratio {ratio_text(row.ratio)}" if row.ratio is not None and system.startswith("dbgrains") else ""
+    return "<br>".join(filter(None, (quantity(row.value, row.unit), row.detail, ratio)))
 
 
 def _table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

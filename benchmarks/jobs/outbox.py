@@ -101,6 +101,7 @@ def _compare(title: str, rates: Mapping[str, Figure]) -> Iterator[Row]:
     yield Row.of(f"{title}: dbgrains on Redis", rates["jobs"], "/s", Target(), floor=rates["floor"], note=note)
     if CELERY in rates:
         yield Row.of(f"{title}: Celery", rates[CELERY], "/s", Target(), floor=rates["floor"])
+    yield Row.of(f"{title}: Redis commands alone", rates["floor"], "/s", Target())
 
 
 @asynccontextmanager

@@ -10,7 +10,7 @@ the database, because the systems differ in how much of their work runs on a sec
 An *order* request also validates and stores a pydantic order of 25 lines, or 3 KB. A *change* alters one of its lines
 in Python, so asyncpg reads the order and then updates it optimistically. *90% reads* mixes such changes with reads of
 one field, which is a `@readonly` method or one column. A *hot key* sends all requests to one counter. With
-`@group_commit`, only dbgrains differs. *Batched* is the manual's recipe for calls that read a map, which also stores
+`@group_commit`, only dbgrains differs. *Batched* is `examples/sale`, for calls that read a map, which also stores
 the ID of each request. With a *delay*, a relay adds 2 ms to each database reply, and asyncpg gets a connection for each
 request. Restate has no separate database to delay.
 

@@ -40,8 +40,8 @@ _NO_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 RequestName: TypeAlias = Literal["increment", "place", "change", "read", "batch", "group"]
-"""`place` stores the `PlaceOrder` in its body, and `change` one line of it. `batch` increments one counter through the
-recipe for a hot grain, and `group` through `@group_commit`. All but `read` add one to `stored_total`.
+"""`place` stores the `PlaceOrder` in its body, and `change` one line of it. `batch` increments one counter as
+`examples/sale` does, and `group` through `@group_commit`. All but `read` add one to `stored_total`.
 """
 
 

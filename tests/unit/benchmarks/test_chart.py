@@ -26,6 +26,18 @@ def test_chart_shows_each_system_of_a_measured_row():
     assert round(theirs / ours) == 20
 
 
+def test_chart_shows_delays():
+    scenario = "`outbox.publish`, 2 members, idle"
+    rows = [
+        Row.of(f"{scenario}: dbgrains on Redis", 2.0, "ms", Target(), floor=0.25, detail="p99 9 ms"),
+        Row.of(f"{scenario}: Redis pub/sub", 0.25, "ms", Target()),
+    ]
+
+    bars = chart.bars_in(page.render({"delays": rows}, {})["Delays"], scenario)
+
+    assert [(bar.value, bar.label) for bar in bars] == [(0.002, "2 ms"), (0.00025, "0.25 ms")]
+
+
 def test_committed_chart_matches_the_page():
     svg = chart.CHART.read_text("utf-8")
 

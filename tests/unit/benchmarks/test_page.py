@@ -36,6 +36,15 @@ def test_each_section_is_on_one_page():
     assert page.read() == sections
 
 
+def test_new_results_keep_the_notes_on_sizing():
+    page.DETAILS_PAGE.write_text("# More\n\n## Gossip\n\nOld.\n\n## Sizing\n\nBy hand.\n", "utf-8")
+
+    page.write(page.render({"gateway": [Row.of("calls", 5, "/s", Target())]}, {}))
+
+    assert list(page.read()) == ["Environment", "HTTP gateway", "Sizing"]
+    assert page.read()["Sizing"] == "By hand."
+
+
 @pytest.mark.parametrize("name", NAMES)
 def test_benchmarks_have_title_summary_and_method(name):
     about = describe(name)
@@ -63,10 +72,10 @@ def test_comparison_has_a_column_for_each_system():
     ]
 
     assert page.render({"workflows": rows}, {})["Workflows"].splitlines()[-4:] == [
-        "| Scenario | dbgrains | SQL | dbgrains ÷ baseline |",
-        "|---|--:|--:|--:|",
-        "| reads | 6 /s<br>1 ms CPU | 3 /s | 2.00 |",
-        "| writes | 1 /s |  | 0.0033 |",
+        "| Scenario | dbgrains | SQL |",
+        "|---|--:|--:|",
+        "| reads | 6 /s<br>1 ms CPU<br>ratio 2.00 | 3 /s |",
+        "| writes | 1 /s<br>ratio 0.0033 |  |",
     ]
 
 
@@ -75,7 +84,7 @@ def test_rows_without_a_system_follow_the_comparison():
 
     text = page.render({"workflows": rows}, {})["Workflows"]
 
-    assert text.endswith("| reads | 6 /s |  |\n\n| Scenario | Result |\n|---|--:|\n| a grain | 5 B |")
+    assert text.endswith("| reads | 6 /s |\n\n| Scenario | Result |\n|---|--:|\n| a grain | 5 B |")
 
 
 def test_failure_keeps_other_results(tmp_path, monkeypatch):
