@@ -41,7 +41,7 @@ from dbgrains.errors import (
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER
 from dbgrains.reminders.calls import is_acknowledged, is_queue_call, mark_acknowledged
 from dbgrains.serialization.references import in_name_of
-from dbgrains.state.encoding.renamed_fields import warn_if_renamed
+from dbgrains.state.encoding.renamed_fields import renamed_fields
 from dbgrains.state.receipts.receipt import Duplicate, Receipt
 from dbgrains.util.failure_text import text_of
 
@@ -251,9 +251,10 @@ class KeyReceipt(Receipt):
 
     def _warn_if_renamed(self, stored: bytes, result: object) -> None:
         """The duplicate still gets its `result`, because a removal and an addition look the same as a rename."""
-        cell, method = self._turn.cell, "on_receive" if self._method is None else self._method.name
-        event = "a field of a stored result seems to have been renamed, so a retry gets its default"
-        warn_if_renamed(cell.system.summary, event, stored, result, kind=cell.hosted.kind.name, method=method)
+        if renamed := renamed_fields(stored, result):
+            cell, method = self._turn.cell, "on_receive" if self._method is None else self._method.name
+            event = "a field of a stored result seems to have been renamed, so a retry gets its default"
+            renamed.warn(cell.system.summary, event, kind=cell.hosted.kind.name, method=method)
 
     def _retention_s(self) -> float:
         """The time for which new calls match the key. Warns if it is only the default."""
