@@ -19,7 +19,9 @@ class ProgramReview:
         self.record = record
         self.schemas = {kind: with_settings(schema, record.settings) for kind, schema in description.schemas.items()}
         self.failures, self.nodes = description.failures, description.nodes
-        self.unrecorded_kinds = {kind for kind in self.schemas if not record.has_states(kind)}
+        self.unrecorded_kinds = {
+            kind for kind, one in self.schemas.items() if one.states and not record.has_states(kind)
+        }
         record.add(self.schemas)
         self.by_kind = {kind: Review(record.histories[kind], schema) for kind, schema in self.schemas.items()}
 

@@ -416,3 +416,18 @@ async def test_migration_asks_before_it_stores_a_new_alias(site, alias, asks):
         await site.migrate(cls)
 
     assert bool(site.questions) == asks
+
+
+async def test_kind_without_states_needs_no_recorded_schema(site):
+    class Hold(Grain, transactional=True):
+        async def place(self) -> None:
+            await self.outbox.call_later(timedelta(days=1), self.release)
+
+        async def release(self) -> None: ...
+
+    async with site.running(Hold) as cluster:
+        await cluster.grain(Hold, "a").place()
+
+    result = await site.check(Hold)
+
+    assert (result.grains, result.unchecked) == (1, [])
