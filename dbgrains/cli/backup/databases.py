@@ -139,9 +139,7 @@ class RedisExportBackend:
 
     async def open(self, *, is_new: bool) -> None:
         if not is_new and not await self._storage.knows(self._cluster):
-            raise ConfigError(
-                f"{self._storage.deployment} has no data for cluster {self._cluster!r}. Check the cluster name"
-            )
+            raise _no_data_in(str(self._storage.deployment), self._cluster)
         lease = self._lease
         terms = LeaseTerms(lease.ttl_s, lease.gap_s, lease.quarantine_s)
         await self._storage.start(self._cluster, terms, operation_timeout_s=TIMEOUT_S)
@@ -296,7 +294,7 @@ class PostgresExportBackend:
             await pool.schema.prepare(connection, tables)
 
     def _no_data(self) -> ConfigError:
-        return ConfigError(f"PostgreSQL has no data for cluster {self.states.cluster!r}. Check the cluster name")
+        return _no_data_in("PostgreSQL", self.states.cluster)
 
     async def close(self) -> None:
         await self.reminders.stop()
@@ -364,3 +362,9 @@ async def _all_grains(
 
 def _kinds_of(grains: Collection[str]) -> set[str]:
     return {grain.partition("/")[0] for grain in grains}
+
+
+def _no_data_in(database: str, cluster: str) -> ConfigError:
+    return ConfigError(
+        f"{database} has no data for cluster {cluster!r}. Check the cluster name, or start a member first"
+    )

@@ -190,7 +190,7 @@ class LeaseLoop:
                     help="the database may have lost data in a restart, failover or flush. Active grains keep running "
                     "while this member restores their ownership records",
                 )
-                self._services.notify(POSSIBLE_DATA_LOSS, "the database lost data or was replaced; restoring records")
+                self._services.notify(POSSIBLE_DATA_LOSS, "the database may have lost data; restoring records")
             case Verify():  # the lease had expired, so other members may have taken over grains
                 self._log.warning(
                     "lease had lapsed, verifying suspended grains",
@@ -200,7 +200,7 @@ class LeaseLoop:
             case DropAll(reason):  # data loss and an expired lease leave no proof of ownership
                 self._log.error("dropping all grains of the shard", reason=reason)
                 self._services.notify("grains dropped", reason)
-                self._services.notify(POSSIBLE_DATA_LOSS, "the database lost data or was replaced")
+                self._services.notify(POSSIBLE_DATA_LOSS, "the database may have lost data")
             case Lost(reason):  # the database permanently rejects this member ID
                 self._log.error(
                     "incarnation lost",
