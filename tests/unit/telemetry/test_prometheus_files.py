@@ -141,7 +141,7 @@ def test_alerts_fire_as_intended(tmp_path: Path):
         alert(
             "DbgrainsMemberAlmostFull",
             13,
-            "a uses 90% of its memory: set idle_timeout_s, or add members",
+            "a uses 90% of its memory: if its grains grow in number, set idle_timeout_s, or add members",
             severity="warning",
             instance="a",
         ),
