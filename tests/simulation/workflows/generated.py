@@ -196,6 +196,7 @@ async def retry_failures(run, signals) -> None:
 
 
 async def scenario(sim: Simulation) -> list[str]:
+    programs.clear()  # an earlier simulation in this process may have left others
     programs.update({name: Program(sim, name) for name in map(str, range(PROGRAMS))})
     await sim.open_database()
     for name in "ab":
