@@ -32,7 +32,7 @@ ROWS = {
     "gateway": 4,
     "scaling": 3,
     "long_workflows": 2,
-    "outbox": 3,
+    "outbox": 5,
 }
 FLOORS = {"identity": 3, "scaling": 2, "long_workflows": 1, "outbox": 2, "pubsub": 0}
 """How many rows have one, where that isn't all."""
