@@ -47,7 +47,10 @@ class Account(Grain, transactional=True):
 @pytest.mark.parametrize("seed", thorough_after_first(range(6)))
 @pytest.mark.parametrize("shards", [1, 3])
 def test_money_is_conserved_under_faults(seed: int, shards: int):
-    """This holds even if the database loses its latest writes: it loses both sides of a payment, or neither."""
+    """This holds even if the database loses its latest writes: it loses both sides of a payment, or neither.
+
+    The restart must fail the requests in flight. Otherwise a job can be recorded as done after its credit was lost.
+    """
 
     async def scenario(sim: Simulation) -> None:
         draw = sim.random("payments")
@@ -62,7 +65,7 @@ def test_money_is_conserved_under_faults(seed: int, shards: int):
                     sent += 1
                 except DbgrainsError:
                     pass  # applied or not, no money is lost
-            await strike(sim, draw, ["crash", "pause", "leave", "stall", "restart", "lost replies"])
+            await strike(sim, draw, ["crash", "pause", "leave", "stall", "restart with downtime", "lost replies"])
         await sim.until(lambda: not sim.primary.reminders("simulated").entries, timeout_s=300)
 
         balances = [await client.process.run(account.has()) for account in accounts]

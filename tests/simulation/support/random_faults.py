@@ -32,6 +32,13 @@ async def strike(sim: Simulation, draw: Random, faults: Sequence[str]) -> None:
             before = sim.primary.snapshot()
             await sim.sleep(draw.uniform(0.1, 2))
             sim.primary.restart(lose_after=before)
+        case "restart with downtime":
+            before = sim.primary.snapshot()
+            await sim.sleep(draw.uniform(0.1, 2))
+            sim.primary.is_refusing = True
+            await sim.sleep(0.05)
+            sim.primary.restart(lose_after=before)
+            sim.primary.resume()
         case "lost replies":
             member.link.deaf_to = {"write", "set reminder", "change reminders"}
             await sim.sleep(draw.uniform(0.5, 3))
