@@ -259,7 +259,7 @@ async def test_grains_are_rebalanced_without_redis(postgres):
         await asyncio.gather(*(one.add(1) for one in accounts))
 
         async with member(postgres=postgres) as second:
-            await until(lambda: second.activation_count >= 30, timeout=60)
+            await until(lambda: second.activation_count >= 20, timeout=60)  # its share by hashing is 40 ± 4.5
 
             assert [await one.host() for one in accounts].count(second.system.id) >= 10
             assert await asyncio.gather(*(one.add(1) for one in accounts)) == [2] * 80
