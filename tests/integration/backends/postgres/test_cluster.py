@@ -31,6 +31,7 @@ from dbgrains import (
     workflow,
 )
 from dbgrains.config import TopicsConfig
+from dbgrains.core.cluster.internals import internals
 from dbgrains.lookups.process_lock import LockOwner, ProcessLock
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis, free_port
@@ -259,9 +260,15 @@ async def test_grains_are_rebalanced_without_redis(postgres):
         await asyncio.gather(*(one.add(1) for one in accounts))
 
         async with member(postgres=postgres) as second:
-            await until(lambda: second.activation_count >= 20, timeout=60)  # its share by hashing is 40 ± 4.5
+            await until(lambda: len(first.members) == 2)
+            choose = partial(internals(first).node.choose_member, "account")
+            share = {number for number in range(80) if choose(str(number)).id == second.system.id}
+            expected = min(len(share), 39)  # 41 and 39 count as even
+            await until(lambda: sum(one.kind == "account" for one in second.activations()) >= expected, timeout=60)
 
-            assert [await one.host() for one in accounts].count(second.system.id) >= 10
+            migrated = {number for number, one in enumerate(accounts) if await one.host() == second.system.id}
+            assert len(migrated) >= expected
+            assert migrated <= share
             assert await asyncio.gather(*(one.add(1) for one in accounts)) == [2] * 80
 
 
