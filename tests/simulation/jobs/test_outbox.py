@@ -105,6 +105,37 @@ def test_lost_completed_payment_is_redone():
     Simulation(stage, seed=1).run(scenario)
 
 
+@pytest.mark.parametrize(("downtime_s", "credited"), [(0.05, 10), (0, 0)])
+def test_credit_lost_just_before_its_job_completes(downtime_s: float, credited: int, caplog):
+    """A failed write makes the queue resend the job. A restart that fails none is the exception in `data-loss.md`."""
+
+    async def scenario(sim: Simulation) -> None:
+        await sim.open_database()
+        member = await sim.add_member("one")
+        ada, bob = (member.cluster.grain(Account, name) for name in ("ada", "bob"))
+        assert await member.process.run(bob.has()) == AT_FIRST
+        await member.process.run(ada.send("bob", 0))  # the first job of a queue cannot start without a write
+        await sim.until(lambda: not sim.primary.reminders("simulated").entries)
+        await member.process.run(ada.send("bob", 10))
+        before = sim.primary.snapshot()
+        while await member.process.run(bob.has()) == AT_FIRST:
+            await sim.sleep(0.0001)
+
+        sim.primary.is_refusing = True
+        await sim.sleep(downtime_s)
+        sim.primary.restart(lose_after=before)
+        sim.primary.resume()
+        await sim.until(lambda: not sim.primary.reminders("simulated").entries)
+        await sim.until(lambda: "may have lost data" in caplog.text)
+        member.crash()
+        other = await sim.add_member("two")
+
+        assert await other.process.run(other.cluster.grain(Account, "bob").has()) == AT_FIRST + credited
+
+    stage = Stage(kinds=lambda sim: [Account], extensions=lambda sim: [Reminders()])
+    Simulation(stage, seed=1).run(scenario)
+
+
 def test_unacknowledged_payment_is_not_undone():
     async def scenario(sim: Simulation) -> None:
         await sim.open_database()

@@ -28,15 +28,12 @@ async def strike(sim: Simulation, draw: Random, faults: Sequence[str]) -> None:
             sim.primary.stall()
             await sim.sleep(draw.uniform(0.5, 5))
             sim.primary.resume()
-        case "restart":
+        case "restart" | "restart with downtime" as restart:
             before = sim.primary.snapshot()
             await sim.sleep(draw.uniform(0.1, 2))
-            sim.primary.restart(lose_after=before)
-        case "restart with downtime":
-            before = sim.primary.snapshot()
-            await sim.sleep(draw.uniform(0.1, 2))
-            sim.primary.is_refusing = True
-            await sim.sleep(0.05)
+            if restart == "restart with downtime":
+                sim.primary.is_refusing = True
+                await sim.sleep(0.05)
             sim.primary.restart(lose_after=before)
             sim.primary.resume()
         case "lost replies":
