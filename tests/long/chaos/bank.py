@@ -34,6 +34,8 @@ PLAY_MONEY = 10**9
 """More than any real request moves."""
 GIFTS = 6
 """The calls that one request sends to the fund together."""
+READING_GIFTS = 2 / 3
+"""The fraction of those that read the fund's last page and mutate it. The others add a page."""
 
 group_commit = getattr(dbgrains, "group_commit", lambda method: method)  # 0.8.0 lacks it
 
@@ -88,15 +90,12 @@ class Account(Book, workflow_orders.Account):
 
 
 class Fund(Book):
-    """The hot account. Every customer sends it several gifts at once, which share their writes.
-
-    Only one of those reads a page. On a saturated member each read ends a group, and the callers would time out.
-    """
+    """The hot account. Every customer sends it several gifts at once, which share their writes."""
 
     @group_commit
-    async def give(self, gift: int) -> None:
+    async def give(self, gift: int, reads_page: bool) -> None:
         entry, summary = Entry(self.context.identity, gift), self.summary.value
-        if gift % GIFTS == GIFTS - 1 and summary.entry_count:
+        if reads_page and summary.entry_count:
             (await self.pages.get(summary.entry_count - 1)).append(entry)
         else:
             await self.pages.put(summary.entry_count, [entry])
@@ -120,9 +119,9 @@ def account_of(number: int) -> str:
 class Customers(Sales):
     """One customer per account. Each retries a request with the same key until it is acknowledged."""
 
-    def __init__(self, client: Cluster, draw: Random, *, pause_s: float) -> None:
+    def __init__(self, client: Cluster, draw: Random, *, pause_s: float, reading_gifts: float = READING_GIFTS) -> None:
         super().__init__(client, count=0)
-        self._draw, self._pause_s = draw, pause_s
+        self._draw, self._pause_s, self._reading_gifts = draw, pause_s, reading_gifts
         self._audit = Audit()
         self._is_open = True
         self._requests = [[] for _ in range(ACCOUNTS)]
@@ -226,8 +225,9 @@ class Customers(Sales):
 
     async def _give(self, number: int) -> None:
         async def give(gift: int) -> None:
+            fund = self._client.grain(Fund, "one", timeout=TIMEOUT_S, idempotency_key=str(gift))
             try:
-                await self._client.grain(Fund, "one", timeout=TIMEOUT_S, idempotency_key=str(gift)).give(gift)
+                await fund.give(gift, reads_page=Random(gift).random() < self._reading_gifts)  # the same in a retry
             except GrainError as error:
                 if error.code != "declined":
                     raise

@@ -32,12 +32,14 @@ class BankDeployment(Deployment):
     """The customers are in this process."""
 
     member_module = __spec__.name
+    reading_gifts = bank.READING_GIFTS
 
     async def _start_load(self) -> None:
         self.identities = [bank.account_of(number) for number in range(bank.ACCOUNTS)]
         client = cluster_of(parser().parse_args(self.arguments("client")), client=True)
         self.client = await self._stack.enter_async_context(client)
-        self.customers = bank.Customers(client, random.Random(self._seed), pause_s=self.pause_s)
+        draw = random.Random(self._seed)
+        self.customers = bank.Customers(client, draw, pause_s=self.pause_s, reading_gifts=self.reading_gifts)
         self._load = asyncio.create_task(self.customers.run())
         self._stack.callback(self._load.cancel)
 

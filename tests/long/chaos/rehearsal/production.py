@@ -23,6 +23,8 @@ class Production(BankDeployment):
     """Three members, at first of the previous release. There are no proxies, which would limit the throughput."""
 
     member_module = "tests.long.chaos.rehearsal.member"
+    reading_gifts = 1 / 6
+    """The backlog saturates the members. Each read then ends a group, so more would exceed what one grain can serve."""
 
     def __init__(self, store: str, servers, *, seed: int, logs: Path) -> None:
         super().__init__(servers.url, lease="default", accounts=DATABASES[store][1], seed=seed, nodes=NODES[:3])
