@@ -29,6 +29,9 @@ PANELS: Final = (
 )
 """The title of each panel, its benchmark, and its row there."""
 
+_BASELINES: Final = frozenset({"Redis commands alone"})
+"""Columns that are no alternative to dbgrains. They would mislead without the page's explanation."""
+
 _FIGURE: Final = re.compile(r"(?P<label>(?P<number>[\d,.]+) (?P<unit>[kM]?/s|ms))(?: ±(?P<spread>\d+)%)?")
 _UNITS: Final = {"/s": 1, "k/s": 1e3, "M/s": 1e6, "ms": 1e-3}
 
@@ -51,7 +54,7 @@ def bars_in(section: str, scenario: str) -> list[Bar]:
     return [
         Bar(system, _value_of(figure), int(figure["spread"] or 0) / 100, figure["label"])
         for system, figure in found
-        if figure
+        if figure and system not in _BASELINES
     ]
 
 
