@@ -5,12 +5,15 @@ from __future__ import annotations
 import inspect
 import pkgutil
 import re
+import sys
 import warnings
 from collections.abc import Callable, Iterator
+from dataclasses import fields, is_dataclass
 from typing import get_overloads
 
 from dbgrains import workflow
 from dbgrains.api.sync_outbox import SyncOutbox
+from dbgrains.config.durations import _DECLARED_TYPE
 from dbgrains.core.grains.kind import GrainOptions
 from tests.architecture import api_list
 from tests.architecture.source import listed
@@ -42,9 +45,19 @@ def _parameters() -> Iterator[tuple[str, str, str]]:
     """The function, name and annotation of each public parameter."""
     yield from (("kind", name, str(annotation)) for name, annotation in GrainOptions.__annotations__.items())
     for function in _functions():
+        declared = _declared_types(function)
         for variant in (function, *get_overloads(function)):
             for parameter in inspect.signature(variant).parameters.values():
-                yield function.__qualname__, parameter.name, str(parameter.annotation)
+                yield function.__qualname__, parameter.name, declared.get(parameter.name, str(parameter.annotation))
+
+
+def _declared_types(function: Callable[..., object]) -> dict[str, str]:
+    """The `Seconds` parameters of a dataclass's `__init__`. Since Python 3.14, its signature shows `float`."""
+    owner, _, name = function.__qualname__.rpartition(".")
+    cls = getattr(sys.modules[function.__module__], owner, None)
+    if name != "__init__" or not is_dataclass(cls):
+        return {}
+    return {field.name: field.metadata[_DECLARED_TYPE] for field in fields(cls) if _DECLARED_TYPE in field.metadata}
 
 
 def _functions() -> list[Callable[..., object]]:
