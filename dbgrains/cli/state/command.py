@@ -36,7 +36,7 @@ def _check_action(action: str) -> str:
 def state(
     action: Annotated[str, typer.Argument(metavar="get|put", callback=_check_action, help="Read or write state.")],
     target: Annotated[
-        str, typer.Argument(metavar="KIND[/ID]|FILE", help="What to get, or the file to put; - is standard input.")
+        str, typer.Argument(metavar="KIND|KIND/ID|FILE", help="What to get, or the file to put; - is standard input.")
     ],
     address: Address,
     prefix: Annotated[
