@@ -18,6 +18,13 @@ from tests.long.matrix.interpreters import VERSIONS, answer, interpreters
 
 QUICK = ["-m", "not thorough or only_slow", "--hypothesis-profile", "quick"]
 DEPLOYMENTS = [*suites.DEPLOYMENTS, "-m", "not redis_server"]
+LOWEST_WARNINGS = (
+    "websockets.",
+    "The anyio.abc.BlockingPortal alias is deprecated",
+    "The 'app' shortcut is now deprecated",
+    "Unclosed <MemoryObject",
+)
+"""The beginnings of the warnings that the lowest uvicorn and Starlette cause in their own dependencies."""
 PRINT_VERSIONS = """
 import importlib.metadata, sys
 print("CPython", sys.version.split()[0], *(
@@ -63,6 +70,8 @@ def passes(name: str, row: Row, interpreter: str) -> bool:
     python = install(interpreter, row.version, lowest=row.lowest)
     print(f"== {name}: {answer(python, PRINT_VERSIONS)}", flush=True)
     command = [python, "-m", "tests", "--workers", "3"]
+    if row.lowest:
+        command += [f"-Wignore:{message}" for message in LOWEST_WARNINGS]
     environment = {**os.environ, "DBGRAINS_TEST_LOOP": row.loop}
     passed = all(subprocess.call(command + run, cwd=ROOT, env=environment) == 0 for run in row.runs)
     print(f"== {name}: {'passed' if passed else 'FAILED'} in {time.monotonic() - started:.0f} s", flush=True)

@@ -293,7 +293,11 @@ def never():
         ([State(data_with(a=1)), State(data_with(b="x"))], []),
         ([State(data_with(tag="")), State(data_with(tags=()))], [".tag"]),
         ([State(data_with(a=0)), State(with_factory(lambda: dict(WIDER)))], []),
-        ([State(data_with(a=1)), State(attrs.make_class("Data", {"a": attrs.field(), "b": attrs.field()}))], [".b"]),
+        pytest.param(
+            [State(data_with(a=1)), State(attrs.make_class("Data", {"a": attrs.field(), "b": attrs.field()}))],
+            [".b"],
+            marks=pytest.mark.skipif(msgspec.__version__.startswith("0.21."), reason="msgspec needs annotations"),
+        ),
         ([State(limited(max_length=5)), State(limited(max_length=10))], []),
         ([State(limited(max_length=5)), State(limited(pattern="@"))], [".a"]),
         ([State(enum.Enum("E", "a b")), State(enum.Enum("E", "a renamed c"))], []),
