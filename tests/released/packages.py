@@ -28,6 +28,7 @@ COMMITS = {
     "0.6.0": "260d0d6b658cc787fda6ae41fbc9bb461f8f1ae5",
     "0.7.0": "8eae371d317f9868223d307d908f870d3afbe157",
     "0.8.0": "643c60ae9d5e47d076cbcff80908dc44f508e105",
+    "0.9.0": "1f89f235a8e8662711df223d6458ba5e40483134",
 }
 
 VERSIONS = list(COMMITS)

@@ -23,5 +23,5 @@ _release_of: Final = lru_cache(maxsize=64)(major_and_minor)
 
 
 def all_run(members: Iterable[Member], release: tuple[int, int]) -> bool:
-    """True if each member runs this release or a later one, such as `all_run(topology.hosting(kind), (0, 9))`."""
+    """True if each member runs this release or a later one, such as `all_run(topology.hosting(kind), (0, 10))`."""
     return all(_release_of(member.labels.get(RELEASE_LABEL, "")) >= release for member in members)

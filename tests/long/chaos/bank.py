@@ -18,8 +18,7 @@ from random import Random
 
 from pydantic import BaseModel
 
-import dbgrains
-from dbgrains import Cluster, Grain, GrainError, RequestError, State, StateMap, Topics, readonly
+from dbgrains import Cluster, Grain, GrainError, RequestError, State, StateMap, Topics, group_commit, readonly
 from tests.long.chaos.bank_audit import Audit, Entry
 from tests.long.chaos.judge import Call
 from tests.long.chaos.member import now
@@ -36,8 +35,6 @@ GIFTS = 6
 """The calls that one request sends to the fund together."""
 READING_GIFTS = 2 / 3
 """The fraction of those that read the fund's last page and mutate it. The others add a page."""
-
-group_commit = getattr(dbgrains, "group_commit", lambda method: method)  # 0.8.0 lacks it
 
 
 class Summary(BaseModel):

@@ -288,14 +288,14 @@ print(json.dumps(results))
 
 
 @pytest.mark.thorough
-def test_contracts_are_exchanged_with_release_without_types(tmp_path):
+def test_contracts_are_exchanged_with_the_previous_release(tmp_path):
     new = {name: kind_with(edit.new).contract().shape for name, edit in EDITS.items()}
     plains = json.dumps({name: contract.plain() for name, contract in new.items()})
 
     printed = subprocess.check_output(
         [sys.executable, "-c", _COMPARE_IN_RELEASE],
         input=plains.encode(),
-        env=environment_of(unpack("0.8.0", tmp_path)),
+        env=environment_of(unpack(PREVIOUS, tmp_path)),
     )
 
     for name, (plain, fingerprint, is_reported) in json.loads(printed).items():
