@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.cells.status import APPLIED, APPLIED_IN_METHOD, ENDED, HELD, MAY_WAIT, RUNNING, STOPPED
 from dbgrains.actor.mailbox import NO_HEADERS, Mailbox, Queued
@@ -59,6 +59,12 @@ class TypedCell(GrainCell):
     _has_methods = True
 
     # --- the grain's context --------------------------------------------------------------------------------
+
+    @property
+    def message(self) -> Any:
+        """The running code's own call, or else the current message."""
+        turn = method_turn(self)
+        return self._message if turn is None or turn.message is None else turn.message
 
     @property
     def headers(self) -> Headers:

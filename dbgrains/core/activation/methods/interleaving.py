@@ -118,8 +118,8 @@ def _is_reentrant(item: Queued) -> bool:
 
 
 def _start_soon(cell: TypedCell, message: CallMessage, sender: Sender, headers: Headers | None) -> None:
-    turns, method = cell.running_turns, message.method
-    turn = turns.begin_interleaved(method, headers, method.mode, sender)
+    turns = cell.running_turns
+    turn = turns.begin_interleaved(message, headers, message.method.mode, sender)
     turns.add_method(turn)
     turns.has_unstarted_method |= bool(cell._status & RUNNING)
     cell.system.loop.call_soon(_start, cell, turn, message)

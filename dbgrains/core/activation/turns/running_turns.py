@@ -13,7 +13,7 @@ from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.process import Headers, Sender
 from dbgrains.core.activation.turns.effects import SharedEffects
 from dbgrains.core.activation.turns.turn import Turn
-from dbgrains.core.grains.method import GrainMethod
+from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import Outcome, RequestCancelledError, RequestError
 
@@ -93,10 +93,10 @@ class RunningTurns(msgspec.Struct, eq=False):
     # --- starting and ending turns --------------------------------------------------------------------------
 
     def begin_interleaved(
-        self, method: GrainMethod, headers: Headers | None, mode: TurnMode, caller: Sender = None
+        self, call: CallMessage, headers: Headers | None, mode: TurnMode, caller: Sender = None
     ) -> Turn:
         """Record the start of an interleaved turn. Call `end_interleaved` when it ends."""
-        turn = Turn(self.context, method.name, mode, headers, caller)
+        turn = Turn(self.context, call.method.name, mode, headers, caller, call)
         turn.shared_before = 0 if self.shared_effects is None else self.shared_effects.effects
         turn.began_at = self.context.system.coarse.now
         self.interleaved = self.interleaved or set()
@@ -110,6 +110,7 @@ class RunningTurns(msgspec.Struct, eq=False):
 
     def end_interleaved(self, turn: Turn) -> None:
         turn.is_over = True
+        turn.message = None  # a background task keeps its turn alive, and must not keep the arguments too
         if self.interleaved_methods:
             self.interleaved_methods.discard(turn)
         if self.interleaved:
