@@ -12,9 +12,11 @@ from typing import Final
 
 from dbgrains.errors import (
     ConnectionLostError,
+    DeliveryFailedError,
     FencedError,
     Outcome,
     OverloadedError,
+    RequestError,
     RequestTimeoutError,
     StorageUnavailableError,
 )
@@ -28,6 +30,12 @@ BACKOFF_MAX_S: Final = 0.5
 ATTEMPT_MIN_S: Final = 0.25
 """Time that must remain for another attempt. A shorter one would probably time out with an unknown outcome."""
 
+_WITHHELD: Final = "so its reply was withheld"
+"""Marks the error of `KeyedRun`, which has no class of its own."""
+
+_DELIVERY_UNKNOWN: Final = "doesn't know whether it was handled"
+"""Marks a subscriber's failure in the `Dispatcher`'s receipt for a duplicate."""
+
 
 def may_be_outage(error: Exception, *, waits_for_delivery: bool) -> bool:
     """True for the errors of a publish whose topic cannot reach the database, or has lost its lease or its member."""
@@ -37,6 +45,16 @@ def may_be_outage(error: Exception, *, waits_for_delivery: bool) -> bool:
         may_be_slow_subscriber = waits_for_delivery and error.outcome is Outcome.MAY_HAVE_RUN
         return not may_be_slow_subscriber
     return isinstance(error, StorageUnavailableError | FencedError | ConnectionLostError)
+
+
+def is_reply_withheld(error: Exception) -> bool:
+    """True if a retry has found that the topic handled the batch, but could not send the result.
+
+    The topic responds again, and the batch is never resent, so later batches cannot duplicate or overtake it.
+    """
+    if isinstance(error, DeliveryFailedError):  # a persistent topic has found the key in its log
+        return all(_DELIVERY_UNKNOWN in failure.text for failure in error.result.failures)
+    return type(error) is RequestError and _WITHHELD in str(error)
 
 
 def is_key_retained(*, age_s: float, keep_s: float | None) -> bool:

@@ -46,7 +46,7 @@ from dbgrains.errors import (
 )
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import check_topic
-from dbgrains.pubsub.publishing.outage import ATTEMPT_MIN_S, Outage, is_key_retained, may_be_outage
+from dbgrains.pubsub.publishing.outage import ATTEMPT_MIN_S, Outage, is_key_retained, is_reply_withheld, may_be_outage
 from dbgrains.pubsub.publishing.producer_queue import Produced, ProducerBatch, ProducerQueue
 from dbgrains.pubsub.publishing.publisher import object_of
 from dbgrains.pubsub.rules import PublishingErrorDecision, RetryBatch, after_error
@@ -144,7 +144,8 @@ class BatchingProducer:
     Use it with `async with`, or call `await aclose()`, so that the queued messages are published.
 
     Without `on_error`, it resends a batch through an outage of the database, for at most the lease's `ttl_s` plus 5 s.
-    It stops after a longer outage, after any other error, and if resending could duplicate or reorder messages.
+    A batch whose reply was withheld in that outage fails with an unknown outcome, and the producer continues. It stops
+    after a longer outage, after any other error, and if resending could duplicate or reorder messages.
 
     With `wait_for="delivered"`, a batch that any subscriber failed to handle fails with `DeliveryFailedError`. Retrying
     it sends it to all subscribers again. A grain must not use such a producer for a topic that it subscribes to,
@@ -397,6 +398,10 @@ class BatchingProducer:
                         await asyncio.sleep(pause_s)
                     elif await self._wait_to_resend(batch, error, sent_at):
                         until = self._loop.time() + total_s
+                    elif self.config.on_error is None and is_reply_withheld(error):
+                        log.warning("batch has an unknown outcome", topic=self.topic, messages=len(batch.items))
+                        batch.fail(error)
+                        return
                     else:
                         pause_s = await self._retry_delay_s(self._final_error(batch, error), retries, batch)
                         if pause_s is None:

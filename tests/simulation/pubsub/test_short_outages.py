@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains import (
     BatchingProducerConfig,
@@ -255,6 +256,48 @@ def test_batch_is_not_resent_to_a_topic_that_has_lost_its_key(seed: int):
         Simulation(topic_stage(), seed=seed).run(scenario)
 
     assert received == [7]
+
+
+@pytest.mark.parametrize("has_handler", [False, True])
+@pytest.mark.parametrize("is_client", [False, True])
+@pytest.mark.parametrize(("topic", "outcome"), [("room", Outcome.MAY_HAVE_RUN), ("kept", Outcome.RAN)])
+def test_withheld_reply_fails_only_its_batch(
+    topic: str, outcome: Outcome, is_client: bool, has_handler: bool, seed: int
+):
+    """The subscriber finishes while the topic's lease has lapsed. A handler still decides for itself."""
+    received: list[float] = []
+    stop = (lambda *_: PublishingErrorDecision.FAIL_BATCH_AND_STOP) if has_handler else None
+    config = BatchingProducerConfig(wait_for="delivered", batch_size=2, on_error=stop)
+
+    async def work_for(context: Any) -> None:
+        await asyncio.sleep(context.message)
+        received.append(context.message)
+
+    async def produce(sim: Simulation, cluster: Cluster) -> list[Any]:
+        producer = cluster.batching_producer(topic, config)
+        await producer.produce(0.0)
+        sim.primary.is_refusing = True
+        asyncio.get_running_loop().call_later(4.4, sim.primary.resume)
+        sent = [producer.produce(seconds) for seconds in (4.1, 0.01, 3.0)]
+        return await asyncio.gather(*sent, return_exceptions=True)
+
+    async def scenario(sim: Simulation) -> None:
+        [member] = await start_members(sim, "a")
+        sender = await sim.add_client("web") if is_client else member
+        await member.process.run(member.cluster.subscribe(topic, work_for))
+
+        with capture_logs() as logs:
+            first, second, third = await sender.process.run(produce(sim, sender.cluster))
+
+        assert (first.outcome, second.outcome) == (outcome, outcome)
+        warned = [(log["topic"], log["messages"]) for log in logs if log["event"] == "batch has an unknown outcome"]
+        assert warned == ([] if has_handler else [(topic, 2)])
+        if has_handler:
+            assert isinstance(third, ProducerStoppedError)
+        else:
+            assert (third, received) == (4, [0.0, 4.1, 0.01, 3.0])
+
+    Simulation(topic_stage(), seed=seed).run(scenario)
 
 
 # --- subscriptions ---
