@@ -28,6 +28,7 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     models, model_reader            write and read pydantic models
     protobuf                        Protobuf messages in stored values
     aliases, name_fallback          read data from before a model gained aliases
+    conversions                     finds the old keys that the application converts itself
     stored_names, stand_ins         `stored_as` of a dataclass field; applies it to a value without an annotation
     written_keys                    gives such data the current keys, for a merge
     writer_source                   generates the function that writes the fields of a record or model

@@ -7,7 +7,7 @@ Pydantic's own `by_name` does not reach into a custom `__init__`, and would let 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Collection, Container
 from functools import lru_cache
 from itertools import chain
 from typing import Any, TypeAlias
@@ -37,19 +37,34 @@ def fields_read_by_name(node: Node) -> dict[str, Field]:
     """The aliased fields of a class whose names can mean nothing else in its data."""
     if not (isinstance(node, Model | Record) and node.in_model):
         return {}
-    if api.WHOLE in api.decorated(node.cls).validated:  # it sees the raw keys, and may convert old data itself
-        return {}
+    if has_raw_validator(node.cls) and (not node.mode.is_stored or api.WHOLE in api.decorated(node.cls).serialized):
+        return {}  # its keys may be its serializer's, and calls must not pay for a search
     if api.config_of(node.cls).get("extra") == "allow" and not node.mode.is_stored:
         return {}  # a call omits an unset field, so its name would be that of an extra
     taken = {key for field in node.fields for key in input_keys(field)}
     return {field.name: field for field in node.fields if field.name not in taken}
 
 
-def fields_with_only_name(node: Node, plain: dict[Any, Any]) -> Iterator[Field]:
+def has_raw_validator(cls: type) -> bool:
+    """True for a class with a `before` or `wrap` model validator, which may convert old data itself."""
+    return api.WHOLE in api.decorated(cls).validated
+
+
+def names_surely_read(node: Node) -> Collection[str]:
+    """The `fields_read_by_name` on which a check may rely, without running the validator of their class."""
+    names = fields_read_by_name(node)
+    return () if names and has_raw_validator(node.cls) else names
+
+
+def fields_with_only_name(node: Node, plain: dict[Any, Any]) -> list[Field]:
     """The fields that the data of one object has by name, and under none of their aliases."""
-    by_name = fields_read_by_name(node)
-    named = (by_name[key] for key in plain if key in by_name)
-    return (field for field in named if plain.keys().isdisjoint(input_keys(field)))
+    keys = plain.keys()
+    return [field for field, aliases in _aliases_in(node) if field.name in keys and keys.isdisjoint(aliases)]
+
+
+@lru_cache(maxsize=NODES_MAX)
+def _aliases_in(node: Node) -> list[tuple[Field, list[str | int]]]:
+    return [(field, input_keys(field)) for field in fields_read_by_name(node).values()]
 
 
 class NameSearch:
@@ -114,10 +129,10 @@ def rewritten(
             return {key: descend(node.item, item) for key, item in plain.items()}
         if not isinstance(node, Model | Record):
             return plain
-        parts = {field.keys[0]: field.node for field in node.fields if len(field.keys) == 1}
+        parts = _wanted_parts(node, is_wanted)
         if follows_names:
-            parts |= {field.name: field.node for field in fields_with_only_name(node, plain)}
-        return {key: descend(parts[key], part) if key in parts else part for key, part in plain.items()}
+            parts = parts | {f.name: f.node for f in fields_with_only_name(node, plain) if is_wanted(f.node)}
+        return plain | {key: descend(inner, plain[key]) for key, inner in parts.items() if key in plain}
     if isinstance(node, Items) and not node.is_fixed:
         return [descend(node.items[0], item) for item in plain]
     if isinstance(node, Items | Record):  # a tuple, or a class that is stored as one
@@ -125,6 +140,11 @@ def rewritten(
         items = [*plain[:start], *map(descend, node.children, plain[start:])]
         return items + plain[len(items) :]
     return plain
+
+
+@lru_cache(maxsize=NODES_MAX)
+def _wanted_parts(node: Model | Record, is_wanted: Callable[[Node], bool]) -> dict[str | int, Node]:
+    return {field.keys[0]: field.node for field in node.fields if len(field.keys) == 1 and is_wanted(field.node)}
 
 
 def _reader_of(tree: Node, plain: Any) -> Node | None:

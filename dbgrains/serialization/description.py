@@ -39,7 +39,7 @@ from dbgrains.model.types import (
 )
 from dbgrains.serialization import nodes, records
 from dbgrains.serialization import pydantic_api as api
-from dbgrains.serialization.aliases import fields_read_by_name
+from dbgrains.serialization.aliases import names_surely_read
 from dbgrains.serialization.annotated import AnnotatedNode
 from dbgrains.serialization.defaults import WITHOUT_VALUES, Defaults
 from dbgrains.serialization.models import Model
@@ -223,7 +223,7 @@ def _keys_of(owner: nodes.Node, field: records.Field) -> tuple[str, ...]:
     if owner.in_model and field.info is not None:
         alias = field.info.validation_alias
         keys += [alias] if isinstance(alias, str) else api.alias_choices(field.info)
-    if field.name in fields_read_by_name(owner):
+    if field.name in names_surely_read(owner):
         keys.append(field.name)
     return tuple(dict.fromkeys(map(str, keys)))
 

@@ -10,7 +10,7 @@ from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.aliases import has_aliases, rewritten, with_aliases
 from dbgrains.serialization.model_reader import PydanticRoot
 from dbgrains.serialization.models import Model
-from dbgrains.serialization.name_fallback import KeyUsage
+from dbgrains.serialization.name_fallback import fields_by_name
 from dbgrains.serialization.nodes import NODES_MAX, Node
 from dbgrains.serialization.records import Record
 from dbgrains.serialization.references import NO_CALLER, in_name_of
@@ -49,7 +49,7 @@ def _root_of(position: Node, node: Node) -> PydanticRoot | None:
 
 def _with_names_moved(root: PydanticRoot, plain: Any) -> Any:
     """Move the fields that loading reads by name, or all of them if the data does not load."""
-    moved = set(KeyUsage(root.inner, plain).by_name)
+    moved = set(fields_by_name(root.inner, plain))
     if not moved:
         return plain
     with suppress(Exception):  # a validator may raise anything

@@ -22,6 +22,16 @@ from dbgrains.errors import StorageCorruptError
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.state.encoding.codec import StateCodec
 from dbgrains.state.encoding.renamed_fields import renamed_fields
+from tests.support.parameters import thorough_after_first
+from tests.unit.serialization import aliased_models
+
+
+@pytest.mark.parametrize("examples", thorough_after_first([25, 2000]))
+def test_model_that_gains_aliases_loads_its_stored_values(examples, seed):
+    for example in map(aliased_models.example_of, range(seed, seed + examples)):
+        after_load, after_save = aliased_models.loaded(example)
+
+        assert after_load == after_save == aliased_models.expected(example), example
 
 
 def customer(**config):
@@ -250,6 +260,50 @@ def test_name_is_read_although_after_validator_would_set_field():
             return self
 
     assert loaded(Page, {"url_slug": "home"}).url_slug == "home"
+
+
+def test_field_computed_from_converted_one_keeps_its_stored_value():
+    class Item(Line):
+        total_cents: int = Field(0, alias="totalCents")
+
+        def __init__(self, **data):
+            super().__init__(**in_cents(data))
+            self.total_cents = self.total_cents or self.price
+
+    item = loaded(Item, {"price": 20, "total_cents": 1800})
+
+    assert (item.price, item.total_cents) == (2000, 1800)
+
+
+def test_own_validator_keeps_key_by_which_it_recognizes_old_data():
+    class Account(BaseModel):
+        in_dollars: bool = Field(False, alias="inDollars")
+        credit: int = 0
+
+        @model_validator(mode="before")
+        @classmethod
+        def convert(cls, data):
+            return {"credit": data["credit"] * 100} if data.get("in_dollars") else data
+
+    assert loaded(Account, {"in_dollars": True, "credit": 5}).credit == 500
+
+
+def test_valid_value_is_read_although_two_others_are_ignored():
+    fields = {name: (int, Field(0, alias=f"{name}_v2")) for name in ("phone", "age", "address")}
+
+    read = loaded(create_model("Customer", **fields), {"phone": "none", "age": 36, "address": "High Street"})
+
+    assert read.model_dump() == {"phone": 0, "age": 36, "address": 0}
+
+
+@pytest.mark.parametrize("is_json", [False, True])
+def test_message_keeps_converted_and_named_values(is_json):
+    old = create_model("Order", lines=(list[dict[str, int | str]], ...))
+    payload = AnnotationCodec(old, is_json=is_json).encode(old(lines=[{"price": 20, "sku_code": "tea"}]))
+
+    (line,) = AnnotationCodec(FieldOrder, is_json=is_json).decode(payload).lines
+
+    assert (line.price, line.sku_code) == (2000, "tea")
 
 
 def test_names_select_union_member():

@@ -1,0 +1,177 @@
+"""Finds out whether the application converts the old key of an aliased field, as from `price` to `priceCents`.
+
+A key is *converted* if the field depends on it: with the key removed, or its value changed, the field gets other
+values. One reading cannot show that, because a validator may also assign a field whose old key it has never seen.
+
+Two readings can also differ by chance, through `uuid4` or the clock. So their values are compared only if the
+application has used the key. Otherwise only their number is.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Set
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, Final, Self, TypeAlias
+
+from dbgrains.serialization import pydantic_api as api
+from dbgrains.serialization.aliases import (
+    FieldId,
+    fields_read_by_name,
+    fields_with_only_name,
+    has_aliases,
+    has_raw_validator,
+    rewritten,
+)
+from dbgrains.serialization.message_copy import SCALAR_TYPES
+from dbgrains.serialization.models import Model
+from dbgrains.serialization.nodes import NODES_MAX, Node
+from dbgrains.serialization.records import Record
+
+Read: TypeAlias = Callable[[Callable[[object], object]], object]
+"""Validates a new copy of the data, after it has passed through the given function."""
+
+_EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple, deque)
+
+
+@lru_cache(maxsize=NODES_MAX)
+def classes_below_validators(tree: Node) -> frozenset[type]:
+    """The classes whose data passes through the application's code before pydantic reads it. Others need no trial."""
+    seen_raw: list[Node] = []
+    for node in tree.walk():
+        if node.markers & api.VALIDATORS or (isinstance(node, Model) and _has_custom_constructor(node.cls)):
+            seen_raw.append(node)
+        elif isinstance(node, Model | Record):
+            validated = api.decorated(node.cls).validated
+            seen_raw += [node] * (api.WHOLE in validated) + [f.node for f in node.fields if f.name in validated]
+    return frozenset(one.cls for node in seen_raw for one in node.walk() if fields_read_by_name(one))
+
+
+def _has_custom_constructor(cls: Any) -> bool:
+    return api.has_own_validate(cls) or "pydantic" not in cls.__init__.__module__
+
+
+class Trial:
+    """Decides about those `fields` whose names pydantic reaches: the ones that are not inside another old key."""
+
+    def __init__(self, tree: Node, fields: Set[FieldId], read: Read) -> None:
+        self._tree, self._fields, self._read = tree, fields, read
+        self._keys: dict[FieldId, _WatchedKey] = {}
+
+    def run(self, rekeyed: Collection[FieldId]) -> tuple[set[FieldId], set[FieldId]]:
+        """The converted fields, and the ignored ones. A field in neither needs another trial, once those are moved."""
+        objects = self._objects_read(self._fields, self._watch)
+        used = {field for field, key in self._keys.items() if key.is_used}
+        # A model's own validator may recognize the old format by one key, and then convert others.
+        converted = {field for field in used if has_raw_validator(field[0])}
+        rest = self._keys.keys() - converted
+        if objects is None:  # a required field is missing. Move those first that are least likely to be converted
+            return converted, rest.difference(used, rekeyed) or rest - used or rest
+        converted |= {field for field in rest if self._depends(field, _values_of(field, objects), field in used)}
+        return converted, rest - converted
+
+    def _depends(self, field: FieldId, values: list[object], is_used: bool) -> bool:
+        def values_after(edit: Callable[[FieldId, dict[Any, Any]], None]) -> list[object]:
+            return _values_of(field, self._objects_read({field}, edit) or [])
+
+        if not is_used:  # it may still be converted in a copy of the data, with new keys
+            return bool(values) and len(values) > len(values_after(_clear))
+        with suppress(Exception):  # `!=` may raise, as for an array
+            # Removal alone misses 30 seconds that become 30,000 ms, if that is the default.
+            return (bool(values) and values != values_after(_remove)) or values != values_after(_double)
+        return True
+
+    def _watch(self, field: FieldId, data: dict[Any, Any]) -> None:
+        key = self._keys.get(field) or self._keys.setdefault(field, _WatchedKey(field[1]))
+        data[key] = data.pop(field[1])
+
+    def _objects_read(self, fields: Set[FieldId], edit: Callable[[FieldId, dict[Any, Any]], None]) -> list[Any] | None:
+        """The objects that pydantic creates once `edit` has mutated a copy of their data. None if that is invalid."""
+
+        def change(_: Node, node: Node, data: Any) -> Any:
+            for field in fields_with_only_name(node, data) if isinstance(data, dict) else ():
+                if (node.cls, field.name) in fields:
+                    edit((node.cls, field.name), data)
+            return data
+
+        with suppress(Exception):  # a validator may raise anything
+            return list(_objects_in(self._read(lambda plain: rewritten(self._tree, plain, change, has_aliases))))
+        return None
+
+
+class _WatchedKey(str):
+    """A key that records its use. Unlike a subclass of dict, it survives `**data` and other copies.
+
+    A dict calls `__eq__` when it finds the key for an equal string. Pydantic itself looks only for the alias.
+    """
+
+    __slots__ = ("is_used",)
+    __hash__ = str.__hash__
+
+    def __init__(self, _: str) -> None:
+        self.is_used = False
+
+    def __eq__(self, other: object) -> bool:
+        is_equal = str.__eq__(self, other) is True
+        self.is_used |= is_equal and other is not self
+        return is_equal
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __deepcopy__(self, _: object) -> Self:
+        return self
+
+
+def _remove(field: FieldId, data: dict[Any, Any]) -> None:
+    del data[field[1]]
+
+
+def _clear(field: FieldId, data: dict[Any, Any]) -> None:
+    """None makes most conversions fail. A string is removed instead, because a validator may strip every value."""
+    if type(data.pop(field[1])) is not str:
+        data[field[1]] = None
+
+
+def _double(field: FieldId, data: dict[Any, Any]) -> None:
+    if type(value := data[field[1]]) in (int, float, str):
+        data[field[1]] = value * 2
+
+
+def _values_of(field: FieldId, objects: list[Any]) -> list[object]:
+    """The values that the field has been given. A default is none of them, because a factory may generate it."""
+    cls, name = field
+    return [getattr(one, name, None) for one in objects if cls in type(one).__mro__ and _is_given(one, name)]
+
+
+def _is_given(owner: Any, name: str) -> bool:
+    if not api.is_model(type(owner)):
+        declared = owner.__dataclass_fields__[name]
+        declared = declared.default if api.is_field_info(declared.default) else declared
+    elif name in (owner.model_extra or ()):  # with `extra="allow"`, the old key itself is listed as set
+        declared = type(owner).model_fields[name]
+    else:
+        return name in owner.model_fields_set
+    value = getattr(owner, name, declared.default)
+    if callable(declared.default_factory):
+        return declared.default_factory in _EMPTY_FACTORIES and bool(value)
+    return bool(value != declared.default)
+
+
+def _objects_in(value: object) -> Iterator[object]:
+    """Each model and dataclass in `value`, once: a validator may link a child to its parent."""
+    todo: list[Any] = [value]
+    seen: set[int] = set()
+    for one in todo:  # grows during the loop
+        if type(one) in SCALAR_TYPES or id(one) in seen:
+            continue
+        seen.add(id(one))
+        if isinstance(one, dict | list | tuple | set | frozenset | deque):
+            todo += one.values() if isinstance(one, dict) else one
+        elif api.is_model(type(one)):
+            yield one
+            todo += vars(one).values()
+        elif names := getattr(type(one), "__dataclass_fields__", None):
+            yield one
+            todo += [getattr(one, name, None) for name in names]
