@@ -142,10 +142,21 @@ class _DialedTlsConnection(_DialedConnection, SSLConnection):
         return await super()._connect()
 
     def _connection_arguments(self) -> Mapping[str, Any]:
+        self._reload_certificates()
         arguments = super()._connection_arguments()
         if not _LENIENT:  # then no other connection has these settings
             arguments["ssl"].verify_flags &= ~STRICT
         return {**arguments, "server_hostname": self._names[0]}
+
+    def _reload_certificates(self) -> None:
+        """redis-py reads the files once per connection object, and would reject a server whose CA was renewed since."""
+        previous, self.ssl_context.context = self.ssl_context.context, None
+        try:
+            self.ssl_context.get()
+        except OSError:  # a file was deleted, or is being replaced
+            if previous is None:
+                raise
+            self.ssl_context.context = previous
 
 
 _DIALED: Final[Mapping[type, type]] = {Connection: _DialedConnection, SSLConnection: _DialedTlsConnection}
