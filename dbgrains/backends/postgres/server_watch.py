@@ -21,12 +21,13 @@ if TYPE_CHECKING:
 POLL_S: Final = 1.0
 
 _FINGERPRINT: Final = f"""
-SELECT pg_postmaster_start_time(), (SELECT oid FROM pg_database WHERE datname = current_database()), ARRAY(
+SELECT pg_postmaster_start_time(), (SELECT datid FROM pg_stat_get_activity(pg_backend_pid())), ARRAY(
     SELECT oid::bigint FROM pg_constraint
     WHERE contype = 'p' AND conrelid IN ({", ".join(f"to_regclass('{name}')" for name in STATE_TABLES)}) ORDER BY oid
 )::text
 """
-"""Changes if the server restarts, or if the database or its tables are recreated. It waits for no lock.
+"""Changes if the server restarts, or if the database or its tables are recreated. It waits for no lock, and
+does not read `pg_database`, which shared servers may hide.
 
 The primary keys stand for their tables, because a restore creates them only after it has loaded the rows. Their OIDs
 survive VACUUM FULL, REINDEX and pg_repack, which replace only files and indexes.

@@ -42,10 +42,14 @@ SELECT * FROM (
     UNION ALL
     SELECT 'the CONNECTION LIMIT of the role', (SELECT count(*) FROM others WHERE usename = rolname), rolconnlimit
     FROM pg_roles WHERE rolname = session_user
-    UNION ALL
-    SELECT 'the CONNECTION LIMIT of the database', (SELECT count(*) FROM others WHERE datid = oid), datconnlimit
-    FROM pg_database WHERE datname = current_database()
+    {of_database}
 ) AS limits (setting, used, allowed) WHERE allowed >= 0 ORDER BY allowed - used LIMIT 1
+"""
+
+_DATABASE_LIMIT: Final = """
+UNION ALL
+SELECT 'the CONNECTION LIMIT of the database', (SELECT count(*) FROM others WHERE datid = oid), datconnlimit
+FROM pg_database WHERE datname = current_database()
 """
 
 
@@ -74,12 +78,14 @@ async def examine_program_postgres(program: Cluster) -> list[Finding]:
 
 
 async def _examine_server(connection: Any) -> list[Finding]:
+    sees_databases = await connection.fetchval("SELECT has_table_privilege('pg_database', 'SELECT')")
+    tightest_limit = _TIGHTEST_LIMIT.format(of_database=_DATABASE_LIMIT if sees_databases else "")
     return [
         _version(await connection.fetchval(_VERSION)),
         await examine_latency("PostgreSQL latency", lambda: connection.execute("SELECT"), "PostgreSQL"),
         _persistence([name for (name,) in await connection.fetch(_DISABLED)]),
         await _examine_disk(connection),
-        _connections(*await connection.fetchrow(_TIGHTEST_LIMIT)),
+        _connections(*await connection.fetchrow(tightest_limit)),
         *await _examine_tables(connection),
     ]
 

@@ -132,6 +132,16 @@ async def test_grain_shows_the_value_in_a_copy_of_the_database(url, cluster):
     await until_balance(ada, 100)
 
 
+async def test_role_need_not_read_the_list_of_databases(url):
+    await sql(url, "CREATE ROLE teller LOGIN; GRANT ALL ON SCHEMA public TO teller")
+    await sql(url, "REVOKE SELECT ON pg_database FROM PUBLIC")
+    tellers_url = url.replace("postgres@", "teller@")
+
+    async with Cluster("bank", kinds=[Account], postgres=tellers_url) as cluster:
+        assert await cluster.grain(Account, "ada", timeout=30).add(1) == 1
+        assert "PostgreSQL connections" in await run_well("doctor", "--json", f"--postgres={tellers_url}")
+
+
 async def rewrite_tables(url):
     await sql(url, "VACUUM FULL")
     await sql(url, "REINDEX SCHEMA CONCURRENTLY public")
