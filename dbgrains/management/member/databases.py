@@ -18,7 +18,7 @@ from dbgrains.errors import DbgrainsError
 from dbgrains.interfaces.capabilities import storage_of
 from dbgrains.interfaces.database_check import CheckedStore, DatabaseCheck
 from dbgrains.logger import get_logger
-from dbgrains.management.member.messages import DatabaseStatus
+from dbgrains.management.member.messages import DatabaseReport, DatabaseStatus
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.runtime import ReminderRuntime
 from dbgrains.reminders.slot import REMINDERS
@@ -70,6 +70,11 @@ class DatabaseHealth:
         self.latest()
         await self._tasks.idle(wait_s)
         return self.latest()
+
+    async def report(self) -> DatabaseReport:
+        statuses = list(await self.current())
+        kinds = internals(self._cluster).hosted_kinds.values()
+        return DatabaseReport(statuses, {kind.name: count for kind in kinds if (count := kind.failed_writes["lost"])})
 
     async def close(self) -> None:
         await self._tasks.close()

@@ -304,6 +304,8 @@ class DatabaseStatus(msgspec.Struct, frozen=True):
 
 class DatabaseReport(msgspec.Struct, frozen=True):
     statuses: list[DatabaseStatus]
+    lost_writes: dict[str, int] = {}
+    """By kind, how often a grain has found acknowledged writes missing since the process started."""
 
 
 MESSAGES: Final = (

@@ -275,6 +275,19 @@ async def test_error_names_grain_with_lost_writes(redis):
         assert metric(shop, "dbgrains_state_writes_failed_total", kind="wallet", reason="lost") == 1
 
 
+async def test_doctor_warns_about_lost_writes(redis):
+    async with Cluster("shop", kinds=[Wallet], redis=redis.url) as shop:
+        before = await doctor(redis.url)
+        await lose_a_write(redis, shop.grain(Wallet, "ada"))
+
+        findings = await examine(Address(cluster="shop", redis_url=redis.url, timeout_s=30))
+
+        [new] = [one for one in findings if one.check not in before]
+        assert (new.check, new.status) == (f"{shop.member.id} lost writes", "warning")
+        assert new.found.endswith("wallet (1)")
+        assert "problem" not in {one.status for one in findings}
+
+
 async def test_redis_memory_is_metric(redis):
     async with Cluster("shop", kinds=[Wallet], redis=redis.url) as cluster:
         redis.reply_to("SETRANGE", "ballast", str(30 * 2**20), "x")
