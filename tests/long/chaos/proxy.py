@@ -42,6 +42,7 @@ class Proxy:
         self._servers: list[asyncio.Server] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._writers: set[asyncio.StreamWriter] = set()
+        self._forgotten: set[asyncio.StreamWriter] = set()
 
     def set(self, way: Way) -> None:
         """From now on."""
@@ -51,6 +52,10 @@ class Proxy:
         if way is Way.REFUSED:
             for writer in self._writers:
                 writer.transport.abort()
+
+    def forget_connections(self) -> None:
+        """Drop all further bytes of the open connections without closing them, as a NAT does. New ones work."""
+        self._forgotten |= self._writers
 
     @property
     def port(self) -> int:
@@ -116,10 +121,10 @@ class Proxy:
                 await self._changed.wait()
             if self.way is Way.LOSING_REPLIES and is_reply and self._random.random() < self.loss:
                 deaf = True  # the rest of a stream cannot arrive when a part of it did not
-            if not deaf:
+            if not deaf and target not in self._forgotten:
                 target.write(_SENTINEL_PORT.sub(self._proxied_port, data) if is_reply else data)
                 await target.drain()
-        if target.can_write_eof():
+        if target.can_write_eof() and target not in self._forgotten:
             target.write_eof()  # the other direction may still have data to send
 
     def _proxied_port(self, found: re.Match[bytes]) -> bytes:

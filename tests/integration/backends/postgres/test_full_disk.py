@@ -133,6 +133,24 @@ async def test_call_fails_without_retries_and_doctor_reports_it(database, cluste
     assert "disk is full" in findings["writes to postgres"]["found"]
 
 
+async def test_lack_of_shared_memory_is_no_full_disk(database, cluster):
+    message = 'could not resize shared memory segment "/PostgreSQL.2753" to 8388608 bytes: No space left on device'
+    database.fill("audit")
+    database.execute(
+        "CREATE OR REPLACE FUNCTION no_space() RETURNS trigger LANGUAGE plpgsql AS "
+        f"$$ BEGIN RAISE SQLSTATE '53100' USING MESSAGE = '{message}'; END $$"
+    )
+
+    job = await cluster.outbox.options(attempts=1).call(cluster.grain(Account, "ada").audit, 10)
+
+    async def has_failed():
+        return await cluster.outbox.status(job) == "failed"
+
+    await until(has_failed, timeout=30)
+    code, findings = await database.doctor()
+    assert (attempts["audit"], code, findings["writes to postgres"]["status"]) == (1, 0, "ok")
+
+
 async def test_publish_reports_the_full_disk(database, cluster):
     await cluster.publisher().publish("news", "first")
     database.fill("dbgrains_messages")
