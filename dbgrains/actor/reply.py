@@ -114,11 +114,26 @@ class FencedReply(_WrappedReply):
             self.sender.fail(self._cell._fenced_error())
 
     def fail(self, error: DbgrainsError) -> None:
-        self.sender.fail(error if self._cell.may_act or error._predates_fence else self._cell._fenced_error())
+        self.sender.fail(error if self._cell.may_act else self._cell._fenced_error())
 
     def for_next_receiver(self) -> ReplyTo:
         following = self.sender.for_next_receiver()
         return self if following is self.sender else FencedReply(self._cell, following)
+
+
+class UnfencedReply(_WrappedReply):
+    """A sender that gets its response even if the activation's lease has expired by then."""
+
+    __slots__ = ()
+
+    def __init__(self, sender: ReplyTo) -> None:
+        self.sender = sender.sender if isinstance(sender, FencedReply | UnfencedReply) else sender
+
+    def reply(self, message: object, headers: Headers | None = None) -> None:
+        self.sender.reply(message, headers)
+
+    def fail(self, error: DbgrainsError) -> None:
+        self.sender.fail(error)
 
 
 class PassedOnReply(_WrappedReply):

@@ -52,7 +52,7 @@ from dbgrains.actor.mailbox.batching import BatchReply, MessageBatch
 from dbgrains.actor.messages import PoisonPill, Stop
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, Sender, is_abandoned, turn_not_reached
-from dbgrains.actor.reply import FencedReply
+from dbgrains.actor.reply import FencedReply, UnfencedReply
 from dbgrains.actor.scheduler.inline import NOT_INLINE, run_inline
 from dbgrains.actor.scheduler.workers import Waiting
 from dbgrains.errors import NoReplyError, RequestError
@@ -222,7 +222,9 @@ class TurnCell(Cell):
                 sender.no_reply(self._no_reply_to_message)
 
     def _fenced_sender(self, sender: Sender) -> Sender:
-        return FencedReply(self, sender) if self.fence is not None and isinstance(sender, ReplyTo) else sender
+        if self.fence is None or sender.__class__ is UnfencedReply:
+            return sender
+        return FencedReply(self, sender) if isinstance(sender, ReplyTo) else sender
 
     def _on_response_deferred(self, sender: ReplyTo) -> None:
         """Called after a successful turn whose handler has kept the sender."""
@@ -260,7 +262,7 @@ class TurnCell(Cell):
                 _log.warning("response lost", actor=self.describe(), asker=str(sender), **failure_fields(error))
                 self._system.dead_letters.add(sender, message, None, headers)
         elif sender is not None:
-            if self.fence is not None and self._is_fenced():
+            if self.fence is not None and self._is_fenced() and type(sender) is not UnfencedReply:
                 sender.fail(self._fenced_error())
             else:
                 sender.reply(message, headers)

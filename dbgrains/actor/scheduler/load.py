@@ -17,6 +17,8 @@ class Load:
 
     store_pending: int = 0
     """The state writes and key lookups in progress."""
+    store_waiting: int = 0
+    """The number that wait for the end of an outage, which is no overload either."""
     store_served: int = 0
     """The number that have succeeded. Failures do not count, so that an outage is not taken for an overload."""
     writes_overlap: bool = False

@@ -25,6 +25,7 @@ from dbgrains.core.activation.lifecycle.drain_forecast import warn_of_slow_drain
 from dbgrains.core.activation.one_way import accept_buffered
 from dbgrains.core.activation.pending_activation import PendingActivation, Phase
 from dbgrains.core.activation.shedding import LoadShedder
+from dbgrains.core.activation.short_outage import StoreOutage
 from dbgrains.core.activation.turns.call_chain import chain_id_of
 from dbgrains.core.activation.turns.deadlock import any_turn_waits_for, deadlock_error
 from dbgrains.core.grains.context import DataRequest
@@ -99,6 +100,7 @@ class Activator:
         self.kinds: dict[str, HostedKind] = {kind.name: HostedKind(kind, self) for kind in kinds}
         self.shedder = LoadShedder(system, self.kinds.values())
         self.held = HeldGrains(system)
+        self.store_outage = StoreOutage(self)
         self.outbound = outbound
         self.chain_id = chain_id_of(system.id)
         self.next_call_number: Callable[[], int] = itertools.count(1).__next__

@@ -137,7 +137,7 @@ class LoadShedder:
     def __init__(self, system: ActorSystem, kinds: Iterable[HostedKind]) -> None:
         self._system = system
         self._load = load = system._load
-        self._store = QueueGauge(lambda: (load.store_pending, load.store_served))
+        self._store = QueueGauge(lambda: (max(0, load.store_pending - load.store_waiting), load.store_served))
         self._turns = QueueGauge(lambda: (system.workers.ready_count, system.workers.turns))
         self._activations = {hosted.name: QueueGauge(partial(_activations_of, hosted)) for hosted in kinds}
         self._gauges = (self._store, self._turns, *self._activations.values())

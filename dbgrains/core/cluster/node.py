@@ -17,6 +17,7 @@ import re
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dbgrains.actor.cells.cell import Cell
@@ -26,6 +27,7 @@ from dbgrains.config.durations import in_seconds
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.activator import Activator
 from dbgrains.core.activation.lifecycle.drain import fence_all
+from dbgrains.core.activation.short_outage import rejection_with_limit
 from dbgrains.core.cluster.compatibility import CompatibilityCheck
 from dbgrains.core.cluster.health import HardFence, Heartbeat, MemberNotice
 from dbgrains.core.cluster.join import JoinProcedure
@@ -358,7 +360,7 @@ class Node:
         self.activator.drop(activation, reason)
 
     def reject_requests(self, fence: Fence, rejection: Callable[[], DbgrainsError]) -> None:
-        fence.reject_requests(rejection)
+        fence.reject_requests(partial(rejection_with_limit, rejection, fence, self.config.lease))
         for cell in self.system.workers.waiting_cells():  # the fence tracks only the cells without a running turn
             if isinstance(cell, Cell) and cell.fence is fence:
                 cell.reject_requests()

@@ -32,6 +32,7 @@ from dbgrains.actor.fence import with_header
 from dbgrains.actor.future import Future
 from dbgrains.actor.process import Headers, turn_not_reached
 from dbgrains.core.activation.delivery import Activate
+from dbgrains.core.activation.short_outage import awaits_store
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import (
@@ -46,7 +47,6 @@ from dbgrains.errors import (
     StorageUnavailableError,
 )
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, UNSURE_HEADER
-from dbgrains.util.short_outage import has_own_retries
 
 if TYPE_CHECKING:
     from dbgrains.core.messaging.dispatcher import Dispatcher
@@ -139,7 +139,7 @@ class ClusterCall(Future):
     @property
     def awaits_storage(self) -> bool:
         """True if the call is retried while a short outage keeps it from starting."""
-        return self.repeatable and isinstance(self.message, CallMessage) and not has_own_retries(self.call_headers)
+        return isinstance(self.message, CallMessage) and awaits_store(self.message.method, self.call_headers)
 
     def local_message(self) -> object:
         """Return the message to post to a grain in this process.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVarTuple
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.future import Future
 from dbgrains.actor.pid import PID
-from dbgrains.actor.process import Headers, passed_on
+from dbgrains.actor.process import Headers, has_changed_nothing, passed_on
 from dbgrains.actor.scheduler.inline import INLINE_BUDGET, NOT_INLINE, call_inline, call_inline_and_yield
 from dbgrains.actor.sending import response_of
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX
@@ -149,8 +149,10 @@ class MessagingClient(Requests):
         in one function because this is the hottest code of the package.
         """
         block = OPEN_TRANSACTION.get() if self._open_transactions else None
+        is_effect = block is not None and not (isinstance(message, CallMessage) and message.method.repeatable)
         try:
             if block is not None:
+                block._count_effects(is_effect)  # from its start, because the commit may not await this call
                 block._check_direct_effect("call a grain directly")
             if timeout is not None and not (type(timeout) is float and 0.0 < timeout <= REQUEST_TIMEOUT_S_MAX):
                 timeout = check_timeout(timeout)
@@ -188,11 +190,13 @@ class MessagingClient(Requests):
         except DbgrainsError as error:
             if isinstance(message, CallMessage):
                 message.method.name_in(error, identity)
+            if block is not None and has_changed_nothing(error):
+                block._count_effects(-is_effect)
             block = None  # a failed call is the usual reason for a rollback, and no mistake
             raise
         finally:
             if block is not None and isinstance(message, CallMessage) and _may_write(message.method):
-                block._record_call(message.method.full_name)
+                block._record_call(message.method.full_name, effects=0)
 
     def _cell_here(self, kind: str, identity: str) -> GrainCell | None:
         """The local activation, if the fast path may use it. Activates the grain if that can be done inline."""

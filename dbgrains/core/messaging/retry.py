@@ -20,7 +20,7 @@ with an idempotent or read-only method or an idempotency key. A call that ran, o
 
 Two kinds of call get Wait instead of Raise, while the other calls to their grain fail. One is a buffered one-way call
 after a failed activation or a storage outage, because it has no caller to raise an error to. The other is a call that
-is safe to repeat, while a storage outage is short (`util/short_outage`).
+is safe to repeat, while a storage outage is short (`activation/short_outage`).
 
 A Wait that would pass the deadline is cut to half of the remaining time, and becomes Raise if that is too short. Every
 Wait lasts at least `retry_min_s / 2`, so the deadline limits the number of attempts. No Wait lasts much longer than the

@@ -8,11 +8,11 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from dbgrains.core.activation.request_queue import RequestQueue
+from dbgrains.core.activation.short_outage import may_retry_call
 from dbgrains.core.messaging.call import ClusterCall
 from dbgrains.core.messaging.location_cache import Target
 from dbgrains.core.messaging.retry import (
     FIRST_ATTEMPT,
-    REACTIVATION_BACKOFF_MAX_S,
     WRONG_LOCATION,
     Attempt,
     Follow,
@@ -31,7 +31,6 @@ from dbgrains.errors import (
 )
 from dbgrains.logger import get_logger
 from dbgrains.util.failure_text import failure_fields, summary_of
-from dbgrains.util.short_outage import SHORT_OUTAGE_S
 
 if TYPE_CHECKING:
     from dbgrains.core.messaging.dispatcher import Dispatcher
@@ -138,12 +137,11 @@ class TargetSearch:
         )
 
     def _is_short_outage(self, error: DbgrainsError, now: float) -> bool:
-        """True if the host reports an outage that will still be short after the next backoff."""
+        """True if the host reports an outage that is still short."""
         if not isinstance(error, StorageUnavailableError) or not error._retry_until:
             return False
-        # A database that renews leases, but fails this grain's requests, would seem to have a new outage each time.
         self._first_outage_at = min(self._first_outage_at, now)
-        return now + REACTIVATION_BACKOFF_MAX_S < min(error._retry_until, self._first_outage_at + SHORT_OUTAGE_S)
+        return may_retry_call(error, now=now, first_failed_at=self._first_outage_at)
 
     def _fail_awaited_calls(self, error: DbgrainsError, *, spares_repeatable: bool) -> None:
         """Fail the calls whose callers can handle `error`. Buffered one-way calls would be lost, so they stay."""

@@ -12,6 +12,7 @@ from typing import Final
 
 from dbgrains.actor.fence import Fence
 from dbgrains.config import ClusterConfig, LeaseConfig
+from dbgrains.core.activation.short_outage import allow_retries, is_outage
 from dbgrains.errors import DbgrainsError, OverloadedError, StorageCorruptError, StorageError, StorageUnavailableError
 from dbgrains.interfaces.plugins import Admission, Asker, Elsewhere, Granted, Later
 from dbgrains.logger import get_logger
@@ -38,7 +39,6 @@ from dbgrains.lookups.db.lease import (
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import Corrupt, IdentityStorage, Record
 from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.short_outage import is_outage
 from dbgrains.util.tasks import TaskSet
 
 QUEUED_REQUESTS_MAX: Final = 1_024
@@ -110,7 +110,7 @@ class Claims:
             return
         now = self._shard.boottime()
         if (reason := self._reason_not_to_claim(now)) is not None:
-            asker.refused(self._shard.with_outage_age(self._unavailable(reason), self._config))
+            asker.refused(self._with_limit(self._unavailable(reason)))
             return
         claim = _Claim(key, now, asker)
         try:
@@ -266,13 +266,17 @@ class Claims:
 
     def _fail(self, claim: _Claim, error: DbgrainsError) -> None:
         del self._in_flight[claim.key]
-        if is_outage(error):
-            error = self._shard.with_outage_age(error, self._config)
+        error = self._with_limit(error)
         for asker in claim.askers:
             try:
                 asker.refused(error)
             except Exception as defect:  # noqa: BLE001 - the other callers still need their errors
                 log.error("claim error handler failed", key=claim.key, **failure_fields(defect))
+
+    def _with_limit(self, error: DbgrainsError) -> DbgrainsError:
+        if not is_outage(error):
+            return error
+        return allow_retries(error, age_s=self._shard.record_outage(self._config), lease=self._config)
 
     def _reason_not_to_claim(self, now: float) -> str | None:
         return _LEAVING if self._is_closed else reason_not_to_claim(self._shard.lease, now)

@@ -289,9 +289,8 @@ class _OutageHandler:
             self._rejection_timer = None
 
     def _suspension_error(self) -> StorageUnavailableError:
-        error = StorageUnavailableError(
+        return StorageUnavailableError(
             f"nothing was run: grains are suspended on member {self._shard.member_id}, which could not renew its lease "
             f"({self._last_error})",
             retry_after_s=self._services.config.lease.renew_interval_s,
         )
-        return self._shard.with_outage_age(error, self._services.config.lease)

@@ -154,11 +154,16 @@ class Block:
     def _too_many_changes(self) -> ValueError:
         return ValueError(f"Cannot save {self._session.what}: more than {CHANGES_MAX:,} changes in one {self.noun}")
 
-    def _record_call(self, name: str) -> None:
+    def _record_call(self, name: str, *, effects: int = 1) -> None:
         if (turn := CURRENT_TURN.get()) is not None and turn.cell is not self._session.context:
             return  # another grain has inherited the context variable
         for block in self._open_blocks():
             block._direct_call = block._direct_call or name
+        if self._turn is not None:
+            self._turn.direct_effects += effects
+
+    def _count_effects(self, count: int) -> None:
+        self._record_call("", effects=count)
 
     @property
     def _is_in_group_commit(self) -> bool:

@@ -19,7 +19,7 @@ import msgspec
 
 from dbgrains.core.activation.turns.call_chain import calls_in
 from dbgrains.core.activation.turns.open_transaction import transaction_of
-from dbgrains.core.activation.turns.turn import Turn
+from dbgrains.core.activation.turns.turn import Turn, method_turn
 from dbgrains.errors import StateError
 
 if TYPE_CHECKING:
@@ -101,6 +101,8 @@ async def _wait(writer: StateWriter, lock: WriteLock, wait_s: float | None) -> N
     if lock.waiters is None:
         lock.waiters = deque()
     lock.waiters.append(waiter := asyncio.get_running_loop().create_future())
+    if (turn := method_turn(writer.context)) is not None:
+        turn.is_held = True
     try:
         async with asyncio.timeout(wait_s):
             await waiter
@@ -114,6 +116,9 @@ async def _wait(writer: StateWriter, lock: WriteLock, wait_s: float | None) -> N
                 "another transaction of this grain. Nothing was written. Move slow work out of the transaction"
             ) from None
         raise
+    finally:
+        if turn is not None:
+            turn.is_held = False
 
 
 def deadlock_of(lock: WriteLock, context: GrainCell) -> str | None:

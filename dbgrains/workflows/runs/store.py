@@ -11,14 +11,14 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequenc
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
-from typing import Final, TypeVar, cast
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from dbgrains.api.grain import Grain
-from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.lifecycle.due_ticks import deactivate_deleted
+from dbgrains.core.activation.short_outage import without_waiting
 from dbgrains.core.cluster.timeline import Epochs
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.errors import StateFencedError, StorageCorruptError, StorageUnavailableError
@@ -32,7 +32,7 @@ from dbgrains.reminders.slot import REMINDERS
 from dbgrains.serialization.stored import decode_stored
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.writer_state import Ended
-from dbgrains.state.declaration import DeclaredStateLoader, indexes_of, new_session
+from dbgrains.state.declaration import DeclaredStateLoader, indexes_of
 from dbgrains.state.map import SavedMap, StateMap
 from dbgrains.state.session import SESSION, StateSession
 from dbgrains.state.value import State
@@ -85,9 +85,8 @@ class StoredRun(Grain):
 class _RunLoader(DeclaredStateLoader):
     """Gives an activation its `RunStore`, instead of an object for each declared state."""
 
-    async def load(self, grain: GrainBase) -> None:
+    async def _load(self, grain: GrainBase, session: StateSession) -> None:
         assert isinstance(grain, StoredRun)
-        session = new_session(cast("GrainCell", grain.context), StoredRun)
         stored = await session.open()
         if stored.version and lacks(stored.index_versions, (indexes := indexes_of(StoredRun)).all_versions):
             cluster = grain.context.system.cluster
@@ -275,7 +274,8 @@ class RunStore:
         with self.epochs.pinned(epoch):  # raises if it has ended. Some stores also check that with each write
             while changes.size:  # an empty write is skipped
                 try:
-                    await self.session.write(changes)
+                    with without_waiting(self.session.context):  # a resend would skip the check of the epoch below
+                        await self.session.write(changes)
                     break
                 except StorageUnavailableError as error:
                     # A retrying run occupies a slot of its job queue. On a full database, such runs would leave none

@@ -22,6 +22,7 @@ from dbgrains import (
     StorageUnavailableError,
     readonly,
 )
+from dbgrains.core.activation.short_outage import RENEWAL_S
 from dbgrains.testing.simulation.checkers import PROTOCOL
 from dbgrains.testing.simulation.database import SimulatedDatabase
 from dbgrains.testing.simulation.simulation import SimulatedClient, SimulatedMember, Simulation, Stage
@@ -151,6 +152,7 @@ class Ended:
 @pytest.mark.parametrize("seed", thorough_after_first(range(3)))
 def test_unstartable_calls_fail_fast(members: int, seed: int):
     """Goal: every kind of call, from every caller, reports within two seconds that it has not started.
+    A read is safe to repeat, so it also waits for the renewal that would follow an outage of five seconds.
 
     Method: the database is down permanently. Each process makes each kind of call at three times: while the lease is
     valid and the grain is busy, so that the call is in the mailbox when the lease expires; just after the expiry; and
@@ -184,7 +186,7 @@ def test_unstartable_calls_fail_fast(members: int, seed: int):
                 error = end.answer
                 if not isinstance(error, StorageUnavailableError) or error.outcome is not Outcome.NOT_STARTED:
                     wrong.append(f"{end.name}: {error!r}")
-                elif end.at - since > SOON_S:
+                elif end.at - since > SOON_S + (RENEWAL_S if end.name.startswith("a reader") else 0):
                     wrong.append(f"{end.name}: after {end.at - since:.3f} s")
 
         busy: list[Ended] = []

@@ -8,12 +8,12 @@ transaction.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.activation.methods.method_handler import Invoke
 from dbgrains.core.activation.turns.effects import has_effects
-from dbgrains.core.activation.turns.turn import CURRENT_TURN
+from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.errors import CallAbandonedError, GrainError
 
 if TYPE_CHECKING:
@@ -35,9 +35,29 @@ def add_cancellation(handlers: Mapping[type, MethodHandler], turn_timeout_s: flo
             handler.invoke = handler.own_invoke = _cancellable(handler, turn_timeout_s)
 
 
-async def limited(work: Awaitable[object], turn_timeout_s: float | None) -> object:
-    """Await `work` for at most `turn_timeout_s`."""
+class PausedTimeouts:
+    """Stops the clock of `turn_timeout_s` for some turns, while dbgrains makes them wait."""
+
+    def __init__(self) -> None:
+        self._left_s: dict[Turn, float] = {}
+
+    def pause(self, turns: Iterable[Turn]) -> None:
+        for turn in turns:
+            if (limit := turn.timeout) is not None and not limit.expired() and (when := limit.when()) is not None:
+                self._left_s[turn] = when - asyncio.get_running_loop().time()
+                limit.reschedule(None)
+
+    def resume(self) -> None:
+        for turn, left_s in self._left_s.items():
+            if (limit := turn.timeout) is not None and not limit.expired() and limit.when() is None:
+                limit.reschedule(asyncio.get_running_loop().time() + left_s)
+
+
+async def limited(work: Awaitable[object], turn_timeout_s: float | None, turn: Turn | None = None) -> object:
+    """Await `work` for at most `turn_timeout_s`. If it is the method of `turn`, that time can be paused."""
     limit = asyncio.timeout(turn_timeout_s)
+    if turn is not None:
+        turn.timeout = limit
     try:
         async with limit:
             return await work
@@ -45,6 +65,9 @@ async def limited(work: Awaitable[object], turn_timeout_s: float | None) -> obje
         if limit.expired():
             raise _turn_timed_out(turn_timeout_s) from None
         raise
+    finally:
+        if turn is not None:
+            turn.timeout = None
 
 
 def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Invoke:
@@ -54,12 +77,12 @@ def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Invoke
     """
     invoke, name = handler.invoke, handler.method.full_name
     if not handler.is_cancellable:
-        return lambda grain, call: limited(invoke(grain, call), turn_timeout_s)
+        return lambda grain, call: limited(invoke(grain, call), turn_timeout_s, CURRENT_TURN.get())
 
     async def run(grain: GrainBase, call: CallMessage) -> object:
         turn = CURRENT_TURN.get()
         assert turn is not None
-        limit = asyncio.timeout(turn_timeout_s)
+        limit = turn.timeout = asyncio.timeout(turn_timeout_s)
         system = turn.cell.system
         began_at = system.now()
         caller_has_gone = False
@@ -70,6 +93,7 @@ def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Invoke
                 return
             caller_has_gone = turn.has_lost_caller and not turn.cancel_shields  # a transaction is not interrupted
             if caller_has_gone:
+                turn.timeout = None  # it must not be paused any more
                 limit.reschedule(system.loop.time())  # expire now, which cancels the method
             else:
                 interval_s = CHECK_INTERVAL_S * max(1, int(system.now() - began_at))
@@ -87,6 +111,7 @@ def _cancellable(handler: MethodHandler, turn_timeout_s: float | None) -> Invoke
                 raise _turn_timed_out(turn_timeout_s) from None
             raise
         finally:
+            turn.timeout = None
             turn = None  # a check is still scheduled: this makes it return
 
     return run

@@ -105,7 +105,6 @@ def grain_error(
         )
         if isinstance(reported, StorageUnavailableError):
             name_driver_error(wrapped, reported._driver_type_name)
-            wrapped._predates_fence = reported._predates_fence
     attempt = current_attempt(cell)
     job_steps = attempt.replay.describe() if attempt and attempt.replay else ""
     if job_steps:
