@@ -22,7 +22,7 @@ from dbgrains.serialization.nodes import Container, Entries, Items, Node, Untype
 from dbgrains.serialization.protobuf import ProtobufNode
 from dbgrains.serialization.records import Record
 from dbgrains.state.checks import mistakes
-from dbgrains.state.commit.sharing import frozen_fields
+from dbgrains.state.commit.object_graph import frozen_fields
 from dbgrains.state.commit.value_in_memory import is_mutable
 
 if TYPE_CHECKING:

@@ -12,17 +12,46 @@ So `ValueInMemory` always holds what the code outside the transaction may see.
 
 from __future__ import annotations
 
-from typing import Final, Generic, NamedTuple, TypeVar
+from collections.abc import Collection
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from dbgrains.state.commit.changes import Changes
-from dbgrains.state.commit.sharing import shares_objects
-from dbgrains.state.commit.value_in_memory import Encoded, ValueInMemory, is_mutable
+from dbgrains.state.commit.object_graph import ObjectGraph
+from dbgrains.state.commit.value_in_memory import Encoded, KnownLinks, ValueInMemory, is_mutable
 from dbgrains.state.commit.value_save import SaveKind, ValueSave
 
 T = TypeVar("T")
 
 _EXACT: Final = (int, str, bool)
 """Two values of one of these types have the same bytes if they are equal. That is not so for 0.0 and -0.0."""
+
+_LINKS_KEPT_FROM_BYTES: Final = 1_000
+"""A smaller value is examined again by each transaction, which takes microseconds, and keeps an idle grain small."""
+
+
+def unshare(drafts: Collection[Draft[Any]]) -> None:
+    """Give each value that shares a mutable object with another one a copy of its own.
+
+    After `archive.value.items = cart.value`, mutating the cart would change the archive too, but only in memory. That
+    also holds if the assignment has replaced an equal list, so that there was nothing to write or to roll back. So this
+    runs whenever a transaction, or a call in a group, is over. `drafts` are all that it has used.
+    """
+    if len(drafts) < 2:
+        return
+    mutable = [draft for draft in drafts if is_mutable(draft.value)]
+    if len(mutable) < 2 or all(draft.has_same_objects for draft in mutable):
+        return
+    # The method may still hold the object that it has assigned from. So the values that it has only read keep theirs.
+    sources = [draft for draft in mutable if not draft.is_target]
+    targets = [draft for draft in reversed(mutable) if draft.is_target]
+    taken: dict[int, object] = {}
+    for draft in sources + targets:
+        graph = ObjectGraph([draft.value])
+        if taken.keys().isdisjoint(graph.mutable.keys()):
+            taken |= graph.mutable
+            draft.record_objects(graph)
+        else:
+            draft.take_copy()
 
 
 class _Cleared(NamedTuple):
@@ -58,7 +87,7 @@ class Draft(Generic[T]):
         """True after an assignment or a `save()`. The commit then stores the value even if it equals the default."""
         self._cleared: _Cleared | None = None
         self._checked: CheckedDraft[T] | None = None
-        """The last result of `check`."""
+        """The value at the last savepoint. None if no call of the group has changed it."""
         # Suppose that another call has appended to this list, and its `save()` is still waiting. Our commit includes
         # that item, so the save stays valid. Any other waiting save was computed without our changes, and would undo
         # the commit. Record the valid ones now, so that `_committed` can reject the others.
@@ -70,7 +99,7 @@ class Draft(Generic[T]):
         """The latest `save_later` whose changes are part of `value`."""
         self._commit_save: ValueSave[T] | None = None
         """The save that commits the draft."""
-        self._is_write_applied = False
+        self.is_write_applied = False
         """True once the write is acknowledged. A cancellation can still follow, and must not roll the value back."""
         memory.draft = self
 
@@ -115,8 +144,6 @@ class Draft(Generic[T]):
         # Assigning an equal value still needs a write if that value is not stored yet, as with a default.
         if not is_changed and memory.is_stored(encoded.payload):
             return None
-        if is_mutable(self.value) and self._shares_objects_with_other_state():
-            self.value = memory.copy_of(encoded)  # so that a later mutation changes only one of the two
         self._commit_save = memory.new_save(self.value)
         self._commit_save.is_conflicting = memory.history.last_requested > self._included_save_later
         changes = memory.changes(self._commit_save, encoded)
@@ -145,19 +172,9 @@ class Draft(Generic[T]):
             return memory.encode_default(self.value)  # this usually deletes the stored value
         return memory.encode(self.value, keeps_unknown_fields=False)  # `clear()` discards a newer class's fields too
 
-    def _shares_objects_with_other_state(self) -> bool:
-        """True if another state field that the transaction has used shares a mutable object with this one.
-
-        After `archive.value = cart.value`, mutating the cart would change the archive too, but only in memory. A draft
-        that already has its save has made this comparison itself.
-        """
-        drafts = [other.draft for other in self._memory.session.values if other is not self._memory]
-        others = [one.value for one in drafts if one is not None and one._commit_save is None and is_mutable(one.value)]
-        return shares_objects(self.value, others)
-
     def _committed(self) -> None:
         """Reject the plain saves that were computed from the old value: they would undo the commit."""
-        self._is_write_applied = True
+        self.is_write_applied = True
         if self._memory.draft is self:  # other calls may run before `close`, and must not detach from a committed value
             self._memory.draft = None
         self._memory.invalidate_reads()
@@ -165,69 +182,92 @@ class Draft(Generic[T]):
             if save not in self._included_saves and save is not self._commit_save:
                 save.is_conflicting = True
 
+    def roll_back(self) -> None:
+        """Undo the transaction's mutations of the live object. An object that it has assigned is simply dropped."""
+        if self._differs(self._original):
+            self.detach()
+        if self._commit_save is not None:  # if its write turns out to be applied, `apply_save` restores the value
+            self._commit_save.is_rolled_back = True
+        self.value = self._original = self._memory.current
+        self._is_assigned, self._cleared, self._checked, self._commit_save = False, None, None, None
+
     def close(self, *, is_committed: bool) -> None:
-        """End the transaction: leave its value in memory if it has committed, and otherwise undo its mutations."""
+        """End the transaction. Unless it has committed, call `roll_back` first."""
         memory = self._memory
         memory.draft = None
-        if not (is_committed or self._is_write_applied):  # a cancellation may arrive after the write has succeeded
-            self._roll_back()
+        if not is_committed:
             return
-        is_unwritten = self._commit_save is None and memory.current is self._original
-        if is_unwritten and self.value is not self._original:
-            self._apply_unwritten_assignment()
+        if self._commit_save is None and memory.current is self._original:
+            memory.current = self.value  # an equal object needs no write, but the method may go on to mutate it
         if memory.current is self.value:
             # The method's next transaction must notice further mutations.
             memory.record_use(self.value, in_transaction=True)
 
-    def _apply_unwritten_assignment(self) -> None:
-        """Apply `self.items.value = items`, which needed no write because `items` equals the stored value.
+    # --- for `unshare` ------------------------------------------------------------------------------------
 
-        The method may go on to mutate `items`, so that object becomes the live one, unless another state field has it:
-        mutating it would change both fields. The old object then stays, if the method has neither mutated it nor moved
-        it to another field.
-        """
-        memory = self._memory
-        if not memory.is_held_by_other_state(self.value):
-            memory.current = self.value
-        elif self._differs(self._original) or memory.is_held_by_other_state(self._original):
-            self.detach()
+    @property
+    def is_target(self) -> bool:
+        """True if the transaction has assigned or changed the value."""
+        return self._is_assigned or self._encoded_change is not None
+
+    @property
+    def _encoded_change(self) -> Encoded | None:
+        if (save := self._commit_save) is not None:
+            return Encoded(save.payload, save.index)
+        return None if self._checked is None else self._checked.encoded
+
+    @property
+    def _payload(self) -> bytes | None:
+        return self._snapshot if (encoded := self._encoded_change) is None else encoded.payload
+
+    @property
+    def has_same_objects(self) -> bool:
+        """True if the value still consists of the objects that `record_objects` has seen."""
+        known = self._memory.known_links
+        if known is None or known.value is not self.value or known.payload != self._payload:
+            return False
+        return all(links.are_intact for links in known.links)
+
+    def record_objects(self, graph: ObjectGraph) -> None:
+        """Spare the transactions that only read a large value the cost of its graph, which is several encodings."""
+        if len(payload := self._payload or b"") >= _LINKS_KEPT_FROM_BYTES:
+            self._memory.known_links = KnownLinks(self.value, payload, graph.links)
+
+    def take_copy(self) -> None:
+        """Replace the value by an equal one that shares no object."""
+        if (encoded := self._encoded_change) is None:
+            if self._memory.current is self._original:  # otherwise `detach` has made a copy
+                self._memory.roll_back_to(self._memory.snapshot(self.value))
+            self.value = self._original = self._memory.current
+            return
+        self.value = self._memory.copy_of(encoded)
+        if self._commit_save is not None:
+            self._commit_save.value = self.value
+        elif self._checked is not None:
+            self._checked = self._checked._replace(value=self.value)
 
     # --- savepoints, for a transaction that several calls share -------------------------------------------
 
-    def check(self, earlier: CheckedDraft[T] | None) -> CheckedDraft[T] | None:
-        """Check the value as a commit would. Returns None if it is unchanged since `earlier`, or since the start."""
-        memory, is_value_mutable = self._memory, is_mutable(self.value)
-        packed = memory.pack(self.value) if is_value_mutable else None
-        if earlier is not None:
+    def check(self) -> CheckedDraft[T] | None:
+        """Check the value as a commit would. Returns None if it is unchanged since the last savepoint."""
+        packed = self._memory.pack(self.value) if is_mutable(self.value) else None
+        if (earlier := self._checked) is not None:
             is_same = self.value is earlier.value and packed == earlier.packed and self._cleared is earlier.cleared
         else:
             is_still_snapshot = packed is not None and packed == self._snapshot
             is_same = not self._is_assigned and (is_still_snapshot or not self._differs(self.value))
         if is_same:
             return None
-        encoded = self._encode(packed)
-        if is_value_mutable and self._shares_objects_with_other_state():
-            self.value = memory.copy_of(encoded)
-        self._checked = CheckedDraft(self.value, packed, encoded, self._is_assigned, self._cleared)
-        return self._checked
+        return CheckedDraft(self.value, packed, self._encode(packed), self._is_assigned, self._cleared)
 
-    def return_to(self, checked: CheckedDraft[T]) -> CheckedDraft[T]:
-        """Undo the changes since `check`. Returns what to use in place of `checked` from now on."""
+    def set_savepoint(self, checked: CheckedDraft[T]) -> None:
+        self._checked = checked
+
+    def return_to_savepoint(self) -> None:
+        if (checked := self._checked) is None:
+            self.roll_back()
+            return
+        self.value, self._is_assigned, self._cleared = checked.value, checked.is_assigned, checked.cleared
         if is_mutable(checked.value) and self._memory.pack(checked.value) != checked.packed:
             self.detach()  # the mutated object may be the live one
-            checked = checked._replace(value=self._memory.copy_of(checked.encoded))
-        self.value, self._is_assigned, self._cleared = checked.value, checked.is_assigned, checked.cleared
-        return checked
-
-    def start_over(self) -> None:
-        """Undo all changes, and continue as a new draft."""
-        self._roll_back()
-        self.value = self._original = self._memory.current
-        self._is_assigned, self._cleared = False, None
-
-    def _roll_back(self) -> None:
-        """Undo the transaction's mutations of the live object. An object that it has assigned is simply dropped."""
-        if self._differs(self._original):
-            self.detach()
-        if self._commit_save is not None:  # if its write turns out to be applied, `apply_save` restores the value
-            self._commit_save.is_rolled_back = True
+            self.take_copy()

@@ -1,41 +1,29 @@
-"""Detects mutable objects that a state value shares with another one, or with the application.
-
-A transaction snapshots only the values that it uses. If one of them shared an object with another value, a mutation
-of that object would survive the rollback there. So a commit gives such a value its own copy.
-"""
+"""Detects mutable objects that a state value shares with the application. `draft.unshare` separates state values."""
 
 from __future__ import annotations
 
 import gc
 import sys
-from collections import deque
 from collections.abc import Hashable, Iterable, Mapping
-from functools import lru_cache
 from itertools import islice
-from typing import Final, Protocol
+from typing import Protocol
 
 import msgspec
 from google.protobuf.message import Message
 
 from dbgrains.core.grains.protobuf import is_repeated
-from dbgrains.serialization.annotations import field_names
-from dbgrains.serialization.protobuf import submessages
-from dbgrains.serialization.pydantic_api import config_of, is_model
+from dbgrains.state.commit.object_graph import COLLECTIONS, ObjectGraph, frozen_fields, has_parts
 from dbgrains.state.commit.value_in_memory import is_mutable
-
-_COLLECTIONS: Final = (list, dict, set, frozenset, tuple, deque, bytearray)
-_RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
 
 
 def shares_objects(value: object, others: Iterable[object]) -> bool:
     """True if a mutable object is part of both `value` and one of `others`, at any depth."""
-    return shares_parts(value, _parts(list(others)))
+    return shares_parts(value, ObjectGraph(others).mutable)
 
 
 def shares_parts(value: object, parts: Mapping[int, object]) -> bool:
     """True if `value` contains a mutable one of `parts`, which are by id."""
-    shared = parts.keys() & _parts([value]).keys() if parts else ()
-    return any(not isinstance(parts[key], tuple | frozenset) for key in shared)
+    return bool(parts) and not parts.keys().isdisjoint(ObjectGraph([value]).mutable.keys())
 
 
 def parts_near(values: Iterable[object], references_max: int) -> dict[int, object]:
@@ -47,31 +35,11 @@ def parts_near(values: Iterable[object], references_max: int) -> dict[int, objec
     found = list(islice(values, references_max))
     for one in found:  # grows during the loop
         cls: type = type(one)
-        if _has_parts(cls) and id(one) not in parts:
+        if has_parts(cls) and id(one) not in parts:
             parts[id(one)] = one
-            if len(found) + (len(one) if isinstance(one, _COLLECTIONS) else 1) <= references_max:
+            if len(found) + (len(one) if isinstance(one, COLLECTIONS) else 1) <= references_max:
                 found += gc.get_referents(one)
     return parts
-
-
-def _parts(level: list[object]) -> dict[int, object]:
-    """The collections and records in these values, by id. Other objects, such as grain references, are leaves.
-
-    This runs at a commit, also for values that were only read. So it handles a whole level of nesting at a time, and
-    examines each class once.
-    """
-    seen: dict[int, object] = {}
-    while classes := set(filter(_has_parts, set(map(type, level)))):
-        found = [one for one in level if type(one) in classes]
-        parts = dict(zip(map(id, found), found, strict=True))
-        for key in parts.keys() & seen.keys():
-            del parts[key]
-        seen |= parts
-        level = gc.get_referents(*parts.values())
-        for cls in classes:
-            if issubclass(cls, Message):
-                level += [inner for one in parts.values() if type(one) is cls for inner in submessages(one)]
-    return seen
 
 
 class Holder(Protocol):
@@ -106,7 +74,7 @@ def _count_inner_references(value: object) -> tuple[list[object], list[int]]:
             cls: type = type(child)
             if id(child) in counts:
                 counts[id(child)] += 1
-            elif (_has_parts(cls) or not isinstance(child, Hashable)) and not is_frozen(child):
+            elif (has_parts(cls) or not isinstance(child, Hashable)) and not is_frozen(child):
                 parts.append(child)
                 counts[id(child)] = 1
     return parts, list(counts.values())
@@ -116,7 +84,7 @@ def _children_of(part: object) -> Iterable[object]:
     if isinstance(part, msgspec.Struct):  # it may be hidden from the garbage collector
         return msgspec.structs.astuple(part)
     cls: type = type(part)
-    return gc.get_referents(part) if _has_parts(cls) else ()
+    return gc.get_referents(part) if has_parts(cls) else ()
 
 
 def is_frozen(value: object) -> bool:
@@ -129,18 +97,3 @@ def is_frozen(value: object) -> bool:
     else:
         return False
     return all(not is_mutable(field) or is_frozen(field) for field in fields)
-
-
-@lru_cache(maxsize=1024)
-def frozen_fields(cls: type) -> tuple[str, ...] | None:
-    """The field names of a frozen dataclass, struct or pydantic model. None for any other class."""
-    names = tuple(field_names(cls) or ())
-    if is_model(cls):
-        return (*names, "model_extra") if config_of(cls).get("frozen") else None
-    config = getattr(cls, "__struct_config__", None) or getattr(cls, "__dataclass_params__", None)
-    return names if config is not None and config.frozen else None
-
-
-@lru_cache(maxsize=1024)
-def _has_parts(cls: type) -> bool:
-    return issubclass(cls, (*_COLLECTIONS, Message)) or any(hasattr(cls, marker) for marker in _RECORD_MARKERS)

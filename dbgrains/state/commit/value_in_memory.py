@@ -15,7 +15,7 @@ Start with `start_save`, then `apply_save` and `roll_back`. `value_save` has the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from datetime import date, time, timedelta
@@ -32,6 +32,7 @@ from dbgrains.core.activation.turns.turn import CURRENT_TURN, method_turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
 from dbgrains.state.commit.changes import Changes
+from dbgrains.state.commit.object_graph import Links
 from dbgrains.state.commit.value_save import SaveHistory, SaveKind, ValidForm
 from dbgrains.state.commit.value_save import ValueSave as ValueSave
 
@@ -104,6 +105,14 @@ class ValueSpec(msgspec.Struct, frozen=True):
         return keys
 
 
+class KnownLinks(NamedTuple):
+    """The objects of a value when it had this payload, and shared none of them with another value."""
+
+    value: object
+    payload: bytes
+    links: Sequence[Links]
+
+
 class _Baseline(Enum):
     """What is known about the snapshot of a value between two transactions."""
 
@@ -130,7 +139,7 @@ class ValueInMemory(Generic[T]):
 
     __slots__ = (
         "_baseline", "_has_unknown_fields", "_known_object", "_metadata", "_spec", "_stored", "current", "draft",
-        "history", "last_valid", "session", "storage_key", "used_outside_methods",
+        "history", "known_links", "last_valid", "session", "storage_key", "used_outside_methods",
     )  # fmt: skip
 
     current: T
@@ -155,6 +164,8 @@ class ValueInMemory(Generic[T]):
 
         self.draft: Draft[T] | None = None
         """The uncommitted version of the open transaction, if that uses this value."""
+        self.known_links: KnownLinks | None = None
+        """Only for a large value that a transaction has used together with another one."""
         self._known_object: object = NO_OBJECT
         """`current` as of the last save or replacement. If the two differ, the grain has assigned to `.value`."""
         self.used_outside_methods: object = NO_OBJECT
@@ -474,6 +485,8 @@ class ValueInMemory(Generic[T]):
         """
         history = self.history
         self._stored, history.last_applied = save.payload, save.number
+        if self.known_links is not None and self.known_links.payload != save.payload:
+            self.known_links = None  # it would keep the replaced objects in memory
         if self._baseline is not None:
             self._baseline = _Baseline.UNKNOWN
         replacements_before = history.replacements

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from dbgrains.state.commit.draft import CheckedDraft, Draft
+from dbgrains.state.commit.draft import Draft, unshare
 
 
 class Savepoint:
     """Only the values that a call uses are checked or restored, so its cost does not depend on the earlier calls."""
 
     def __init__(self) -> None:
-        self._checked: dict[Draft[Any], CheckedDraft[Any]] = {}
-        """The drafts that successful calls have changed."""
         self._used: dict[Draft[Any], None] = {}
         """An ordered set of the drafts that the running call has used."""
 
@@ -21,16 +19,18 @@ class Savepoint:
 
     def advance(self) -> bool:
         """Keep the running call's values, and return whether it has changed any. Raises if one cannot be stored."""
-        changed = {draft: checked for draft in self._used if (checked := draft.check(self._checked.get(draft)))}
-        self._checked |= changed
-        self._used.clear()
+        changed = {draft: checked for draft in self._used if (checked := draft.check())}
+        for draft, checked in changed.items():
+            draft.set_savepoint(checked)
+        self._end_call()
         return bool(changed)
 
     def roll_back(self) -> None:
         """Undo the running call's changes of values."""
         for draft in self._used:
-            if (checked := self._checked.get(draft)) is not None:
-                self._checked[draft] = draft.return_to(checked)
-            else:
-                draft.start_over()
+            draft.return_to_savepoint()
+        self._end_call()
+
+    def _end_call(self) -> None:
+        unshare(self._used)
         self._used.clear()
