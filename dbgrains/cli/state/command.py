@@ -17,6 +17,7 @@ from dbgrains.cli.observer import PROGRAM_VARIABLE, Address
 from dbgrains.cli.options import AsJson, grain_named, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, counted, say, show_json
 from dbgrains.cli.state.get import Selection, get_states
+from dbgrains.cli.state.line_plan import OnChange
 from dbgrains.cli.state.lines import Line
 from dbgrains.cli.state.put import Options, put_states
 from dbgrains.cli.state.result import Result, print_result
@@ -44,22 +45,29 @@ def state(
     ] = None,
     secrets: Annotated[bool, typer.Option("--secrets", help="Show secrets and unknown fields unmasked.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="put: only show the differences.")] = False,
+    merge: Annotated[
+        bool, typer.Option("--merge", help="put: write the edited states, even if other states have changed.")
+    ] = False,
     force: Annotated[bool, typer.Option("--force", help="put: write whole lines, even over later changes.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Read stored state as JSON lines, or repair and load grains from such a file.
 
     `get` reads the database, and activates nothing. `put` validates the whole file, and then has a running member write
-    what was edited. It exits with 1 if it has skipped a grain because of a conflict. Both need --program.
+    what was edited. It exits with 1 if it has skipped a grain, because that has changed since its line was
+    read. Both need --program.
     """
     if address.program is None:
         raise typer.BadParameter(f"which classes? Give --program MODULE:CLUSTER, or set {PROGRAM_VARIABLE}")
     if action == "put":
         if prefix is not None:
             raise typer.BadParameter("--prefix belongs to `state get`; `state put` takes all grains of its file")
-        _put(address, target, Options(forces=force, is_dry_run=dry_run, masks=not secrets), as_json=as_json)
-    if dry_run or force:
-        raise typer.BadParameter("--dry-run and --force belong to `state put`")
+        if merge and force:
+            raise typer.BadParameter("--merge keeps later changes, and --force overwrites them; give one of the two")
+        on_change = OnChange.FORCE if force else OnChange.MERGE if merge else OnChange.SKIP
+        _put(address, target, Options(on_change, is_dry_run=dry_run, masks=not secrets), as_json=as_json)
+    if dry_run or merge or force:
+        raise typer.BadParameter("--dry-run, --merge and --force belong to `state put`")
     _get(address, _selection(target, prefix), masks=not secrets, as_json=as_json)
 
 

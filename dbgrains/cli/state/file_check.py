@@ -12,7 +12,7 @@ from dbgrains.cli.backup.scan import BATCH_SIZE, ScannedGrain, name_digest, read
 from dbgrains.cli.commands.export_commands import progress_reporter
 from dbgrains.cli.state.get import class_of
 from dbgrains.cli.state.json_file import Item
-from dbgrains.cli.state.line_plan import LinePlan, StoredGrain
+from dbgrains.cli.state.line_plan import LinePlan, OnChange, StoredGrain
 from dbgrains.cli.state.lines import GivenLine, parse_line
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import StoredValues
@@ -28,8 +28,8 @@ BATCH_CHARACTERS_MAX: Final = 1_000_000
 
 
 class FileCheck:
-    def __init__(self, backend: ExportBackend, program: Cluster, *, forces: bool) -> None:
-        self._backend, self._forces = backend, forces
+    def __init__(self, backend: ExportBackend, program: Cluster, on_change: OnChange) -> None:
+        self._backend, self._on_change = backend, on_change
         self._states_of: Callable[[str], dict[str, StateJson]] = cache(
             lambda kind: states_of(class_of(program, kind), program)
         )
@@ -46,7 +46,7 @@ class FileCheck:
             lines = [(item.line, line) for item in batch if (line := self._parse(item)) is not None]
             async for number, line, stored in self._with_stored_grains(lines):
                 try:
-                    take(LinePlan(line, self._states_of(line.grain.kind), stored, forces=self._forces))
+                    take(LinePlan(line, self._states_of(line.grain.kind), stored, self._on_change))
                 except InvalidJsonError as error:
                     self._add_mistakes(number, error, f" ({line.name})")
             show_progress(len(self._line_numbers))

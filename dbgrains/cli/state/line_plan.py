@@ -1,13 +1,15 @@
 """LinePlan: decides what one line of a file changes in its grain, or why it must be skipped.
 
-With digests, three things are compared for each state: what was read, what the line says, and what is stored. Without
-them, the line replaces its states if the grain still has the line's version. A grain is written whole or not at all.
+A grain that has changed since its line was read is skipped: the edit may depend on any of its states. With digests,
+three things are compared for each state: what was read, what the line says, and what is stored. So only the edited
+states are written, and `--merge` can allow changes of the others. A grain is written whole or not at all.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from dbgrains.cli.backup.scan import Page
@@ -17,7 +19,7 @@ from dbgrains.migration.json_state.contents import Content, ValueContent
 from dbgrains.migration.json_state.mistakes import InvalidJsonError, Mistakes, unknown_name
 from dbgrains.migration.json_state.states import StateJson
 from dbgrains.migration.json_state.to_json import ABSENT, mask_count
-from dbgrains.migration.put import conflict_in, reason_to_skip
+from dbgrains.migration.put import changed_since, conflict_in, reason_to_skip
 
 _EDITED_SECRET: Final = (
     "conflict: you have replaced or removed a mask in {}, and the grain has changed since its line was read, so that "
@@ -25,6 +27,15 @@ _EDITED_SECRET: Final = (
 )
 
 _RECREATED: Final = "conflict: it was deleted and recreated since its line was read, or this is another database"
+
+
+class OnChange(Enum):
+    """What to do with a grain that has changed since its line was read."""
+
+    SKIP = auto()
+    MERGE = auto()
+    """Write the edited states, unless one of them has changed."""
+    FORCE = auto()
 
 
 class StoredGrain(NamedTuple):
@@ -45,16 +56,21 @@ class Change(NamedTuple):
 class LinePlan:
     """Raises InvalidJsonError with all mistakes of the line."""
 
-    def __init__(self, line: GivenLine, states: Mapping[str, StateJson], stored: StoredGrain, *, forces: bool) -> None:
+    def __init__(
+        self, line: GivenLine, states: Mapping[str, StateJson], stored: StoredGrain, on_change: OnChange
+    ) -> None:
         self.line, self.states, self.stored = line, states, stored
+        self._on_change, forces = on_change, on_change is OnChange.FORCE
         self._contents = {
             name: state.content_of(stored.values, stored.entries.get(state.declared.name, ()))
             for name, state in states.items()
             if name in line.state
         }
         self.uses_digests = line.digests is not None and bool(line.version and stored.values.version) and not forces
-        self.requires_same_version = not self.uses_digests
-        """True if only the grain's version shows that the edited states are as they were read."""
+        self.required_version = None if forces else line.version
+        """The version that the owner must find, unless it `compares_states`."""
+        self.compares_states = False
+        """True if the owner may allow changes of the states that are not written."""
         self.changes: dict[str, Change] = {}
         self.reason_to_skip = ""
         self._has_edits = False
@@ -63,7 +79,7 @@ class LinePlan:
         if self.uses_digests:
             self._plan_by_digests(line.digests or {})
         else:
-            self._plan_by_version(None if forces else line.version)
+            self._plan_by_version(self.required_version)
 
     def fields_that_force_overwrites(self) -> set[str]:
         """The stored fields that this plan keeps, and that `--force` would replace by the line's.
@@ -109,11 +125,22 @@ class LinePlan:
             elif not self._is_already_stored(name):
                 conflicts.append(name)
         self._convert(writable)
-        self.requires_same_version = not as_read.issuperset(self.changes)
         if conflicts:
             self.reason_to_skip = _RECREATED if is_recreated else conflict_in(conflicts)
         elif secrets := [name for name in self.changes if self._may_overwrite_newer_secret(name, digests.get(name))]:
             self.reason_to_skip = _EDITED_SECRET.format(" and ".join(secrets))
+        if self._on_change is OnChange.MERGE:
+            self.required_version, self.compares_states = self.stored.values.version, as_read.issuperset(self.changes)
+        elif not self.reason_to_skip and self._is_outdated(changed, digests):
+            self.reason_to_skip = _RECREATED if is_recreated else changed_since(self.line.version)
+            if self.changes:
+                self.reason_to_skip += ", but not in the states that you have edited. --merge would write those"
+
+    def _is_outdated(self, changed: set[str], digests: Mapping[str, StateDigest]) -> bool:
+        """True if the grain was written since the line was read, and now differs from the line."""
+        is_written = self.stored.values.version != self.line.version
+        is_written = is_written or any(not self._is_upgraded(name, digests.get(name)) for name in changed)
+        return is_written and not all(map(self._is_already_stored, self._contents))
 
     def _convert(self, names: list[str]) -> None:
         """Add the changes that the line makes to these states."""

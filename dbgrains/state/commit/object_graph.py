@@ -86,7 +86,7 @@ def _has_fixed_dict(cls: type) -> bool:
     if _is_frozen_class(cls) or issubclass(cls, COLLECTIONS) or hasattr(cls, "__pydantic_validator__"):
         return False
     has_slots = any(vars(base).get("__slots__") for base in cls.__mro__)
-    return is_dataclass(cls) and cls.__dictoffset__ != 0 and not has_slots
+    return cls.__dictoffset__ != 0 and not has_slots and is_dataclass(cls)
 
 
 def _addresses(objects: tuple[object, ...]) -> bytes:
@@ -96,7 +96,7 @@ def _addresses(objects: tuple[object, ...]) -> bytes:
 
 @lru_cache(maxsize=1024)
 def _is_frozen_class(cls: type) -> bool:
-    return issubclass(cls, tuple | frozenset) or frozen_fields(cls) is not None
+    return frozen_fields(cls) is not None or issubclass(cls, tuple | frozenset)
 
 
 @lru_cache(maxsize=1024)

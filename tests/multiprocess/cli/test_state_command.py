@@ -57,7 +57,9 @@ def test_commands_of_the_manual(tmp_path, monkeypatch):
                 command, output = (step, "") if step.startswith("psql") else step.split("\n", 1)
                 assert shell(command) == output
 
-            assert shell("dbgrains state put - < ticket.json") == "0 changed, 1 unchanged\n"
+            assert "Skipped ticket/acme:17: it has changed since" in shell("dbgrains state put - < ticket.json", 1)
+            assert "give one of the two" in shell("dbgrains state put ticket.json --merge --force", 2)
+            assert shell("dbgrains state put - --merge < ticket.json") == "0 changed, 1 unchanged\n"
             assert "conflict: you have edited data" in shell("sed s/open/late/ ticket.json | dbgrains state put -", 1)
             assert "line 1 (ticket/acme:17): dta" in shell(
                 "sed s/data/dta/ acme.jsonl | sort | dbgrains state put -", 2

@@ -2,6 +2,7 @@
 
 import json
 
+import dbgrains
 from tests.released.programs._migrations import application
 
 SOURCE = """
@@ -14,9 +15,11 @@ SOURCE = """
             self.cents.value += 100
 """
 
+FLAGS = [] if dbgrains.__version__ in ("0.8.0", "0.9.0") else ["--merge"]
+
 with application() as app:
     app.start(SOURCE, fills="ada")
     _, line = app.state(SOURCE, "get", "account/ada")
     with app.running(SOURCE, fills="ada"):
-        print(*app.state(SOURCE, "put", "-", given=line.replace("Rom", "Rome")), end="")
+        print(*app.state(SOURCE, "put", "-", *FLAGS, given=line.replace("Rom", "Rome")), end="")
     print(json.loads(app.state(SOURCE, "get", "account/ada")[1])["state"])

@@ -13,9 +13,12 @@ from pydantic import BaseModel, SecretStr
 
 from dbgrains import Grain, State, StateList, StateMap
 from dbgrains.cli.migrate.edit_sender import EditSender
+from dbgrains.cli.state.line_plan import OnChange
 from tests.support.migration import grain_with, inside
 
 pytestmark = pytest.mark.timeout(120)
+
+with_and_without_merge = pytest.mark.parametrize("on_change", [OnChange.SKIP, OnChange.MERGE])
 
 
 class Profile(BaseModel):
@@ -65,18 +68,42 @@ async def cluster(site):
         yield cluster
 
 
-async def test_unedited_state_is_kept_and_named(site, cluster):
+@pytest.mark.parametrize("omits_cents", [False, True])
+async def test_changed_grain_is_skipped_with_the_offer_to_merge(site, cluster, omits_cents):
+    [line] = await site.get(Account)
+    await inside(cluster, Account, "a", pay)
+    if omits_cents:
+        del line["state"]["cents"]
+
+    changed, _, reasons = await site.put(Account, edited(line, city="Rome"))
+
+    assert (changed, (await state_of(site))["profile"]["city"]) == (0, "Rom")
+    assert reasons["account/a"].startswith("it has changed since version 1")
+    assert "--merge" in reasons["account/a"]
+    assert site.result.force_would_overwrite == {"profile.city": 1} | ({} if omits_cents else {"cents": 1})
+
+
+async def test_line_that_equals_a_changed_grain_is_unchanged(site, cluster):
+    [line] = await site.get(Account)
+    repaired = edited(line, city="Rome", pin="4711")
+
+    assert [await site.put(Account, repaired) for _ in range(2)] == [(1, 0, {}), (0, 1, {})]
+    await inside(cluster, Account, "a", pay)
+    assert await site.put(Account, repaired) == (0, 0, {"account/a": "it has changed since version 1"})
+
+
+async def test_merge_keeps_and_names_an_unedited_state(site, cluster):
     [line] = await site.get(Account)
     await inside(cluster, Account, "a", pay)
 
-    assert await site.put(Account, edited(line, city="Rome")) == (1, 0, {})
+    assert await site.put(Account, edited(line, city="Rome"), on_change=OnChange.MERGE) == (1, 0, {})
 
     result = site.result
     assert (result.fields, result.changed_elsewhere) == ({"profile.city": 1}, {"cents": 1})
     assert not result.force_would_overwrite, "a successful repair must not suggest --force"
     state = await state_of(site)
     assert (state["profile"]["city"], state["profile"]["pin"], state["cents"]) == ("Rome", "0815", 105)
-    assert await site.put(Account, edited(line, city="Rome")) == (0, 1, {}), "a repeated put"
+    assert await site.put(Account, edited(line, city="Rome"), on_change=OnChange.MERGE) == (0, 1, {}), "a repeated put"
 
 
 async def test_array_in_one_line_writes_every_grain(site, cluster):
@@ -91,18 +118,21 @@ async def test_original_file_undoes_a_repair_only_with_force(site, cluster):
     [line] = await site.get(Account)
     await site.put(Account, edited(line, city="Rome"))
 
-    assert await site.put(Account, line) == (0, 1, {})
+    assert await site.put(Account, line) == (0, 0, {"account/a": "it has changed since version 1"})
+    assert site.result.force_would_overwrite == {"profile.city": 1}
+    assert await site.put(Account, line, on_change=OnChange.MERGE) == (0, 1, {})
     assert (site.result.changed_elsewhere, site.result.force_would_overwrite) == ({"profile": 1}, {"profile.city": 1})
-    assert await site.put(Account, line, forces=True) == (1, 0, {})
+    assert await site.put(Account, line, on_change=OnChange.FORCE) == (1, 0, {})
     assert (await state_of(site))["profile"]["city"] == "Rom"
 
 
-async def test_conflict_writes_nothing_of_its_grain(site, cluster):
+@with_and_without_merge
+async def test_conflict_writes_nothing_of_its_grain(site, cluster, on_change):
     [line] = await site.get(Account)
     await inside(cluster, Account, "a", pay)
     line["state"]["cents"] = 6
 
-    changed, _, reasons = await site.put(Account, edited(line, city="Rome"))
+    changed, _, reasons = await site.put(Account, edited(line, city="Rome"), on_change=on_change)
 
     assert (changed, "conflict: you have edited cents" in reasons["account/a"]) == (0, True)
     assert site.result.force_would_overwrite == {"cents": 1, "profile.city": 1}
@@ -120,8 +150,9 @@ async def test_conflict_writes_nothing_of_its_grain(site, cluster):
         ("cents", 6, lambda grain: grain.forget(), True),
     ],
 )
+@with_and_without_merge
 async def test_owner_finds_a_change_after_the_command_has_read(
-    site, cluster, monkeypatch, name, given, meanwhile, is_conflict
+    site, cluster, monkeypatch, name, given, meanwhile, is_conflict, on_change
 ):
     [line] = await site.get(Account)
     line["state"][name], send = given, EditSender.send
@@ -131,22 +162,26 @@ async def test_owner_finds_a_change_after_the_command_has_read(
         return await send(self, edits)
 
     monkeypatch.setattr(EditSender, "send", send_after_a_call)
-    changed, _, reasons = await site.put(Account, line)
+    changed, _, reasons = await site.put(Account, line, on_change=on_change)
 
-    assert (changed, bool(reasons)) == (not is_conflict, is_conflict)
+    is_skipped = is_conflict or on_change is OnChange.SKIP
+    assert (changed, bool(reasons)) == (not is_skipped, is_skipped)
+    assert is_conflict or on_change is OnChange.MERGE or "--merge" in reasons["account/a"]
     assert "force_would_overwrite" not in site.result.as_json()
 
 
-async def test_recreated_grain_is_not_overwritten(site, cluster):
+@with_and_without_merge
+async def test_recreated_grain_is_not_overwritten(site, cluster, on_change):
     await inside(cluster, Account, "a", lambda grain: grain.log.append("used"))
     [line] = await site.get(Account)
     await inside(cluster, Account, "a", lambda grain: grain.forget())
     await inside(cluster, Account, "a", fill)
 
-    assert list((await site.put(Account, edited(line, city="Rome")))[2]) == ["account/a"]
+    assert list((await site.put(Account, edited(line, city="Rome"), on_change=on_change))[2]) == ["account/a"]
 
 
-async def test_grain_that_is_recreated_with_the_same_version_is_not_overwritten(site, cluster):
+@with_and_without_merge
+async def test_grain_that_is_recreated_with_the_same_version_is_not_overwritten(site, cluster, on_change):
     [line] = await site.get(Account)
     await inside(cluster, Account, "a", lambda grain: grain.forget())
 
@@ -157,10 +192,11 @@ async def test_grain_that_is_recreated_with_the_same_version_is_not_overwritten(
     await inside(cluster, Account, "a", fill_with_other_cents)
     assert (await site.get(Account))[0]["version"] == line["version"]
 
-    _, _, reasons = await site.put(Account, edited(line, city="Rome"))
+    _, _, reasons = await site.put(Account, edited(line, city="Rome"), on_change=on_change)
 
     assert "recreated" in reasons["account/a"]
     assert (await state_of(site))["profile"]["city"] == "Rom"
+    assert "recreated" in (await site.put(Account, line))[2]["account/a"], "an unedited line"
 
 
 async def test_force_overwrites_nothing_in_a_deleted_grain(site, cluster):
@@ -205,7 +241,8 @@ async def store_towns(site):
 
 
 @pytest.mark.parametrize("edit", ["new field after get", "upgrade that generates an id"])
-async def test_other_json_of_the_same_bytes_is_no_conflict(site, edit):
+@with_and_without_merge
+async def test_other_json_of_the_same_bytes_is_no_conflict(site, edit, on_change):
     old = await store_towns(site)
     is_upgrade = edit.startswith("upgrade")
     new = towns_of(TownWithId, upgrade=with_id) if is_upgrade else towns_of(TownWithId)
@@ -213,7 +250,7 @@ async def test_other_json_of_the_same_bytes_is_no_conflict(site, edit):
     line["state"]["visited"]["first"]["city"] = "Bern"
 
     async with site.running(new):
-        assert await site.put(new, edited(line, city="Rome")) == (1, 0, {})
+        assert await site.put(new, edited(line, city="Rome"), on_change=on_change) == (1, 0, {})
 
     assert not site.result.changed_elsewhere
     state = await state_of(site, cls=new)
@@ -232,7 +269,11 @@ async def test_owner_checks_the_version_if_no_digest_vouches_for_a_state(site, m
 
     monkeypatch.setattr(EditSender, "send", send_after_a_call)
     async with site.running(cls) as cluster:
-        assert await site.put(cls, line) == (0, 0, {"account/a": "it has changed since version 1"})
+        assert await site.put(cls, line, on_change=OnChange.MERGE) == (
+            0,
+            0,
+            {"account/a": "it has changed since version 1"},
+        )
 
 
 async def test_large_float_that_jq_has_printed_as_an_int_is_no_edit(site):
@@ -242,10 +283,13 @@ async def test_large_float_that_jq_has_printed_as_an_int_is_no_edit(site):
         [line] = await site.get(cls)
         await inside(cluster, cls, "a", lambda grain: grain.mass.save(1.0))
 
-        assert await site.put(cls, line | {"state": {"title": "Io", "mass": 123456789012345660}}) == (1, 0, {})
+        line["state"] = {"title": "Io", "mass": 123456789012345660}
+
+        assert await site.put(cls, line, on_change=OnChange.MERGE) == (1, 0, {})
 
 
-async def test_converted_state_is_not_overwritten(site):
+@with_and_without_merge
+async def test_converted_state_is_not_overwritten(site, on_change):
     async with site.running(Account) as cluster:
         await inside(cluster, Account, "a", fill)
         await inside(cluster, Account, "empty", lambda grain: grain.cents.save(0))
@@ -253,7 +297,7 @@ async def test_converted_state_is_not_overwritten(site):
     empty["state"]["cents"] = 5
 
     async with site.running(upgraded := account_with(upgrade=lambda dollars: 100 * dollars)):
-        changed, _, reasons = await site.put(upgraded, edited(full, city="Rome"), empty)
+        changed, _, reasons = await site.put(upgraded, edited(full, city="Rome"), empty, on_change=on_change)
 
     assert (changed, list(reasons)) == (1, ["account/empty"])
     assert (await state_of(site, cls=upgraded))["cents"] == 500
@@ -266,8 +310,8 @@ async def test_digest_does_not_depend_on_a_masked_secret(site, cluster):
     assert after["digests"] == before["digests"]
 
     for line in (before, exact):
-        assert (await site.put(Account, edited(line, pin="0000")))[0] == 0
-    assert await site.put(Account, edited(before, city="Rome")) == (1, 0, {})
+        assert (await site.put(Account, edited(line, pin="0000"), on_change=OnChange.MERGE))[0] == 0
+    assert await site.put(Account, edited(before, city="Rome"), on_change=OnChange.MERGE) == (1, 0, {})
     assert (await state_of(site))["profile"]["pin"] == "4711"
     assert await site.put(Account, edited((await site.get(Account))[0], pin="0000")) == (1, 0, {})
 
@@ -290,7 +334,7 @@ async def test_line_that_a_tool_has_rewritten_is_no_edit(site, cluster):
     line = json.loads(json.dumps(line, sort_keys=True).replace("1.0", "1"))
     line["digests"]["state"]["of_another_line"], line["state"]["cents"] = None, 6
 
-    assert await site.put(Account, line) == (1, 0, {})
+    assert await site.put(Account, line, on_change=OnChange.MERGE) == (1, 0, {})
 
 
 async def test_changed_fields_name_no_key_or_value(site, cluster):
@@ -355,7 +399,7 @@ async def test_edits_beside_calls_and_pending_saves_lose_no_acknowledged_change(
             for line in lines:
                 line["state"]["title"] += 1
                 line["state"]["both"]["repairs"] += line["grain"] in touched
-            _, _, reasons = await site.put(Board, *lines)
+            _, _, reasons = await site.put(Board, *lines, on_change=OnChange.MERGE)
             assert reasons.keys() <= touched, "a busy counter is no conflict"
             conflicts += len(reasons)
             for name in expected.keys() - reasons.keys():

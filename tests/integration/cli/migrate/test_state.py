@@ -13,6 +13,7 @@ from structlog.testing import capture_logs
 from dbgrains import ConfigError, Grain, State, StateIndex, StateList, StateMap, readonly
 from dbgrains.cli.backup.file_format import read_export
 from dbgrains.cli.commands.export_commands import _export
+from dbgrains.cli.state.line_plan import OnChange
 from dbgrains.migration.json_state.to_json import MASK
 from tests.support.migration import grain_with, inside
 from tests.support.waiting import until
@@ -128,7 +129,7 @@ async def test_grain_that_differs_from_its_version_is_skipped_unless_forced(site
             "it already exists,",
         ]
         assert "it was deleted" in (await site.put(Ticket, with_mask))[2]["ticket/deleted"]
-        assert await site.put(Ticket, *lines, forces=True) == (3, 0, {})
+        assert await site.put(Ticket, *lines, on_change=OnChange.FORCE) == (3, 0, {})
         assert await inside(cluster, Ticket, "changed", seen) == (
             "Printer",
             "hunter2",
@@ -197,7 +198,7 @@ async def test_put_and_migrate_maintain_an_index_on_fields(site):
             {"grain": f"account/{name}", "state": {"data": {"title": title}}}
             for name, title in (("active", "b"), ("new", "a"))
         ]
-        await site.put(old, *lines, forces=True)
+        await site.put(old, *lines, on_change=OnChange.FORCE)
         assert await titles(cluster, old) == ([Data(title="a"), Data(title="b")], 0)
 
     async with site.running(new) as cluster:
@@ -266,7 +267,7 @@ async def test_pending_save_is_stored_before_the_versions_are_compared(site):
 
         assert await site.put(Meter, without_digests(line)) == (0, 0, {"meter/a": "it has changed since version 1"})
         await meter.count("x", 600)
-        assert await site.put(Meter, line, forces=True) == (1, 0, {})
+        assert await site.put(Meter, line, on_change=OnChange.FORCE) == (1, 0, {})
         assert await meter.read() == {"x": 1}
     assert (await site.get(Meter))[0]["state"] == line["state"]
 
