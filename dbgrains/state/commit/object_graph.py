@@ -9,15 +9,17 @@ from collections.abc import Iterable, Sequence
 from dataclasses import is_dataclass
 from enum import Enum
 from functools import lru_cache
+from itertools import islice
 from typing import Final, NamedTuple, cast
 
+import msgspec
 from google.protobuf.message import Message
 
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.protobuf import submessages
 from dbgrains.serialization.pydantic_api import config_of, is_model
 
-COLLECTIONS: Final = (list, dict, set, frozenset, tuple, deque, bytearray)
+_COLLECTIONS: Final = (list, dict, set, frozenset, tuple, deque, bytearray)
 _RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
 
 
@@ -62,6 +64,30 @@ class ObjectGraph:
                 todo.append(Links(cls, parents, _children_of(cls, parents)))
 
 
+def parts_near(values: Iterable[object], references_max: int) -> dict[int, object]:
+    """The collections and records in `values` by id, the nearest first, until `references_max` have been followed.
+
+    A collection that would exceed the limit is included without its items, so it does not hide its smaller neighbors.
+    """
+    parts: dict[int, object] = {}
+    found = list(islice(values, references_max))
+    for one in found:  # grows during the loop
+        cls: type = type(one)
+        if has_parts(cls) and id(one) not in parts:
+            parts[id(one)] = one
+            if len(found) + (len(one) if isinstance(one, _COLLECTIONS) else 1) <= references_max:
+                found += gc.get_referents(one)
+    return parts
+
+
+def referents_of(part: object) -> Iterable[object]:
+    """The objects whose reference counts include a reference from this collection or record."""
+    if isinstance(part, msgspec.Struct):  # it may be hidden from the garbage collector
+        return msgspec.structs.astuple(part)
+    cls: type = type(part)
+    return gc.get_referents(part) if has_parts(cls) else ()
+
+
 def _children_of(cls: type, parents: Sequence[object]) -> tuple[object, ...]:
     if (names := _fields_to_read(cls)) is not None:
         return tuple([getattr(one, name, None) for name in names for one in parents])
@@ -83,7 +109,7 @@ def _fields_to_read(cls: type) -> Sequence[str] | None:
 @lru_cache(maxsize=1024)
 def _has_fixed_dict(cls: type) -> bool:
     """True if an object's `__dict__` can stand for it, which saves a level. pydantic replaces that dict."""
-    if _is_frozen_class(cls) or issubclass(cls, COLLECTIONS) or hasattr(cls, "__pydantic_validator__"):
+    if _is_frozen_class(cls) or issubclass(cls, _COLLECTIONS) or hasattr(cls, "__pydantic_validator__"):
         return False
     has_slots = any(vars(base).get("__slots__") for base in cls.__mro__)
     return cls.__dictoffset__ != 0 and not has_slots and is_dataclass(cls)
@@ -114,4 +140,4 @@ def has_parts(cls: type) -> bool:
     """True for a collection or a record."""
     if issubclass(cls, Enum | type):  # constants, although a member may be a tuple, and a class lists its fields
         return False
-    return issubclass(cls, (*COLLECTIONS, Message)) or any(hasattr(cls, marker) for marker in _RECORD_MARKERS)
+    return issubclass(cls, (*_COLLECTIONS, Message)) or any(hasattr(cls, marker) for marker in _RECORD_MARKERS)

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 from collections.abc import Hashable, Iterable, Mapping
-from itertools import islice
 from typing import Protocol
 
-import msgspec
 from google.protobuf.message import Message
 
 from dbgrains.core.grains.protobuf import is_repeated
-from dbgrains.state.commit.object_graph import COLLECTIONS, ObjectGraph, frozen_fields, has_parts
+from dbgrains.state.commit.object_graph import ObjectGraph, frozen_fields, has_parts, referents_of
 from dbgrains.state.commit.value_in_memory import is_mutable
 
 
@@ -24,22 +21,6 @@ def shares_objects(value: object, others: Iterable[object]) -> bool:
 def shares_parts(value: object, parts: Mapping[int, object]) -> bool:
     """True if `value` contains a mutable one of `parts`, which are by id."""
     return bool(parts) and not parts.keys().isdisjoint(ObjectGraph([value]).mutable.keys())
-
-
-def parts_near(values: Iterable[object], references_max: int) -> dict[int, object]:
-    """The collections and records in `values` by id, the nearest first, until `references_max` have been followed.
-
-    A collection that would exceed the limit is included without its items, so it does not hide its smaller neighbors.
-    """
-    parts: dict[int, object] = {}
-    found = list(islice(values, references_max))
-    for one in found:  # grows during the loop
-        cls: type = type(one)
-        if has_parts(cls) and id(one) not in parts:
-            parts[id(one)] = one
-            if len(found) + (len(one) if isinstance(one, COLLECTIONS) else 1) <= references_max:
-                found += gc.get_referents(one)
-    return parts
 
 
 class Holder(Protocol):
@@ -70,7 +51,7 @@ def _count_inner_references(value: object) -> tuple[list[object], list[int]]:
     """The mutable parts of `value`, and the number of references to each from the others or from its holder."""
     parts, counts = [value], {id(value): 1}
     for part in parts:  # grows during the loop
-        for child in _children_of(part):
+        for child in referents_of(part):
             cls: type = type(child)
             if id(child) in counts:
                 counts[id(child)] += 1
@@ -78,13 +59,6 @@ def _count_inner_references(value: object) -> tuple[list[object], list[int]]:
                 parts.append(child)
                 counts[id(child)] = 1
     return parts, list(counts.values())
-
-
-def _children_of(part: object) -> Iterable[object]:
-    if isinstance(part, msgspec.Struct):  # it may be hidden from the garbage collector
-        return msgspec.structs.astuple(part)
-    cls: type = type(part)
-    return gc.get_referents(part) if has_parts(cls) else ()
 
 
 def is_frozen(value: object) -> bool:
