@@ -5,6 +5,7 @@ import pytest
 
 from dbgrains import AccessPolicy, Cluster, ClusterConfig, Grain, workflow
 from dbgrains.asgi import dashboard
+from tests.support.clocks import next_tick
 from tests.support.orders_workflow import Order, label, run_in
 
 POLICY = ClusterConfig(access=AccessPolicy(members=["member"], viewers=["ada"]))
@@ -58,6 +59,7 @@ async def test_latest_runs_are_listed_first():
     async with Cluster("shop", kinds=[Order]) as cluster, browser(cluster) as api:
         for number in range(51):
             await cluster.grain(Order, str(number)).pack()
+            await next_tick(cluster)
 
         first = (await api.get("workflows?name=order.pack/done")).json()["page"]
         second = (await api.get(f"workflows?name=order.pack/done/{first['next']}")).json()["page"]

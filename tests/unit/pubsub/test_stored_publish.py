@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ConfigError, Grain, GrainError, MessageError, PoisonPill, State, Topics, transaction
 from dbgrains.testing.cluster_fixture import cluster_of
+from tests.support.clocks import next_tick
 
 KEEP = {"bookings": timedelta(days=7)}
 
@@ -66,6 +67,7 @@ async def test_client_publishes_unknown_class():
 
         for number in range(20):
             await fixture.client.outbox.publish("bookings", Booked(number))
+            await next_tick(fixture.members[0])  # another member may number the next job
 
         assert await booked(fixture.client, 20) == list(range(20))
 

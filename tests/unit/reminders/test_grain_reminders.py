@@ -90,7 +90,7 @@ def booking(reminders: Reminders, identity: str = "7") -> Booking:
 
 
 async def test_fires_after_thirty_days(reminders: Reminders):
-    began = datetime.now(UTC)
+    began = datetime.fromtimestamp(reminders.store.now_us // 1000 / 1000, UTC)
     await booking(reminders).remind("expire", after_s=30 * 86_400)
 
     await reminders.pass_time(30 * DAY - timedelta(minutes=1))

@@ -102,6 +102,7 @@ async def test_lossy_restart_drops_newest_and_changes_history(database: MemoryDa
     snapshot, before = database.snapshot(), database.history_id
     await own(storage, "a", "k/lost")
 
+    database.step_clock(0.001)  # tokens follow the clock, which a real restart advances
     database.restart(lose_after=snapshot)
 
     assert database.history_id != before
