@@ -89,6 +89,11 @@ class DefaultChanged(Edit):
 
 
 @dataclass(frozen=True)
+class DefaultRemoved(Edit):
+    """The field has become required."""
+
+
+@dataclass(frozen=True)
 class TypeChanged(Edit):
     old: Type
     new: Type
@@ -282,7 +287,9 @@ class _Comparison:
     def _of_field(self, old_class: Object, old: Field, new: Field, parent: str) -> Iterator[Edit]:
         path = f"{parent}.{new.name}"
         yield from self._of_types(old.type, new.type, path)
-        if old.default and new.default and old.default != new.default and new.default.differs_from(old.default):
+        if old.default and not new.default:
+            yield DefaultRemoved(path)
+        elif old.default and new.default and old.default != new.default and new.default.differs_from(old.default):
             yield DefaultChanged(path, parent, new.default, is_omitted=old_class.omits_defaults)
 
 

@@ -224,9 +224,8 @@ class StateCheck:
         """
         added_later = self._check.review.by_kind[self._kind].added_paths
         old_enough = [state for state in candidates if self._subject(state.name).path not in added_later]
-        for state in old_enough:
-            if state.can_decode(payload, self._check.program):
-                return [renamed(removed, removed.path, removed.name, state.name)]
+        if readers := [state.name for state in old_enough if state.can_decode(payload, self._check.program)]:
+            return [renamed(removed, removed.path, removed.name, readers)]
         unsaved_paths = [self._subject(state.name).path for state in old_enough if isinstance(state, DeclaredValue)]
         return [question(removed, removed.path, unsaved_paths)] if unsaved_paths else []
 

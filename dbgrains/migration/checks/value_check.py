@@ -128,9 +128,8 @@ class ValueCheck:
         It seems renamed if the value lacks a field of the same type. A field that was added later does not count.
         """
         added_later = self._review.added_paths
-        for filled in dropped.filled_with_same_type:
-            if filled.path not in added_later:
-                return [renamed(self._subject, dropped.path, dropped.key, filled.key)]
+        if candidates := [filled.key for filled in dropped.filled_with_same_type if filled.path not in added_later]:
+            return [renamed(self._subject, dropped.path, dropped.key, candidates)]
         added_paths = [filled.path for filled in dropped.filled_siblings if filled.path not in added_later]
         return [question(self._subject, dropped.path, added_paths)] if added_paths else []
 

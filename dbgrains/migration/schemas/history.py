@@ -9,7 +9,7 @@ from typing import Final
 
 from dbgrains.migration.schemas.edits import StateDefaultChanged, edits_of
 from dbgrains.migration.schemas.schema import Layout, Role, Schema, Subject
-from dbgrains.model.type_edits import DefaultChanged, FieldAdded
+from dbgrains.model.type_edits import DefaultChanged, DefaultRemoved, FieldAdded
 
 RECENT: Final = 4
 """The last schemas stay even if they are redundant, because their code may still run, or return in a rollback."""
@@ -190,5 +190,6 @@ def _neighbors_cover_data_of(before: Recorded, entry: Recorded, after: Recorded)
 
 
 def _edited_paths(old: Schema, new: Schema) -> set[tuple[type, str]]:
-    """The class and the path of each edit from `old` to `new`."""
-    return {(type(edit), edit.path) for edits in edits_of(old, new).values() for edit in edits}
+    """The class and the path of each edit from `old` to `new` that a review of the history may report."""
+    edits = chain.from_iterable(edits_of(old, new).values())
+    return {(type(edit), edit.path) for edit in edits if not isinstance(edit, DefaultRemoved)}

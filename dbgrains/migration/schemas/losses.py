@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
 from dbgrains.migration.schemas.edits import AddedByUpgrade, Edits, RemovedByUpgrade, StateAdded, StateRemoved
-from dbgrains.migration.schemas.risks import Cause, Risk, conversion_advice
+from dbgrains.migration.schemas.risks import Cause, Risk, conversion_advice, rename_risk
 from dbgrains.migration.schemas.schema import Role, Schema, Subject
 from dbgrains.model.type_edits import FieldAdded, FieldRemoved, can_read, sort_of
 from dbgrains.model.types import Choice, Classes, Field, Scalar, Type, classes_used_by, members_of, without_limits
@@ -52,25 +52,32 @@ class Losses:
         destinations = [added for added in additions if _seems_moved(removal.field.name, removed_names, added)]
         if isinstance(removal, RemovedByUpgrade):  # the function can copy it anywhere, but only within its own state
             has_left_state = bool(destinations) and all(added.subject != subject for added in destinations)
-            return _moved(subject, removal, destinations[0]) if has_left_state else None
-        if successor := next(_successors(removal, additions), None):
-            return renamed(subject, removal.path, removal.field.key, successor.field.key)
+            return _moved(subject, removal, destinations) if has_left_state else None
+        if successors := [added.field.key for added in _successors(removal, additions)]:
+            return renamed(subject, removal.path, removal.field.key, successors)
         if destinations:
-            return _moved(subject, removal, destinations[0])
+            return _moved(subject, removal, destinations)
         return question(subject, removal.path, [added.edit.path for added in additions])
 
 
-def renamed(subject: Subject, path: str, old: str, new: str) -> Risk:
-    """The risk that the state or the field at `path` has got the name `new`."""
+def renamed(subject: Subject, path: str, old: str, candidates: Sequence[str]) -> Risk:
+    """The risk that the state or the field at `path` has got one of these names."""
+    names, is_clear = list(map(repr, candidates)), len(set(candidates)) == 1
     if path == subject.path:
-        consequence = f"it seems to have been renamed to {new!r}, which starts empty"
-        return Risk(subject, path, Cause.RENAMED, consequence, f"declare {new} with name={old!r}")
-    consequence = f"{old!r} seems to have been renamed to {new!r}, which does not get its stored value"
+        advice = f"declare {candidates[0] if is_clear else 'the right one'} with name={old!r}"
+        return rename_risk(
+            subject, path, lambda new: f"it seems to have been renamed to {new}, which starts empty", names, advice
+        )
+
+    def wording(new: str) -> str:
+        return f"{old!r} seems to have been renamed to {new}, which does not get its stored value"
+
+    aliases = " or ".join(f'`validation_alias=AliasChoices("{old}", "{new}")`' for new in dict.fromkeys(candidates))
     advice = (
         f'keep its stored name: in a dataclass with `field(metadata={{"stored_as": "{old}"}})`, and in a model with '
-        f'`validation_alias=AliasChoices("{old}", "{new}")`'
+        + aliases
     )
-    return Risk(subject, path, Cause.RENAMED, consequence, advice)
+    return rename_risk(subject, path, wording, names, advice)
 
 
 def question(subject: Subject, path: str, added: Sequence[str]) -> Risk:
@@ -86,10 +93,12 @@ def question(subject: Subject, path: str, added: Sequence[str]) -> Risk:
     )
 
 
-def _moved(subject: Subject, removal: Removal, target: _Addition) -> Risk:
-    consequence = f"it seems to have moved to {target.edit.path}, which does not get its stored value"
-    advice = conversion_advice(subject) if target.subject == subject else _COPY_ADVICE
-    return Risk(subject, removal.path, Cause.RENAMED, consequence, advice)
+def _moved(subject: Subject, removal: Removal, targets: Sequence[_Addition]) -> Risk:
+    def wording(path: str) -> str:
+        return f"it seems to have moved to {path}, which does not get its stored value"
+
+    advice = conversion_advice(subject) if all(target.subject == subject for target in targets) else _COPY_ADVICE
+    return rename_risk(subject, removal.path, wording, [target.edit.path for target in targets], advice)
 
 
 def _seems_moved(name: str, all_names: set[str], addition: _Addition) -> bool:

@@ -23,6 +23,8 @@ def _field_paths(schema: Schema) -> set[str]:
     return {placed.path.removeprefix(schema.kind) for placed in fields}
 
 
-def renamed_kind(old: str, new: str) -> Risk:
-    consequence = f"its class seems to have been renamed to {new!r}, whose grains start empty"
+def renamed_kind(old: str, *candidates: str) -> Risk:
+    consequence = (
+        f"its class seems to have been renamed to {' or '.join(map(repr, candidates))}, whose grains start empty"
+    )
     return Risk(Subject(Role.STATE, old, ""), old, Cause.RENAMED, consequence, f"declare the class with kind={old!r}")

@@ -17,7 +17,15 @@ from dbgrains.migration.schemas.history import History, Recorded
 from dbgrains.migration.schemas.losses import Losses, Removal
 from dbgrains.migration.schemas.risks import Cause, Risk, risk_of
 from dbgrains.migration.schemas.schema import Role, Schema, Subject
-from dbgrains.model.type_edits import ChoiceRemoved, DefaultChanged, Edit, FieldAdded, FieldRemoved, KeyChanged
+from dbgrains.model.type_edits import (
+    ChoiceRemoved,
+    DefaultChanged,
+    DefaultRemoved,
+    Edit,
+    FieldAdded,
+    FieldRemoved,
+    KeyChanged,
+)
 
 _VISIBLE_IN_DATA = (Cause.RENAMED, Cause.REMOVED, Cause.UPGRADE)
 """For these, a value itself shows which code has stored it."""
@@ -83,6 +91,8 @@ class Review:
     def _may_meet_data(self, subject: Subject, edit: Edit) -> bool:
         """False if the history shows that no stored value can be affected."""
         match edit:
+            case DefaultRemoved():  # a recorded schema that lacks the field shows it as a new required one
+                return False
             case DefaultChanged(is_omitted=False):
                 # An object is stored with all the fields of its class. Only a call can omit arguments.
                 is_parameter = subject.role in (Role.METHOD, Role.WORKFLOW) and edit.parent == subject.path

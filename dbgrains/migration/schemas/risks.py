@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
@@ -60,6 +61,8 @@ class Risk:
     """Values of later versions are not affected."""
     default: Default | None = None
     """The new default, for a risk that is about one."""
+    consequence_in_id: str = ""
+    """For a consequence that names several candidates: its wording with only the first."""
 
     @property
     def remedy(self) -> str:
@@ -81,7 +84,9 @@ class Risk:
             digests = {path: text for path, text in {"": self.default.value, **self.default.parts}.items() if text}
             default = {"is_generated": True} if self.default.is_generated else {"digests": digests}
         path_in_subject = self.path.removeprefix(self.subject.path)
-        return digest_of([self.subject, path_in_subject, self.cause, self.consequence, default])
+        return digest_of(
+            [self.subject, path_in_subject, self.cause, self.consequence_in_id or self.consequence, default]
+        )
 
     @property
     def is_question(self) -> bool:
@@ -90,6 +95,14 @@ class Risk:
 
     def affects(self, version: int) -> bool:
         return self.last_version is None or version <= self.last_version
+
+
+def rename_risk(
+    subject: Subject, path: str, wording: Callable[[str], str], candidates: Sequence[str], advice: str
+) -> Risk:
+    """The risk that the data at `path` belongs to one of the `candidates`. `wording` gives the consequence for them."""
+    names = " or ".join(dict.fromkeys(candidates))
+    return Risk(subject, path, Cause.RENAMED, wording(names), advice, consequence_in_id=wording(candidates[0]))
 
 
 def conversion_advice(subject: Subject) -> str:
@@ -153,18 +166,20 @@ def _of_upgrade(subject: Subject, edit: Edit) -> Risk | None:
 def _of_field(subject: Subject, edit: Edit) -> Risk | None:
     """The risk of a new field, or of a field's new default or key. None for any other edit."""
     risk, is_state = partial(Risk, subject, edit.path), subject.role is Role.STATE
+    restore = "restore the default, and run `dbgrains migrate` first" if is_state else _KEEP_DEFINITION
     match edit:
         case type_edits.FieldAdded() if edit.field.default is None:  # a required field
             return risk(Cause.UNREADABLE, "values without this new field do not load", "give it a default")
         case type_edits.FieldAdded() if edit.field.default == GENERATED_DEFAULT:
             consequence = "values without this new field get another one each time they load"
             return risk(Cause.GENERATED, consequence, _MIGRATE_FIRST if is_state else _KEEP_DEFINITION)
+        case type_edits.DefaultRemoved():
+            return risk(Cause.UNREADABLE, "it has lost its default, so values without it do not load", restore)
         case type_edits.DefaultChanged():
             consequence = "values that were stored without this field get its new default"
-            advice = "restore the default, and run `dbgrains migrate` first" if is_state else _KEEP_DEFINITION
             if edit.is_omitted:  # the class stores no field that has its default, so stored values change meaning
-                return risk(Cause.REINTERPRETED, consequence, advice)
-            return risk(Cause.DEFAULT, consequence, advice, default=edit.default)
+                return risk(Cause.REINTERPRETED, consequence, restore)
+            return risk(Cause.DEFAULT, consequence, restore, default=edit.default)
         case type_edits.KeyChanged(old=old, new=new):
             consequence = (
                 f"it is now written as {new.key!r}, so the deployed code loses it in a rolling deployment or a rollback"

@@ -86,8 +86,8 @@ def risks_between(old: SchemaFile, new: SchemaFile) -> Iterator[Risk]:
     for kind, schema in before.items():
         if kind in after:
             yield from risks_of(edits_of(schema, after[kind]), schema, after[kind])
-        elif successor := next((one for one in new_kinds if resembles(schema, one)), None):
-            yield renamed_kind(kind, successor.kind)
+        elif successors := [one.kind for one in new_kinds if resembles(schema, one)]:
+            yield renamed_kind(kind, *successors)
 
 
 def notes_between(old: SchemaFile, new: SchemaFile) -> Iterator[str]:

@@ -376,3 +376,31 @@ def test_error_quotes_no_dict_key():
     [finding] = findings_in(deploy(Record({}), cls)[0], cls, [msgspec.msgpack.encode({"tokens": {"sk_1": "x"}})])
 
     assert "tokens.*** " in finding.consequence
+
+
+def with_fields(*fields):
+    return grain_with(data=State(dataclasses.make_dataclass("Data", fields)))
+
+
+def test_lost_default_is_no_warning_if_all_values_have_the_field():
+    deploy(record := Record({}), with_fields(("tax", int, 0)))
+
+    assert deploy(record, with_fields(("tax", int)))[1] == []
+
+
+def test_rename_with_two_candidates_stays_accepted_from_0_9_0():
+    deploy(record := Record({}), with_fields(("first", str, ""), ("last", str, "")))
+    record.histories["account"].entries[0].accepted.add("6af11a8db9f45fc3")  # `last`, said to be `given` now
+
+    _, warnings = deploy(record, with_fields(("given", str, ""), ("family", str, "")))
+
+    assert warnings == ["account.data.first"]
+
+
+def test_rename_that_is_older_than_the_record_names_all_candidates():
+    cls = with_fields(("given", str, ""), ("family", str, ""))
+
+    [finding] = findings_in(deploy(Record({}), cls)[0], cls, [msgspec.msgpack.encode({"last": "Lovelace"})])
+
+    assert "'given'" in finding.consequence
+    assert "'family'" in finding.consequence

@@ -166,3 +166,63 @@ def test_file_from_a_windows_checkout_matches(migrate, text, tmp_path):
     (tmp_path / "schema.json").write_bytes(text().replace("\n", "\r\n").encode("utf-8-sig"))
 
     assert migrate(SOURCE, "--check")[0] == 0
+
+
+DEFAULTS = """
+import pydantic
+
+@dataclass
+class Invoice:
+    tax: int{}
+
+class Customer(pydantic.BaseModel):
+    plan: str{}
+
+class Account(Grain, transactional=True):
+    invoice = State(Invoice)
+    customer = State(Customer)
+
+    async def remind(self, days: int{}) -> None: ...
+"""
+
+
+def test_lost_default_is_a_finding_and_a_gained_one_is_none(migrate):
+    required, optional = DEFAULTS.format("", "", ""), DEFAULTS.format(" = 0", " = 'free'", " = 3")
+    assert (migrate(required)[0], migrate(optional)[0]) == (0, 0)
+
+    code, output = migrate(required, "--json")
+
+    names = sorted(one["name"] for one in json.loads(output)["findings"])
+    assert (code, names) == (1, ["account.customer.plan", "account.invoice.tax", "account.remind.days"])
+    assert (migrate(required, "--accept", "account")[0], migrate(required, "--check")[0]) == (0, 0)
+
+
+TWO_FIELDS = """
+@dataclass
+class Name:
+    {}: str = ""
+    {}: str = ""
+
+class Person(Grain, transactional=True):
+    name = State(Name)
+"""
+
+TWO_STATES = """
+class Person(Grain, transactional=True):
+    {} = State(str)
+    {} = State(str)
+"""
+
+
+@pytest.mark.parametrize(
+    ("source", "advice"),
+    [(TWO_FIELDS, 'AliasChoices("last", "family")'), (TWO_STATES, "declare the right one with name='last'")],
+    ids=["fields", "states"],
+)
+def test_rename_names_all_candidates(migrate, source, advice):
+    migrate(source.format("first", "last"))
+
+    first, last = json.loads(migrate(source.format("given", "family"), "--json")[1])["findings"]
+
+    assert all("'given'" in one["consequence"] and "'family'" in one["consequence"] for one in (first, last))
+    assert advice in last["remedy"]
