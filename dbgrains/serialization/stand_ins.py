@@ -6,11 +6,14 @@ that encodes to the bytes from before the rename. A dict would not, because the 
 
 from __future__ import annotations
 
+import gc
+import marshal
 import operator
 from collections.abc import Collection
 from copy import copy
 from functools import lru_cache
-from typing import Any
+from itertools import compress
+from typing import Any, Final
 
 import msgspec
 
@@ -22,16 +25,44 @@ from dbgrains.serialization.records import renamed_records
 from dbgrains.serialization.stored_names import stored_names
 from dbgrains.serialization.tree import node_of
 
+_LEVELS_MAX: Final = 20
+"""A search gives up below this depth, because the value may have a cycle."""
+
 
 def with_stand_ins(value: Any) -> Any:
     """Return `value` with stand-ins, for an encoder only. Copies only the containers and objects that change."""
     cls: type = type(value)
-    if not _may_need_stand_ins(cls):
+    if not _may_need_stand_ins(cls) or _is_built_in(value) or not _may_have_stored_names(value):
         return value
     try:
         return _replaced(value)
     except RecursionError:  # a cycle, which the encoder reports
         return value
+
+
+def _is_built_in(value: Any) -> bool:
+    """True if `value` has only built-in types, like parsed JSON. `marshal` rejects any other, as fast as an encoder."""
+    try:
+        marshal.dumps(value)
+    except ValueError:
+        return False
+    return True
+
+
+def _may_have_stored_names(value: object) -> bool:
+    """Searches level by level. Unlike `_replaced`, that runs no Python code for each dict or list."""
+    level: list[Any] = [value]
+    for _ in range(_LEVELS_MAX):
+        classes = set(filter(_may_need_stand_ins, set(map(type, level))))
+        if not classes or any(map(stored_names, classes)):
+            return bool(classes)
+        parents = list(compress(level, map(classes.__contains__, map(type, level))))
+        parents = list(dict(zip(map(id, parents), parents, strict=True)).values())  # or a cycle would multiply them
+        names = {cls: field_names(cls) or [] for cls in classes if not issubclass(cls, (dict, *COLLECTIONS))}
+        level = [getattr(one, name, None) for one in parents for name in names.get(type(one), ())] if names else []
+        containers = [one for one in parents if type(one) not in names] if names else parents
+        level += gc.get_referents(*containers)  # their items and keys
+    return True
 
 
 def _replaced(value: Any) -> Any:

@@ -112,7 +112,10 @@ class FunctionStep:
         if _ATOMS.issuperset(map(type, (*self._call.args, *self._call.keywords.values()))):
             return
         cell, name = self._context._cell, self.signature.name
-        if digest_of(_encoded(_arguments_of(self._call))[0]) != self.signature.digest:
+        arguments = _arguments_of(self._call)
+        # Most arguments need no stand-ins, and then match without a second search for them.
+        digests = (digest_of(_encoded(arguments, uses_stand_ins=uses)[0]) for uses in (False, True))
+        if self.signature.digest not in digests:
             cell.system.summary.warning(
                 "arguments changed during a workflow step. A replay restores only its result: return the new value",
                 {"run": self._context._run.id, "step": name},
@@ -203,7 +206,7 @@ def _arguments_of(call: partial[object]) -> list[object]:
     return [*call.args, *(call.keywords[key] for key in sorted(call.keywords))]
 
 
-def _encoded(arguments: list[object]) -> tuple[bytes, list[int]]:
+def _encoded(arguments: list[object], *, uses_stand_ins: bool = True) -> tuple[bytes, list[int]]:
     """The bytes of the data in a step's arguments, and the `id` of each object that is not data."""
     opaque: list[int] = []
 
@@ -220,7 +223,8 @@ def _encoded(arguments: list[object]) -> tuple[bytes, list[int]]:
     def encode(value: object) -> bytes:
         for order in ("deterministic", None):  # only string keys can be sorted
             with suppress(Exception):  # the application's serializers may raise anything
-                return msgspec.msgpack.encode(with_stand_ins(value), enc_hook=as_data, order=order)
+                data = with_stand_ins(value) if uses_stand_ins else value
+                return msgspec.msgpack.encode(data, enc_hook=as_data, order=order)
         opaque.append(id(value))
         return b""
 

@@ -2,7 +2,7 @@
 
 import dataclasses
 import types
-from collections import deque
+from collections import OrderedDict, deque
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
@@ -146,6 +146,33 @@ def encodings(annotation, value):
 @pytest.mark.parametrize("build", CASES.values(), ids=CASES)
 def test_rename_changes_no_bytes(build):
     assert encodings(*build(True)) == encodings(*build(False))
+
+
+class Untracked(msgspec.Struct, gc=False):
+    content: Any
+
+
+@pytest.mark.parametrize("depth", [1, 50])
+@pytest.mark.parametrize(
+    "wrap",
+    [lambda one: {"at": datetime(2030, 1, 1, tzinfo=UTC), "rows": [one]}, lambda one: OrderedDict(a=one), Untracked],
+    ids=["row", "subclass", "struct"],
+)
+def test_stored_name_is_found_in_untyped_data(wrap, depth):
+    values = [CASES["plain"](is_renamed)[1] for is_renamed in (False, True)]
+    for _ in range(depth):
+        values = list(map(wrap, values))
+
+    old, new = (msgspec.msgpack.encode(with_stand_ins(value)) for value in values)
+
+    assert new == old
+
+
+def test_search_for_stored_names_ends_in_a_cycle():
+    parent = {"at": datetime(2030, 1, 1, tzinfo=UTC)}
+    parent["children"] = [{"parent": parent} for _ in range(100)]
+
+    assert with_stand_ins(parent) is parent
 
 
 @pytest.mark.parametrize("build", CASES.values(), ids=CASES)
