@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container
 from functools import lru_cache
-from itertools import chain
 from typing import Any, TypeAlias
 
 from dbgrains.serialization import pydantic_api as api
@@ -82,17 +81,18 @@ class NameSearch:
         level: list[Any] = [plain]
         while level:
             objects = [one for one in level if type(one) is dict]
-            if not self._names.isdisjoint(chain.from_iterable(objects)):
+            keys = set[object]().union(*objects)
+            if not self._names.isdisjoint(keys):
                 return True
             level = [item for one in level if type(one) is list for item in one]
             if follows_any_key:  # `DEFAULTS` always has names
                 level += [one[key] for one in objects for key in one if key != DEFAULTS]
             else:
-                level += [one[key] for one in objects for key in one if key in nested_keys]
+                level += [one[key] for key in nested_keys & keys for one in objects if key in one]
         return False
 
 
-def with_aliases(tree: Node, plain: Any, chosen: Container[FieldId]) -> Any:
+def with_aliases(tree: Node, plain: Any, chosen: Container[FieldId], followed: Container[FieldId] = ()) -> Any:
     """Return `plain`, with each `chosen` field that it has only by name moved to its alias."""
 
     def move(_: Node, node: Node, data: Any) -> Any:
@@ -102,24 +102,24 @@ def with_aliases(tree: Node, plain: Any, chosen: Container[FieldId]) -> Any:
         for field in fields_with_only_name(node, data):
             if (node.cls, field.name) in chosen:
                 part, is_alias_path = result.pop(field.name), len(field.keys) > 1  # `rewritten` follows no path
-                put(result, field.keys, with_aliases(field.node, part, chosen) if is_alias_path else part)
+                put(result, field.keys, with_aliases(field.node, part, chosen, followed) if is_alias_path else part)
         return result
 
-    return rewritten(tree, plain, move, has_aliases)
+    return rewritten(tree, plain, move, has_aliases, followed)
 
 
 def rewritten(
-    tree: Node, plain: Any, change: Change, is_wanted: Callable[[Node], bool], *, follows_names: bool = False
+    tree: Node, plain: Any, change: Change, is_wanted: Callable[[Node], bool], followed: Container[FieldId] = ()
 ) -> Any:
     """Apply `change` to each dict and list in `plain` whose position `is_wanted`, outermost first.
 
-    Data that `change` leaves under the name of an aliased field is skipped, unless `follows_names` is set.
+    Data that `change` leaves under the name of an aliased field is skipped, unless that field is `followed`.
     """
     if type(plain) not in (dict, list) or not is_wanted(tree) or (node := _reader_of(tree, plain)) is None:
         return plain
 
     def descend(inner: Node, part: object) -> Any:
-        return rewritten(inner, part, change, is_wanted, follows_names=follows_names)
+        return rewritten(inner, part, change, is_wanted, followed)
 
     plain = change(tree, node, plain)
     if isinstance(node, Model) and node.is_root:
@@ -130,8 +130,9 @@ def rewritten(
         if not isinstance(node, Model | Record):
             return plain
         parts = _wanted_parts(node, is_wanted)
-        if follows_names:
-            parts = parts | {f.name: f.node for f in fields_with_only_name(node, plain) if is_wanted(f.node)}
+        for field, aliases in _aliases_in(node):
+            if (node.cls, field.name) in followed and plain.keys().isdisjoint(aliases):
+                parts = parts | {field.name: field.node}
         return plain | {key: descend(inner, plain[key]) for key, inner in parts.items() if key in plain}
     if isinstance(node, Items) and not node.is_fixed:
         return [descend(node.items[0], item) for item in plain]

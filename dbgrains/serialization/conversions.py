@@ -27,10 +27,14 @@ from dbgrains.serialization.aliases import (
 from dbgrains.serialization.message_copy import SCALAR_TYPES
 from dbgrains.serialization.models import Model
 from dbgrains.serialization.nodes import NODES_MAX, Node
-from dbgrains.serialization.records import Record
+from dbgrains.serialization.records import Field, Record
+from dbgrains.serialization.writer_source import put
 
 Read: TypeAlias = Callable[[Callable[[object], object]], object]
 """Validates a new copy of the data, after it has passed through the given function."""
+
+_Edit: TypeAlias = Callable[[dict[Any, Any], type, Field], None]
+"""Mutates the data of one object, which has this field of this class by name."""
 
 _EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple, deque)
 
@@ -53,50 +57,55 @@ def _has_custom_constructor(cls: Any) -> bool:
 
 
 class Trial:
-    """Decides about those `fields` whose names pydantic reaches: the ones that are not inside another old key."""
+    """Decides about those `fields` whose names are inside no other old key, except for the `followed` ones."""
 
-    def __init__(self, tree: Node, fields: Set[FieldId], read: Read) -> None:
-        self._tree, self._fields, self._read = tree, fields, read
+    def __init__(self, tree: Node, fields: Set[FieldId], followed: Set[FieldId], read: Read) -> None:
+        self._tree, self._fields, self._followed, self._read = tree, fields, followed, read
         self._keys: dict[FieldId, _WatchedKey] = {}
 
     def run(self, rekeyed: Collection[FieldId]) -> tuple[set[FieldId], set[FieldId]]:
         """The converted fields, and the ignored ones. A field in neither needs another trial, once those are moved."""
-        objects = self._objects_read(self._fields, self._watch)
+        objects = self._objects_after(self._watch, self._fields)
         used = {field for field, key in self._keys.items() if key.is_used}
         # A model's own validator may recognize the old format by one key, and then convert others.
         converted = {field for field in used if has_raw_validator(field[0])}
         rest = self._keys.keys() - converted
         if objects is None:  # a required field is missing. Move those first that are least likely to be converted
             return converted, rest.difference(used, rekeyed) or rest - used or rest
-        converted |= {field for field in rest if self._depends(field, _values_of(field, objects), field in used)}
+        converted |= {field for field in rest if self._is_converted(field, _values_of(field, objects))}
         return converted, rest - converted
 
-    def _depends(self, field: FieldId, values: list[object], is_used: bool) -> bool:
-        def values_after(edit: Callable[[FieldId, dict[Any, Any]], None]) -> list[object]:
-            return _values_of(field, self._objects_read({field}, edit) or [])
+    def _is_converted(self, field: FieldId, values: list[object]) -> bool:
+        def values_after(edit: _Edit) -> list[object]:
+            return _values_of(field, self._objects_after(edit, {field}) or [])
 
-        if not is_used:  # it may still be converted in a copy of the data, with new keys
+        if not self._keys[field].is_used:  # it may still be converted in a copy of the data that has new key objects
             return bool(values) and len(values) > len(values_after(_clear))
         with suppress(Exception):  # `!=` may raise, as for an array
+            if self._followed and values == values_after(_move):  # the conversion of an enclosing field consumes it
+                return True
             # Removal alone misses 30 seconds that become 30,000 ms, if that is the default.
             return (bool(values) and values != values_after(_remove)) or values != values_after(_double)
         return True
 
-    def _watch(self, field: FieldId, data: dict[Any, Any]) -> None:
-        key = self._keys.get(field) or self._keys.setdefault(field, _WatchedKey(field[1]))
-        data[key] = data.pop(field[1])
+    def _watch(self, data: dict[Any, Any], cls: type, field: Field) -> None:
+        key = self._keys.get((cls, field.name)) or self._keys.setdefault((cls, field.name), _WatchedKey(field.name))
+        data[key] = data.pop(field.name)
 
-    def _objects_read(self, fields: Set[FieldId], edit: Callable[[FieldId, dict[Any, Any]], None]) -> list[Any] | None:
+    def _objects_after(self, edit: _Edit, fields: Set[FieldId]) -> list[Any] | None:
         """The objects that pydantic creates once `edit` has mutated a copy of their data. None if that is invalid."""
 
         def change(_: Node, node: Node, data: Any) -> Any:
             for field in fields_with_only_name(node, data) if isinstance(data, dict) else ():
                 if (node.cls, field.name) in fields:
-                    edit((node.cls, field.name), data)
+                    edit(data, node.cls, field)
             return data
 
+        def edited(plain: object) -> object:
+            return rewritten(self._tree, plain, change, has_aliases, self._followed)
+
         with suppress(Exception):  # a validator may raise anything
-            return list(_objects_in(self._read(lambda plain: rewritten(self._tree, plain, change, has_aliases))))
+            return list(_objects_in(self._read(edited)))
         return None
 
 
@@ -124,19 +133,23 @@ class _WatchedKey(str):
         return self
 
 
-def _remove(field: FieldId, data: dict[Any, Any]) -> None:
-    del data[field[1]]
+def _move(data: dict[Any, Any], _: type, field: Field) -> None:
+    put(data, field.keys, data.pop(field.name))
 
 
-def _clear(field: FieldId, data: dict[Any, Any]) -> None:
+def _remove(data: dict[Any, Any], _: type, field: Field) -> None:
+    del data[field.name]
+
+
+def _clear(data: dict[Any, Any], _: type, field: Field) -> None:
     """None makes most conversions fail. A string is removed instead, because a validator may strip every value."""
-    if type(data.pop(field[1])) is not str:
-        data[field[1]] = None
+    if type(data.pop(field.name)) is not str:
+        data[field.name] = None
 
 
-def _double(field: FieldId, data: dict[Any, Any]) -> None:
-    if type(value := data[field[1]]) in (int, float, str):
-        data[field[1]] = value * 2
+def _double(data: dict[Any, Any], _: type, field: Field) -> None:
+    if type(value := data[field.name]) in (int, float, str):
+        data[field.name] = value * 2
 
 
 def _values_of(field: FieldId, objects: list[Any]) -> list[object]:

@@ -36,7 +36,7 @@ def fields_by_name(tree: Node, plain: object) -> dict[FieldId, Field]:
             found.update(((node.cls, field.name), field) for field in fields_with_only_name(node, data))
         return data
 
-    rewritten(tree, plain, add, has_aliases, follows_names=True)
+    rewritten(tree, plain, add, has_aliases, followed=found)
     return found
 
 
@@ -45,7 +45,11 @@ def read_with_fallback(
 ) -> Reading:
     """Validate `plain`, which has the `named` fields only by name. The trials use `validate_in_python`."""
     rekeyed = [one for one, field in named.items() if _has_new_key(field)]
-    read = partial(_read_valid_names, tree, plain, rekeyed)
+    converted: set[FieldId] = set()
+    followed: set[FieldId] = set()
+    read = partial(
+        _read_valid_names, lambda names: with_aliases(tree, plain, names, followed) if names else plain, rekeyed
+    )
     undecided = {one for one in named if one[0] in classes_below_validators(tree)}
     moved = named.keys() - undecided
 
@@ -54,16 +58,19 @@ def read_with_fallback(
 
     # Each round decides about the outermost names. The validators of a nested class run only once its data is found.
     while undecided:
-        converted, ignored = Trial(tree, undecided, read_edited).run(rekeyed)
-        if not ignored:
-            break
+        found, ignored = Trial(tree, undecided, followed, read_edited).run(rekeyed)
+        converted |= found
         moved |= ignored
-        undecided -= converted | ignored
+        undecided -= found | ignored
+        if not ignored:
+            if followed == converted:
+                break
+            followed |= converted  # a conversion may pass on nested data with its old names
     return read(moved, validate)
 
 
 def _read_valid_names(
-    tree: Node, plain: object, rekeyed: list[FieldId], names: set[FieldId], validate: Validate
+    data_with: Callable[[set[FieldId]], object], rekeyed: list[FieldId], names: set[FieldId], validate: Validate
 ) -> Reading:
     """Read the fields in `names` by name, except for those `rekeyed` ones whose old values are invalid.
 
@@ -71,7 +78,7 @@ def _read_valid_names(
     """
 
     def read(moved: set[FieldId]) -> Reading:
-        data = _copied(with_aliases(tree, plain, moved) if moved else plain)
+        data = _copied(data_with(moved))
         return Reading(validate(data), data, frozenset(moved))
 
     rekeyed = [one for one in rekeyed if one in names]

@@ -31,6 +31,7 @@ CHOICES = {
     "hook": ["passes", "copies", "strips", "reads", *CONVERTERS],
     "nesting": ["single", "list", "dict"],
     "lines_key": ["all_lines", "allLines"],
+    "forwards": [False, False, True],
     "is_enclosed": [False, True],
     "address": [None, "valid", "invalid"],
     "timeout": [0, 7, 30],  # 30 seconds convert to the default
@@ -53,6 +54,8 @@ class Example(NamedTuple):
     nesting: str
     lines_key: str
     """The stored key of the basket's lines. The basket may have had aliases before they did."""
+    forwards: bool
+    """Whether the code of the basket moves `all_lines` to its alias itself."""
     is_enclosed: bool
     """Whether the basket is inside another model with aliases."""
     address: str | None
@@ -223,6 +226,8 @@ def _root_class(example):
         return [_hook(example.hook, one) for one in lines] if example.nesting == "list" else _hook(example.hook, lines)
 
     def in_basket(data):
+        if example.forwards and "all_lines" in data:
+            data["allLines"] = data.pop("all_lines")
         return data | {"allLines": in_lines(data["allLines"])} if "allLines" in data else data
 
     line = _line_class(example)

@@ -275,6 +275,18 @@ def test_field_computed_from_converted_one_keeps_its_stored_value():
     assert (item.price, item.total_cents) == (2000, 1800)
 
 
+def test_conversion_keeps_the_nested_names_that_it_consumes():
+    class Cart(BaseModel):
+        line: Line | None = Field(None, alias="line_v2")
+
+        def __init__(self, **data):
+            if old := data.pop("line", None):
+                data["line_v2"] = {"skuCode": f"{old.get('sku_code')} for {old.get('price')}"}
+            super().__init__(**data)
+
+    assert loaded(Cart, {"line": {"sku_code": "tea", "price": 20}}).line == Line(skuCode="tea for 20")
+
+
 def test_own_validator_keeps_key_by_which_it_recognizes_old_data():
     class Account(BaseModel):
         in_dollars: bool = Field(False, alias="inDollars")
