@@ -6,8 +6,6 @@ that encodes to the bytes from before the rename. A dict would not, because the 
 
 from __future__ import annotations
 
-import gc
-import marshal
 import operator
 from collections.abc import Collection
 from copy import copy
@@ -24,15 +22,18 @@ from dbgrains.serialization.pydantic_api import is_model
 from dbgrains.serialization.records import renamed_records
 from dbgrains.serialization.stored_names import stored_names
 from dbgrains.serialization.tree import node_of
+from dbgrains.util.introspection import items_in
+
+_PLAIN: Final = frozenset({dict, list, tuple, str, bytes, int, float, bool, type(None)})
 
 _LEVELS_MAX: Final = 20
-"""A search gives up below this depth, because the value may have a cycle."""
+"""A search gives up below this depth, because attributes that are not encoded may form a cycle."""
 
 
 def with_stand_ins(value: Any) -> Any:
     """Return `value` with stand-ins, for an encoder only. Copies only the containers and objects that change."""
     cls: type = type(value)
-    if not _may_need_stand_ins(cls) or _is_built_in(value) or not _may_have_stored_names(value):
+    if not _may_need_stand_ins(cls) or not _may_have_stored_names(value):
         return value
     try:
         return _replaced(value)
@@ -40,29 +41,29 @@ def with_stand_ins(value: Any) -> Any:
         return value
 
 
-def _is_built_in(value: Any) -> bool:
-    """True if `value` has only built-in types, like parsed JSON. `marshal` rejects any other, as fast as an encoder."""
-    try:
-        marshal.dumps(value)
-    except ValueError:
-        return False
-    return True
-
-
 def _may_have_stored_names(value: object) -> bool:
     """Searches level by level. Unlike `_replaced`, that runs no Python code for each dict or list."""
-    level: list[Any] = [value]
+    try:  # the fastest test for a cycle of dicts and lists, which would multiply them in each level
+        msgspec.msgpack.encode(value, enc_hook=id)
+    except Exception:  # noqa: BLE001 - the caller's own encoder reports it
+        return True
+    level = [value]
     for _ in range(_LEVELS_MAX):
-        classes = set(filter(_may_need_stand_ins, set(map(type, level))))
-        if not classes or any(map(stored_names, classes)):
-            return bool(classes)
-        parents = list(compress(level, map(classes.__contains__, map(type, level))))
-        parents = list(dict(zip(map(id, parents), parents, strict=True)).values())  # or a cycle would multiply them
-        names = {cls: field_names(cls) or [] for cls in classes if not issubclass(cls, (dict, *COLLECTIONS))}
-        level = [getattr(one, name, None) for one in parents for name in names.get(type(one), ())] if names else []
-        containers = [one for one in parents if type(one) not in names] if names else parents
-        level += gc.get_referents(*containers)  # their items and keys
+        classes = set(map(type, level))
+        wanted = set(filter(_may_need_stand_ins, classes))
+        if not wanted or any(map(stored_names, wanted)):
+            return bool(wanted)
+        level = items_in(level) if classes <= _PLAIN else _parts_of(level, wanted)
     return True
+
+
+def _parts_of(values: list[object], classes: set[type]) -> list[object]:
+    """The items and fields of those `values` that have one of these classes. Each value is visited once."""
+    chosen = list(compress(values, map(classes.__contains__, map(type, values))))
+    chosen = list(dict(zip(map(id, chosen), chosen, strict=True)).values())
+    names = {cls: field_names(cls) or [] for cls in classes if not issubclass(cls, (dict, *COLLECTIONS))}
+    fields = [getattr(one, name, None) for one in chosen if type(one) in names for name in names[type(one)]]
+    return fields + items_in([one for one in chosen if type(one) not in names])
 
 
 def _replaced(value: Any) -> Any:

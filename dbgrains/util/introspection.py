@@ -148,6 +148,11 @@ def code_of(defined: object) -> CodeType | None:
     return code if isinstance(code, CodeType) else None
 
 
+def items_in(containers: Iterable[object]) -> list[object]:
+    """The items, values and keys of built-in containers, collected in C. String keys may be missing."""
+    return gc.get_referents(*containers)
+
+
 def count_references_from(roots: Iterable[object], target: object, is_followed: Callable[[type], bool]) -> int:
     """How often `roots` refer to `target`, directly or through objects of the classes that are followed."""
     count, pending, seen = 0, list(roots), set[int]()
