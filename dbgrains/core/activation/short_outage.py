@@ -276,7 +276,7 @@ async def wait_for_lease(cell: GrainCell) -> None:
 
     If an earlier wait of the method has outlasted the lease, raise the error that the write would have got without it.
     """
-    if not cell._is_fenced() or (turn := method_turn(cell)) is None or (session := _session_of(cell)) is None:
+    if (turn := method_turn(cell)) is None or not cell._is_fenced() or (session := _session_of(cell)) is None:
         return
     if turn.outage is None or turn.outage.waited_in_vain_since is None:
         await _wait(turn, session, _lease_lost_at(cell))
