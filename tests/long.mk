@@ -1,7 +1,7 @@
 # Long runs, included by the Makefile. `make long` lists them; `make long NAME=chaos` and `make chaos` start one.
 
-LONG_RUNS := age bench-page chaos collector compose-test deposits fuzz matrix migration mutants orders packages peers proof \
-    registries rehearsal reminders repairs rolling sim soak states stops twins workflows
+LONG_RUNS := age bench-page chaos collector compose-test deposits fuzz maintenance matrix migration mutants orders packages \
+    peers proof registries rehearsal reminders repairs rolling sim soak states stops twins workflows
 PEERS ?= remote_peers durable_http workflows steady_state outbox delays
 PEERS_ENV ?= .matrix/peers
 OPTIMIZED := .matrix/optimized
@@ -34,6 +34,13 @@ deposits: $(VENV)/.dev  ## make 10,000 keyed deposits through repeated kill -9, 
 fuzz: $(VENV)/.dev  ## fuzz each parser and the gateway for 10 minutes; ARGS="--seconds 60 --only http2 gateway"
 	@$(PIP) install --quiet "atheris>=3.0" "schemathesis>=4.32"
 	nice -n 10 $(BIN)/python -m tests.long.fuzz $(ARGS)
+
+maintenance: $(VENV)/.dev | .matrix/postgres  ## check the manual's planned maintenance on real servers, in 7 minutes; ARGS=postgres
+	@$(BIN)/python -m tests.long.maintenance $(ARGS)
+
+# The target of a major upgrade.
+.matrix/postgres:
+	micromamba create --yes --quiet --prefix $(abspath $@) --override-channels --channel conda-forge postgresql=18
 
 matrix:  ## test on every CPython found, and with the lowest dependency versions; ARGS=3.14, floor, smoke, floor-smoke or asyncio
 	$(PYTHON) -m tests.long.matrix $(ARGS)

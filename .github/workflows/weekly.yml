@@ -1,4 +1,4 @@
-# The long runs: fault injection on real processes, the simulation with all seeds, and the Compose demo in Docker.
+# The long runs: faults and planned maintenance on real servers, the simulation with all seeds, and the Compose demo.
 name: Weekly
 
 on:
@@ -19,6 +19,7 @@ jobs:
       matrix:
         include:
           - { target: proof, minutes: 90 }
+          - { target: maintenance, minutes: 30 }
           - { target: sim, minutes: 360 }
           - { target: compose-test, minutes: 45 }
     steps:
@@ -28,5 +29,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - if: matrix.target == 'maintenance' # it installs a newer PostgreSQL
+        uses: mamba-org/setup-micromamba@v2
       - run: .ci/install
       - run: make ${{ matrix.target }}
