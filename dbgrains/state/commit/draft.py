@@ -12,11 +12,12 @@ So `ValueInMemory` always holds what the code outside the transaction may see.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Set
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.object_graph import ObjectGraph
+from dbgrains.state.commit.part_copies import replace_parts
 from dbgrains.state.commit.value_in_memory import Encoded, KnownLinks, ValueInMemory, is_mutable
 from dbgrains.state.commit.value_save import SaveKind, ValueSave
 
@@ -30,7 +31,7 @@ _LINKS_KEPT_FROM_BYTES: Final = 1_000
 
 
 def unshare(drafts: Collection[Draft[Any]]) -> None:
-    """Give each value that shares a mutable object with another one a copy of its own.
+    """Replace each mutable object that two values share by a copy, in one of the two.
 
     After `archive.value.items = cart.value`, mutating the cart would change the archive too, but only in memory. That
     also holds if the assignment has replaced an equal list, so that there was nothing to write or to roll back. So this
@@ -41,17 +42,23 @@ def unshare(drafts: Collection[Draft[Any]]) -> None:
     mutable = [draft for draft in drafts if is_mutable(draft.value)]
     if len(mutable) < 2 or all(draft.has_same_objects for draft in mutable):
         return
-    # The method may still hold the object that it has assigned from. So the values that it has only read keep theirs.
-    sources = [draft for draft in mutable if not draft.is_target]
-    targets = [draft for draft in reversed(mutable) if draft.is_target]
+    # A method may still hold the values that it has read, and the parts that it has assigned from. So those stay.
+    in_order = [draft for draft in mutable if not draft.is_target]
+    in_order += [draft for draft in reversed(mutable) if draft.is_target]
+    roots = {id(draft.value): draft for draft in reversed(in_order) if draft.has_original_root}
     taken: dict[int, object] = {}
-    for draft in sources + targets:
+    for draft in in_order:
+        if id(draft.value) in taken or roots.get(id(draft.value), draft) is not draft:
+            draft.undo_equal_assignment()
         graph = ObjectGraph([draft.value])
-        if taken.keys().isdisjoint(graph.mutable.keys()):
+        shared = graph.mutable.keys() & taken.keys()
+        shared.update(root for root, owner in roots.items() if owner is not draft and root in graph.mutable)
+        if shared:
+            draft.copy_parts(shared)
+            graph = ObjectGraph([draft.value])
+        draft.record_objects(graph)
+        if draft is not in_order[-1]:
             taken |= graph.mutable
-            draft.record_objects(graph)
-        else:
-            draft.take_copy()
 
 
 class _Cleared(NamedTuple):
@@ -199,7 +206,7 @@ class Draft(Generic[T]):
             return
         if self._commit_save is None and memory.current is self._original:
             memory.current = self.value  # an equal object needs no write, but the method may go on to mutate it
-        if memory.current is self.value:
+        if memory.current is self.value and self.is_target:
             # The method's next transaction must notice further mutations.
             memory.record_use(self.value, in_transaction=True)
 
@@ -209,6 +216,10 @@ class Draft(Generic[T]):
     def is_target(self) -> bool:
         """True if the transaction has assigned or changed the value."""
         return self._is_assigned or self._encoded_change is not None
+
+    @property
+    def has_original_root(self) -> bool:
+        return self.value is self._original
 
     @property
     def _encoded_change(self) -> Encoded | None:
@@ -233,18 +244,29 @@ class Draft(Generic[T]):
         if len(payload := self._payload or b"") >= _LINKS_KEPT_FROM_BYTES:
             self._memory.known_links = KnownLinks(self.value, payload, graph.links)
 
-    def take_copy(self) -> None:
-        """Replace the value by an equal one that shares no object."""
-        if (encoded := self._encoded_change) is None:
-            if self._memory.current is self._original:  # otherwise `detach` has made a copy
-                self._memory.roll_back_to(self._memory.snapshot(self.value))
-            self.value = self._original = self._memory.current
+    def undo_equal_assignment(self) -> None:
+        """Return to the original object if it is as good as the assigned one, because other code may hold it."""
+        if self._encoded_change is None and not self._differs(self._original):
+            self.value = self._original
+
+    def copy_parts(self, ids: Set[int]) -> None:
+        """Replace the objects with these ids by equal ones."""
+        memory = self._memory
+        if (encoded := self._encoded_change) is not None:
+            self._replace_changed_value(replace_parts(self.value, ids, memory.copy_of(encoded)))
             return
-        self.value = self._memory.copy_of(encoded)
+        snapshot = memory.snapshot(self.value)
+        if replace_parts(self.value, ids, memory.copy_of_snapshot(snapshot)) is not self.value:
+            if memory.current is self._original:  # otherwise `detach` has made a copy
+                memory.roll_back_to(snapshot)
+            self.value = self._original = memory.current
+
+    def _replace_changed_value(self, value: T) -> None:
+        self.value = value
         if self._commit_save is not None:
-            self._commit_save.value = self.value
+            self._commit_save.value = value
         elif self._checked is not None:
-            self._checked = self._checked._replace(value=self.value)
+            self._checked = self._checked._replace(value=value)
 
     # --- savepoints, for a transaction that several calls share -------------------------------------------
 
@@ -270,4 +292,4 @@ class Draft(Generic[T]):
         self.value, self._is_assigned, self._cleared = checked.value, checked.is_assigned, checked.cleared
         if is_mutable(checked.value) and self._memory.pack(checked.value) != checked.packed:
             self.detach()  # the mutated object may be the live one
-            self.take_copy()
+            self._replace_changed_value(self._memory.copy_of(checked.encoded))

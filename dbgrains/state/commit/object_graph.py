@@ -44,7 +44,6 @@ class ObjectGraph:
         """The mutable collections and records, by id."""
         self.links: list[Links] = []
         """The references between collections and records that an assignment could replace."""
-        seen: set[int] = set()
         todo = [Links(tuple, (), tuple(values))]
         for links in todo:  # grows during the loop
             classes: set[type] = set(map(type, links.children))
@@ -53,15 +52,16 @@ class ObjectGraph:
             if part_classes and not (_is_frozen_class(links.cls) or issubclass(links.cls, Message)):
                 self.links.append(links)
             for cls in part_classes:
-                found = links.children if len(classes) == 1 else [one for one in links.children if type(one) is cls]
-                parts = dict(zip(map(id, found), found, strict=True))
-                for key in seen.intersection(parts):
-                    del parts[key]
-                seen.update(parts)
-                if not _is_frozen_class(cls):
+                found: Sequence[object] = links.children
+                if len(classes) > 1:
+                    found = [one for one in found if type(one) is cls]
+                if not _is_frozen_class(cls):  # every cycle passes through a mutable object
+                    parts = dict(zip(map(id, found), found, strict=True))
+                    for key in parts.keys() & self.mutable.keys():
+                        del parts[key]
                     self.mutable |= parts
-                parents = list(map(vars, parts.values()) if _has_fixed_dict(cls) else parts.values())
-                todo.append(Links(cls, parents, _children_of(cls, parents)))
+                    found = list(map(vars, parts.values()) if _has_fixed_dict(cls) else parts.values())
+                todo.append(Links(cls, found, _children_of(cls, found)))
 
 
 def parts_near(values: Iterable[object], references_max: int) -> dict[int, object]:

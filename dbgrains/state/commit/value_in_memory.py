@@ -231,18 +231,19 @@ class ValueInMemory(Generic[T]):
         return is_of_current_object and save.number > self.history.last_applied
 
     def roll_back_to(self, snapshot: bytes | None) -> None:
-        """Remove a transaction's mutations from `current`, by decoding the `snapshot` that was taken before them.
-
-        If the value was already invalid then, the snapshot is None or cannot be decoded. The stored value is used.
-        """
-        try:
-            value = self._decoded(self._stored if snapshot is None else snapshot)
-        except Exception:  # noqa: BLE001 - a validator may raise anything
-            value = self._decoded(self._stored)
-        self.current = self._known_object = value  # not `_replace`: the copy has the mutations of waiting saves
+        """Remove a transaction's mutations from `current`, by decoding the `snapshot` that was taken before them."""
+        # Not `_replace`: the copy has the mutations of waiting saves.
+        self.current = self._known_object = self.copy_of_snapshot(snapshot)
         if self._baseline is not None:  # the copy of a set may have another order
             self._baseline = _Baseline.UNKNOWN
         self.invalidate_reads()
+
+    def copy_of_snapshot(self, snapshot: bytes | None) -> T:
+        """If the value was invalid, its snapshot is None or cannot be decoded. The stored value is then used."""
+        try:
+            return self._decoded(self._stored if snapshot is None else snapshot)
+        except Exception:  # noqa: BLE001 - a validator may raise anything
+            return self._decoded(self._stored)
 
     def _replace(self, value: T) -> None:
         self.current = self._known_object = value

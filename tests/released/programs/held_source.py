@@ -1,6 +1,7 @@
 """A method keeps the objects of two values across a block that assigns or only reads them, and then saves both."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from dbgrains import Cluster, Grain, State, transaction
@@ -40,6 +41,21 @@ class Shop(Grain):
         draft.price = Price(draft.price.cents + 1)
         await self.draft.save()
 
+    async def edit_after_blocks(self, *, fails: bool) -> None:
+        self.published.value.notes = self.draft.value.notes
+        await self.published.save()
+        draft, published = self.draft.value, self.published.value
+        async with transaction(self):
+            print(self.draft.value.notes == self.published.value.notes)
+        with suppress(ValueError):
+            async with transaction(self):
+                self.published.value.notes = self.draft.value.notes
+                if fails:
+                    raise ValueError
+        draft.price = published.price = Price(draft.price.cents + 1)
+        await self.draft.save()
+        await self.published.save()
+
     async def show_and_leave(self) -> None:
         print(self.draft.value, self.published.value)
         self.context.deactivate()
@@ -50,6 +66,8 @@ async def main() -> None:
         shop = cluster.grain(Shop, "main")
         await shop.compare_and_note()
         await shop.publish_and_note()
+        await shop.edit_after_blocks(fails=False)
+        await shop.edit_after_blocks(fails=True)
         await shop.show_and_leave()
         await shop.show_and_leave()
 

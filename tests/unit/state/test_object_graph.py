@@ -12,6 +12,7 @@ import pytest
 from dbgrains import Cluster, Grain, State
 from dbgrains.state.commit import draft
 from dbgrains.state.commit.object_graph import ObjectGraph
+from dbgrains.state.commit.part_copies import replace_parts
 
 
 @dataclass(frozen=True)
@@ -81,3 +82,27 @@ async def test_reading_large_values_builds_no_graph(monkeypatch):
             await ledger.latest()
 
     assert len(built) == 2
+
+
+class Loose(pydantic.BaseModel, extra="allow"):
+    kept: list[int] = []
+
+
+@pytest.mark.parametrize(
+    "holding",
+    [
+        lambda shared: deque([[], shared]),
+        lambda shared: OrderedDict(inner=(1, [shared])),
+        lambda shared: Loose(notes=shared),
+        lambda shared: [Line(shared)],
+    ],
+)
+def test_only_shared_parts_are_replaced(holding):
+    shared = [1]
+    value = holding(shared)
+    equal = copy.deepcopy(value)
+
+    assert replace_parts(value, {id(shared)}, copy.deepcopy(value)) is value
+
+    shared.append(2)
+    assert value == equal

@@ -15,7 +15,7 @@ import msgspec
 import pydantic
 import pytest
 
-from dbgrains import Cluster, Grain, GrainError, State, StateList, StateMap, group_commit, readonly
+from dbgrains import Cluster, Grain, GrainError, State, StateList, StateMap, group_commit, readonly, transaction
 from tests.support.parameters import thorough_after_first
 
 BATCHES, PROGRAMS_PER_BATCH = 60, 6
@@ -245,3 +245,38 @@ async def test_active_grain_answers_like_one_that_is_reloaded(row, batch, seed):
                 shown = await page.view()
                 await page.leave()
                 assert shown == await page.view() == await reloaded.view(), note
+
+
+@dataclass
+class Order:
+    items: list[str] = field(default_factory=list)
+    status: str = "new"
+
+
+class Shop(Grain):
+    cart = State(Order, default_factory=Order)
+    order = State(Order, default_factory=Order)
+
+    async def check_out(self, item: str) -> None:
+        cart, order = self.cart.value, self.order.value
+        async with transaction(self):
+            cart.items[:] = [item]
+            order.items = cart.items
+        order.status = f"paid for {item}"
+        cart.items.clear()
+        await self.order.save()
+        await self.cart.save()
+
+    async def show_and_leave(self) -> tuple[Order, Order]:
+        self.context.deactivate()
+        return self.cart.value, self.order.value
+
+
+async def test_only_the_shared_object_is_replaced_so_that_held_values_can_be_saved():
+    async with Cluster("shop", kinds=[Shop]) as cluster:
+        shop = cluster.grain(Shop, "ada")
+
+        await shop.check_out("tea")
+
+        for _ in range(2):
+            assert await shop.show_and_leave() == (Order(), Order(["tea"], "paid for tea"))
