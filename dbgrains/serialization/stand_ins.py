@@ -26,8 +26,11 @@ from dbgrains.util.introspection import items_in
 
 _PLAIN: Final = frozenset({dict, list, tuple, str, bytes, int, float, bool, type(None)})
 
-_LEVELS_MAX: Final = 20
+_LEVELS_MAX: Final = 100
 """A search gives up below this depth, because attributes that are not encoded may form a cycle."""
+
+_FAST_LEVELS: Final = 20
+"""Below this depth, each level is deduplicated, or such a cycle could multiply its values."""
 
 
 def with_stand_ins(value: Any) -> Any:
@@ -48,12 +51,12 @@ def _may_have_stored_names(value: object) -> bool:
     except Exception:  # noqa: BLE001 - the caller's own encoder reports it
         return True
     level = [value]
-    for _ in range(_LEVELS_MAX):
+    for depth in range(_LEVELS_MAX):
         classes = set(map(type, level))
         wanted = set(filter(_may_need_stand_ins, classes))
         if not wanted or any(map(stored_names, wanted)):
             return bool(wanted)
-        level = items_in(level) if classes <= _PLAIN else _parts_of(level, wanted)
+        level = items_in(level) if classes <= _PLAIN and depth < _FAST_LEVELS else _parts_of(level, wanted)
     return True
 
 
