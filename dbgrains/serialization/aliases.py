@@ -36,8 +36,8 @@ def fields_read_by_name(node: Node) -> dict[str, Field]:
     """The aliased fields of a class whose names can mean nothing else in its data."""
     if not (isinstance(node, Model | Record) and node.in_model):
         return {}
-    if has_raw_validator(node.cls) and (not node.mode.is_stored or api.WHOLE in api.decorated(node.cls).serialized):
-        return {}  # its keys may be its serializer's, and calls must not pay for a search
+    if has_raw_validator(node.cls) and api.WHOLE in api.decorated(node.cls).serialized:
+        return {}  # its keys may be its serializer's
     if api.config_of(node.cls).get("extra") == "allow" and not node.mode.is_stored:
         return {}  # a call omits an unset field, so its name would be that of an extra
     taken = {key for field in node.fields for key in input_keys(field)}

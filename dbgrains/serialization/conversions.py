@@ -1,16 +1,17 @@
 """Finds out whether the application converts the old key of an aliased field, as from `price` to `priceCents`.
 
-A key is *converted* if the field depends on it: with the key removed, or its value changed, the field gets other
+A key is *converted* if the result depends on it: with the key removed, or its value changed, the field gets other
 values. One reading cannot show that, because a validator may also assign a field whose old key it has never seen.
+For a model's own validator, the result is all that it passes on to pydantic.
 
 Two readings can also differ by chance, through `uuid4` or the clock. So their values are compared only if the
-application has used the key. Otherwise only their number is.
+application has used the key, and then repeatedly. Otherwise only their number is.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Collection, Iterator, Set
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, Self, TypeAlias
@@ -25,7 +26,7 @@ from dbgrains.serialization.aliases import (
     rewritten,
 )
 from dbgrains.serialization.message_copy import SCALAR_TYPES
-from dbgrains.serialization.models import Model
+from dbgrains.serialization.models import Model, without_metadata
 from dbgrains.serialization.nodes import NODES_MAX, Node
 from dbgrains.serialization.records import Field, Record
 from dbgrains.serialization.writer_source import put
@@ -35,6 +36,12 @@ Read: TypeAlias = Callable[[Callable[[object], object]], object]
 
 _Edit: TypeAlias = Callable[[dict[Any, Any], type, Field], None]
 """Mutates the data of one object, which has this field of this class by name."""
+
+_Values: TypeAlias = Mapping[object, list[object]]
+"""The values that one reading has for each key."""
+
+_READINGS: Final = 5
+"""The number of times that a difference must show before it counts as a dependency."""
 
 _EMPTY_FACTORIES: Final = (list, dict, set, frozenset, tuple, deque)
 
@@ -67,26 +74,61 @@ class Trial:
         """The converted fields, and the ignored ones. A field in neither needs another trial, once those are moved."""
         objects = self._objects_after(self._watch, self._fields)
         used = {field for field, key in self._keys.items() if key.is_used}
-        # A model's own validator may recognize the old format by one key, and then convert others.
-        converted = {field for field in used if has_raw_validator(field[0])}
+        converted = {field for field in used if has_raw_validator(field[0]) and self._own_validator_converts(field)}
         rest = self._keys.keys() - converted
         if objects is None:  # a required field is missing. Move those first that are least likely to be converted
             return converted, rest.difference(used, rekeyed) or rest - used or rest
-        converted |= {field for field in rest if self._is_converted(field, _values_of(field, objects))}
+        converted |= set(filter(self._is_converted, rest & used)) | self._converted_in_copy(rest - used, objects)
         return converted, rest - converted
 
-    def _is_converted(self, field: FieldId, values: list[object]) -> bool:
-        def values_after(edit: _Edit) -> list[object]:
-            return _values_of(field, self._objects_after(edit, {field}) or [])
+    def _own_validator_converts(self, field: FieldId) -> bool:
+        """It may also discard the key, or recognize the old format by it and then convert other keys."""
+        cls, name = field
+        stored: list[tuple[dict[Any, Any], Field]] = []
+        self._objects_after(lambda data, _, one: stored.append((without_metadata(data), one)), {field})
+        old_keys = {one for owner, one in self._fields if owner is cls}
 
-        if not self._keys[field].is_used:  # it may still be converted in a copy of the data that has new key objects
-            return bool(values) and len(values) > len(values_after(_clear))
+        def outputs_after(edit: _Edit) -> _Values:
+            found = defaultdict[object, list[object]](list)
+            for original, one in stored:
+                edit(data := without_metadata(original), cls, one)
+                output = api.raw_validator_output(cls, data)
+                for key, value in output.items() if isinstance(output, dict) else [(api.WHOLE, output)]:
+                    found[key].append(value)
+            return found
+
+        if name not in (outputs := outputs_after(_keep)) and outputs != {api.WHOLE: [None] * len(stored)}:
+            return True
         with suppress(Exception):  # `!=` may raise, as for an array
-            if self._followed and values == values_after(_move):  # the conversion of an enclosing field consumes it
-                return True
-            # Removal alone misses 30 seconds that become 30,000 ms, if that is the default.
-            return (bool(values) and values != values_after(_remove)) or values != values_after(_double)
+            dependent = _dependent_keys(outputs_after) - old_keys
+            # A validator that accepts both spellings has the same output after the move.
+            return bool(dependent and dependent & _changed_keys(outputs_after, _move))
         return True
+
+    def _is_converted(self, field: FieldId) -> bool:
+        def values_after(edit: _Edit) -> _Values:
+            return {field: _values_of(field, self._objects_after(edit, {field}) or [])}
+
+        def attributes_after(edit: _Edit) -> _Values:
+            objects = self._objects_after(edit, {field}) or []
+            return {field: [getattr(one, field[1], None) for one in objects if field[0] in type(one).__mro__]}
+
+        with suppress(Exception):  # `!=` may raise, as for an array
+            if self._followed and not _changed_keys(attributes_after, _move):
+                return True  # the conversion of an enclosing field consumes it
+            is_given = bool(values_after(_keep)[field])
+            return bool(_dependent_keys(values_after) if is_given else _changed_keys(values_after, _double))
+        return True
+
+    def _converted_in_copy(self, unused: Set[FieldId], objects: list[Any]) -> set[FieldId]:
+        """A key that seems unused may be converted in a copy of the data that has new key objects."""
+        counts = {field: count for field in unused if (count := len(_values_of(field, objects)))}
+
+        def loses_values(fields: Set[FieldId]) -> bool:
+            cleared = self._objects_after(_clear, fields) or []
+            return any(len(_values_of(field, cleared)) < counts[field] for field in fields)
+
+        return {field for field in counts if loses_values({field})} if counts and loses_values(counts.keys()) else set()
 
     def _watch(self, data: dict[Any, Any], cls: type, field: Field) -> None:
         key = self._keys.get((cls, field.name)) or self._keys.setdefault((cls, field.name), _WatchedKey(field.name))
@@ -131,6 +173,29 @@ class _WatchedKey(str):
 
     def __deepcopy__(self, _: object) -> Self:
         return self
+
+
+def _dependent_keys(read: Callable[[_Edit], _Values]) -> set[object]:
+    """Removal alone misses 30 seconds that become 30,000 ms, if that is the default."""
+    return _changed_keys(read, _remove) | _changed_keys(read, _double)
+
+
+def _changed_keys(read: Callable[[_Edit], _Values], edit: _Edit) -> set[object]:
+    """The keys whose values `edit` changes every time. Values that vary both with and without it are generated."""
+    before, after = [read(_keep)], [read(edit)]
+
+    def is_changed(key: object) -> bool:
+        old, new = ([reading.get(key) for reading in side] for side in (before, after))
+        return not any(one in old for one in new) and any(side.count(side[0]) == len(side) for side in (old, new))
+
+    while (changed := set(filter(is_changed, {*before[0], *after[0]}))) and len(before) < _READINGS:
+        before.append(read(_keep))
+        after.append(read(edit))
+    return changed
+
+
+def _keep(*_: object) -> None:
+    """The edit that changes nothing."""
 
 
 def _move(data: dict[Any, Any], _: type, field: Field) -> None:

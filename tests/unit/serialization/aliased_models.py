@@ -19,7 +19,14 @@ from dbgrains.state.encoding.codec import StateCodec
 
 TIMEOUT_MS = 30_000
 
+NAMES = ["unit_cents", "gift_tags", "line_id", "timeout", "address"]
+
 CONVERTERS = ["pops", "adds", "defers", "checks type", "reads clock", "pops from JSON"]
+
+READERS = ["passes", "copies", "strips", "reads", "filters", "normalizes", "derives", "stamps"]
+
+OWN_HOOKS = ["discards", "recognizes"]
+"""These apply only in the `before` or `wrap` validator of the line itself."""
 
 CHOICES = {
     "kind": ["model", "model", "model", "dataclass"],
@@ -28,7 +35,7 @@ CHOICES = {
     "tidies_in": [None, "after", "post_init", "init"],
     "generates": [None, "uuid", "clock", "coarse clock", "choice"],
     "hook_in": [None, "init", "before", "wrap", "owner init", "owner before", "owner wrap", "field", "annotated"],
-    "hook": ["passes", "copies", "strips", "reads", *CONVERTERS],
+    "hook": [*READERS, *OWN_HOOKS, *CONVERTERS],
     "nesting": ["single", "list", "dict"],
     "lines_key": ["all_lines", "allLines"],
     "forwards": [False, False, True],
@@ -67,16 +74,18 @@ def example_of(seed):
     rng = random.Random(seed)
     example = Example(**{name: rng.choice(values) for name, values in CHOICES.items()})
     if example.kind == "dataclass":
-        hook_in = {"init": "owner init", "before": "field", "wrap": "annotated"}.get(example.hook_in, example.hook_in)
+        hook_in = {"init": "owner init", "wrap": "annotated"}.get(example.hook_in, example.hook_in)
         example = example._replace(extra="ignore", hook_in=hook_in, tidies_in=example.tidies_in and "post_init")
         if example.hook == "pops from JSON":  # neither the key nor the dataclass would show a conversion to the default
             example = example._replace(timeout=7)
-    if example.hook == "reads" and example.hook_in in ("before", "wrap"):  # a key that it reads is left to it
-        example = example._replace(hook="copies")
+    if example.hook in OWN_HOOKS and example.hook_in not in ("before", "wrap"):
+        example = example._replace(hook="reads")
     if example.extra != "ignore" and example.address == "invalid":  # the old key would be an extra
         example = example._replace(address="valid")
     if example.extra == "forbid" and example.hook in ("adds", "defers", "pops from JSON"):
         example = example._replace(hook="pops")
+    if example.extra != "ignore" and example.hook in ("recognizes", "derives", "stamps"):  # they leave extra keys
+        example = example._replace(extra="ignore")
     return example
 
 
@@ -89,6 +98,10 @@ def expected(example):
         "timeout": example.timeout * (1000 if is_converted else 1),
         "address": ["High Street"] if example.address == "valid" else [],
     }
+    if example.hook in OWN_HOOKS:
+        line["timeout"] = TIMEOUT_MS
+    if example.hook == "recognizes":
+        line["gift_tags"] = ["legacy"]
     return [line, line | {"unit_cents": 7}][: 1 if example.nesting == "single" else 2]
 
 
@@ -116,9 +129,8 @@ def loaded(example):
 def _fields_of(example, value):
     basket = value.last_basket if example.is_enclosed else value
     lines = _lines_in(example, basket and basket.all_lines)
-    names = expected(example)[0]
     # The converter that reads the clock adds its nanoseconds above the milliseconds.
-    return [{name: getattr(line, name) for name in names} | {"timeout": line.timeout % 10**6} for line in lines]
+    return [{name: getattr(line, name) for name in NAMES} | {"timeout": line.timeout % 10**6} for line in lines]
 
 
 def _lines_in(example, lines):
@@ -137,6 +149,19 @@ def _hook(name, line):
             return {key: part.strip() if isinstance(part, str) else part for key, part in line.items()}
         case "reads" if line.get("unitCents", line.get("unit_cents", 0)) < 0 or line.get("timeout", 0) < 0:
             raise ValueError("negative")
+        case "filters":
+            known = {spell(name) for name in NAMES for spell in (str, to_camel)} | {"timeoutMs", "address_v2"}
+            return {key: part for key, part in line.items() if key in known}
+        case "normalizes":
+            return line | {key: line[key].lower() for key in ("line_id", "lineId") if key in line}
+        case "derives":
+            return line | {"label": f"{line.get('unitCents', line.get('unit_cents'))} cents"}
+        case "stamps":
+            return _hook("reads", line) | {"seenAt": time.monotonic_ns()}
+        case "discards":
+            line.pop("timeout", None)
+        case "recognizes" if "timeout" in line:
+            return line | {"giftTags": ["legacy"]}
         case "pops" if "timeout" in line:
             line["timeoutMs"] = line.pop("timeout") * 1000
         case "adds" if "timeout" in line:
@@ -186,6 +211,8 @@ def _line_class(example):
 
             if example.tidies_in:
                 __post_init__ = tidy
+            if example.hook_in == "before":
+                before = model_validator(mode="before")(classmethod(lambda cls, data: _hook(example.hook, data)))
 
         return PlainLine
 

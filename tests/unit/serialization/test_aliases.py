@@ -318,6 +318,21 @@ def test_message_keeps_converted_and_named_values(is_json):
     assert (line.price, line.sku_code) == (2000, "tea")
 
 
+@pytest.mark.parametrize("is_json", [False, True])
+def test_argument_of_model_with_own_validator_keeps_converted_and_named_values(is_json):
+    class Item(Line):
+        @model_validator(mode="before")
+        @classmethod
+        def convert(cls, data):
+            return in_cents(data)
+
+    payload = AnnotationCodec(dict, is_json=is_json).encode({"price": 20, "sku_code": "tea"})
+
+    item = AnnotationCodec(Item, is_json=is_json).decode(payload)
+
+    assert (item.price, item.sku_code) == (2000, "tea")
+
+
 def test_names_select_union_member():
     card = create_model("Card", last_digits=(str, Field(alias="lastDigits")))
     cash = create_model("Cash", cents=(int, 0))
