@@ -6,5 +6,6 @@ changes, writer, write_lock     the content of a write, and how it is sent
 sql_transaction                 the application's own SQL in a block
 writer_state, lost_reply_guard  a write whose reply was lost, and the saves that are rejected after it
 sharing, tracked_objects        detect changes that a write would miss
+object_graph, part_copies       find and copy an object that two values share, for `draft.unshare`
 pending_saves, held_calls       keep `save_later` and new calls consistent with a write
 """

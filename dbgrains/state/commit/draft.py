@@ -30,23 +30,25 @@ _LINKS_KEPT_FROM_BYTES: Final = 1_000
 """A smaller value is examined again by each transaction, which takes microseconds, and keeps an idle grain small."""
 
 
-def unshare(drafts: Collection[Draft[Any]]) -> None:
+def unshare(drafts: Collection[Draft[Any]], list_items: Collection[object] = ()) -> None:
     """Replace each mutable object that two values share by a copy, in one of the two.
 
     After `archive.value.items = cart.value`, mutating the cart would change the archive too, but only in memory. That
     also holds if the assignment has replaced an equal list, so that there was nothing to write or to roll back. So this
-    runs whenever a transaction, or a call in a group, is over. `drafts` are all that it has used.
+    runs whenever a transaction, or a call in a group, is over. `drafts` are all that it has used, and
+    `list_items` the lists' own objects that it has read.
     """
-    if len(drafts) < 2:
+    holders_min = 1 if list_items else 2
+    if len(drafts) < holders_min:
         return
     mutable = [draft for draft in drafts if is_mutable(draft.value)]
-    if len(mutable) < 2 or all(draft.has_same_objects for draft in mutable):
+    if len(mutable) < holders_min or all(draft.has_same_objects for draft in mutable):
         return
     # A method may still hold the values that it has read, and the parts that it has assigned from. So those stay.
     in_order = [draft for draft in mutable if not draft.is_target]
     in_order += [draft for draft in reversed(mutable) if draft.is_target]
     roots = {id(draft.value): draft for draft in reversed(in_order) if draft.has_original_root}
-    taken: dict[int, object] = {}
+    taken = ObjectGraph(list_items).mutable if list_items else {}
     for draft in in_order:
         if id(draft.value) in taken or roots.get(id(draft.value), draft) is not draft:
             draft.undo_equal_assignment()

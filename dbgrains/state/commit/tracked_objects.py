@@ -1,7 +1,7 @@
-"""The map entries and list items that one transaction of a `transactional=True` class has handed out.
+"""The map entries and list items that one transaction has handed out.
 
-Each object has a *snapshot*, its encoded form, from which the commit learns whether it was mutated. A mutated entry is
-stored. A mutated item fails the transaction, because a list is append-only.
+In a `transactional=True` class, each object has a *snapshot*, its encoded form, from which the commit learns whether it
+was mutated. A mutated entry is stored. A mutated item fails the transaction, because a list is append-only.
 """
 
 from __future__ import annotations
@@ -116,6 +116,8 @@ class TrackedObjects:
     def __init__(self) -> None:
         self.maps: dict[VersionedCodec, TrackedEntries[Any]] = {}
         self.lists: dict[VersionedCodec, TrackedItems[Any]] = {}
+        self.uncopied_items: dict[int, object] = {}
+        """The list items that a transaction of a plain class has read, by id. No state value may keep a part of one."""
 
     def entries(self) -> Iterator[Entry]:
         for codec, entries in self.maps.items():

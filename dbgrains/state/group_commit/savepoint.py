@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from dbgrains.state.commit.draft import Draft, unshare
@@ -17,20 +18,20 @@ class Savepoint:
     def record_use(self, draft: Draft[Any]) -> None:
         self._used[draft] = None
 
-    def advance(self) -> bool:
+    def advance(self, list_items: Collection[object]) -> bool:
         """Keep the running call's values, and return whether it has changed any. Raises if one cannot be stored."""
         changed = {draft: checked for draft in self._used if (checked := draft.check())}
         for draft, checked in changed.items():
             draft.set_savepoint(checked)
-        self._end_call()
+        self._end_call(list_items)
         return bool(changed)
 
-    def roll_back(self) -> None:
+    def roll_back(self, list_items: Collection[object]) -> None:
         """Undo the running call's changes of values."""
         for draft in self._used:
             draft.return_to_savepoint()
-        self._end_call()
+        self._end_call(list_items)
 
-    def _end_call(self) -> None:
-        unshare(self._used)
+    def _end_call(self, list_items: Collection[object]) -> None:
+        unshare(self._used, list_items)
         self._used.clear()

@@ -98,6 +98,7 @@ class Method:
 
     def __init__(self, grain):
         self.grain, self.roots, self.seen = grain, {}, []
+        self.has_read_item = False
 
     async def slots_of(self, name):
         grain = self.grain
@@ -110,6 +111,10 @@ class Method:
 
     async def perform(self, step):
         draw = Random(step.choice)
+        if not self.grain.checks_items and (step.target == "history" or self.has_read_item):
+            return  # this might mutate a list's item, which only a transactional class rejects
+        if not self.grain.checks_items and step.source == "history":
+            self.has_read_item, step = True, step._replace(action="share")
         sources, targets = await self.slots_of(step.source), await self.slots_of(step.target)
         pairs = [(source, target) for source in sources for target in targets if source.sort == target.sort]
         source, target = draw.choice(pairs)
@@ -150,7 +155,7 @@ class Method:
                     slot.set(value)
 
 
-def page_class(row):
+def page_class(row, *, is_transactional):
     def rows_of_default():
         return [row(tags=[])]
 
@@ -161,23 +166,26 @@ def page_class(row):
         index: dict[str, row] = field(default_factory=lambda: {"a": row(tags=[])})
         text: str = field(default="", repr=False)
 
-    class Page(Grain, transactional=True):
+    class Page(Grain, transactional=is_transactional):
         draft = State(Document, default_factory=Document)
         published = State(Document, default_factory=Document)
         rows = State(list[row], default_factory=rows_of_default)
         tags = State(list[int], default=[])
         entries = StateMap(int, row)
         history = StateList(row, maxlen=2)
-        row_class = row
+        row_class, checks_items = row, is_transactional
 
+        @transaction
         async def create(self, text: str) -> None:
             self.draft.value.text = self.published.value.text = text
             await self.tags.save()
 
+        @transaction
         async def alone(self, call: Call) -> list[str]:
             return await self._run(call)
 
         @group_commit
+        @transaction
         async def grouped(self, call: Call) -> list[str]:
             return await self._run(call)
 
@@ -220,9 +228,9 @@ async def outcome_of(call):
 
 
 @pytest.mark.parametrize("batch", thorough_after_first(range(BATCHES)))
-@pytest.mark.parametrize("row", ROW_CLASSES)
-async def test_active_grain_answers_like_one_that_is_reloaded(row, batch, seed):
-    draw, cls = Random(f"{seed}/{row.__name__}/{batch}"), page_class(row)
+@pytest.mark.parametrize(("row", "is_transactional"), [*((row, True) for row in ROW_CLASSES), (Row, False)])
+async def test_active_grain_answers_like_one_that_is_reloaded(row, is_transactional, batch, seed):
+    draw, cls = Random(f"{seed}/{row.__name__}/{batch}"), page_class(row, is_transactional=is_transactional)
     async with Cluster("site", kinds=[cls]) as cluster:
         for number in range(PROGRAMS_PER_BATCH):
             program, text, burst = draw_program(draw), draw.choice(["", "large" * 1000]), draw.choice([3, 6, 20])
@@ -256,6 +264,17 @@ class Order:
 class Shop(Grain):
     cart = State(Order, default_factory=Order)
     order = State(Order, default_factory=Order)
+    history = StateList(Order, maxlen=3)
+
+    @transaction
+    async def restore(self) -> None:
+        await self.history.append(Order(["tea"]))
+        self.order.value = self.history[-1]
+
+    @transaction
+    async def add(self, item: str) -> list[Order]:
+        self.order.value.items.append(item)
+        return [self.order.value, *self.history]
 
     async def check_out(self, item: str) -> None:
         cart, order = self.cart.value, self.order.value
@@ -280,3 +299,11 @@ async def test_only_the_shared_object_is_replaced_so_that_held_values_can_be_sav
 
         for _ in range(2):
             assert await shop.show_and_leave() == (Order(), Order(["tea"], "paid for tea"))
+
+
+async def test_restored_item_stays_unchanged_in_a_plain_class():
+    async with Cluster("shop", kinds=[Shop]) as cluster:
+        shop = cluster.grain(Shop, "ada")
+        await shop.restore()
+
+        assert await shop.add("milk") == [Order(["tea", "milk"]), Order(["tea"])]
