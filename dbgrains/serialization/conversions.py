@@ -82,7 +82,7 @@ class Trial:
         return converted, rest - converted
 
     def _own_validator_converts(self, field: FieldId) -> bool:
-        """It may also discard the key, or recognize the old format by it and then convert other keys."""
+        """The validator may also discard the key, or recognize the old format by it and then convert other keys."""
         cls, name = field
         stored: list[tuple[dict[Any, Any], Field]] = []
         self._objects_after(lambda data, _, one: stored.append((without_metadata(data), one)), {field})
