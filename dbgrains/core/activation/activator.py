@@ -134,6 +134,7 @@ class Activator:
 
         self.tasks = ActivationTasks(system.id)
         """The claims and releases of identities that are in progress. A leaving member waits for them."""
+        self._job_receivers: dict[asyncio.Task[None], Callable[[], Iterable[ClusterIdentity]]] = {}
         self._background = ActivationTasks(system.id)
         """Endless loops, such as the deactivation of idle grains. A leaving member cancels them."""
         self.starting = ActivationStarter(self, lookup)
@@ -151,6 +152,16 @@ class Activator:
     def run_until_closed(self, loop: Coroutine[Any, Any, None], name: str) -> None:
         """Run a background loop, such as one that deactivates or migrates grains, until `close`."""
         self._background.spawn(loop, name)
+
+    def finish_jobs(self, work: Coroutine[Any, Any, None], receivers: Callable[[], Iterable[ClusterIdentity]]) -> None:
+        """Run `work`, which waits for the calls of a stopping queue to `receivers`. A leaving member waits for it."""
+        task = self.tasks.spawn(work, "dbgrains queue drain")
+        self._job_receivers[task] = receivers
+        task.add_done_callback(self._job_receivers.pop)
+
+    def job_receivers(self) -> list[ClusterIdentity]:
+        """The grains for whose jobs and reminders the stopping queues wait."""
+        return list(dict.fromkeys(one for receivers in self._job_receivers.values() for one in receivers()))
 
     def member_lost(self) -> None:
         """Rate-limit activations for a while: a member has crashed, and all its grains will be called elsewhere."""

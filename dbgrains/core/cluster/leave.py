@@ -70,6 +70,7 @@ class LeaveProcedure:
         self._node = node
         self._steps: list[_Step] = []
         self._deadline: float | None = None
+        self.running_step: str | None = None
 
     def push(self, name: str, undo: Callable[[], Awaitable[None]]) -> None:
         self._steps.append(_Step(name, undo))
@@ -113,6 +114,7 @@ class LeaveProcedure:
             await drop(node.activator, node.activator.closed or "the member stops without leaving")
         while self._steps:
             name, undo = self._steps.pop()
+            self.running_step = name
             timeout_s = max(MIN_STEP_S, self._deadline - node.clock.now())
             try:
                 async with asyncio.timeout(timeout_s):
@@ -121,6 +123,7 @@ class LeaveProcedure:
                 log.warning("stopping took too long", what=name, budget_s=round(timeout_s, 3), **node.log_fields)
             except Exception as error:  # noqa: BLE001  the remaining steps must still run
                 log.error("stopping failed", what=name, **node.log_fields, **failure_fields(error))
+        self.running_step = None
 
     def reply_deadline(self) -> float | None:
         """The deadline for the pending replies of a grain that the lookup moves away. None unless leaving."""

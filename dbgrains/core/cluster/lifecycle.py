@@ -21,6 +21,7 @@ from dbgrains.actor.system import STOPPING
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.core.cluster import debuggers
 from dbgrains.core.cluster.extensions import ExtensionHost
+from dbgrains.core.cluster.slow_shutdown import SLOW_SHUTDOWN_S, log_slow_shutdown
 from dbgrains.errors import ClusterNotRunningError, DbgrainsError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
 from dbgrains.util.backoff import Failures, RestartPolicy, backoff_s
@@ -257,17 +258,29 @@ class Lifecycle:
         cluster._reject_held_calls(cluster._not_running("request"))
         if remote is not None:
             remote.resume()  # `asyncio.run` may have cancelled the connections' tasks, which leaving needs
+        step = "join"
+
+        def log_wait() -> None:
+            if (node := cluster._internals.node) is not None:
+                log_slow_shutdown(node, node.leaving.running_step or step)
+
+        slow = asyncio.get_running_loop().call_later(SLOW_SHUTDOWN_S, log_wait)
         try:
             for joining in (self.starting, self._rejoining):
                 if joining is not None and not joining.done():
                     joining.cancel()
                     await asyncio.wait((joining,))
+            step = "extensions"
             await self._extensions.stop()
+            step = "deferred calls"
             await cluster._leave(graceful=graceful)
+            step = "extensions"
             await self._extensions.detach()
             if remote is not None:
+                step = "connections"
                 await remote.stop()
         finally:
+            slow.cancel()
             self._enter(ClusterState.STOPPED)
             cluster.joined.reach(ClusterNotRunningError(f"cluster {cluster.name!r} was stopped before it had joined"))
             cluster.stopped.reach()

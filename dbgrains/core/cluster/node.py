@@ -18,6 +18,7 @@ import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from dbgrains.actor.cells.cell import Cell
@@ -90,6 +91,7 @@ class Node:
         self.former_ids = former_ids
         """The IDs of this process's blocked incarnations."""
         self.phase = Phase.JOINING
+        self.joined_at = inf
         self.lost_reason: str | None = None
         self.plugins: list[NodePlugin] = []
         # The components that get `self` use it later, so it may be incomplete here. `JoinProcedure` starts them.
@@ -138,7 +140,7 @@ class Node:
             if self.reachability.has_failed:  # members block an unreachable process before its own check gives up
                 raise self.reachability.error()
             raise ClusterNotRunningError(f"{self.member.id} was blocked while it joined {self.cluster_name!r}")
-        self.phase = Phase.JOINED
+        self.phase, self.joined_at = Phase.JOINED, self.system.now()
         self.compatibility.announce_joined()
         for plugin in self.plugins:
             plugin.joined()
