@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from random import Random
 
-from dbgrains import DbgrainsError, GrainError
+from dbgrains import DbgrainsError, GrainError, StorageUnavailableError
 from dbgrains.testing.simulation.simulation import Simulation
 
 RECOVERY_S = 200
@@ -18,12 +18,12 @@ async def strike(sim: Simulation, draw: Random, faults: Sequence[str]) -> None:
     match draw.choice(faults):
         case "crash":
             member.crash()
-            await sim.add_member(member.name)
+            await _restart(sim, member.name)
         case "pause":
             member.pause(draw.uniform(0.5, 5))
         case "leave":
             await member.leave()
-            await sim.add_member(member.name)
+            await _restart(sim, member.name)
         case "stall":
             sim.primary.stall()
             await sim.sleep(draw.uniform(0.5, 5))
@@ -52,6 +52,16 @@ async def strike(sim: Simulation, draw: Random, faults: Sequence[str]) -> None:
             sim.network.break_streams(member.name)
         case other:
             raise ValueError(f"no fault is called {other!r}")
+
+
+async def _restart(sim: Simulation, name: str) -> None:
+    """Like a supervisor, start once more if a lossy link to the database has failed the start."""
+    member = sim.make_member(name)
+    try:
+        await member.process.run(member.cluster.start_member())
+    except StorageUnavailableError:
+        member.crash()  # its process exits
+        await sim.add_member(name)
 
 
 async def insist(call):
