@@ -20,6 +20,7 @@ INTERVAL_S = 5.0
 VIOLATIONS_MAX = 20
 BLUE, OCHRE, _, PURPLE, *_ = COLOURS
 RED = "#d1242f"
+COLUMNS = ("Event", "Duration", "Calls", "Failed", "p99", "Job delay", "Peak memory", "Checked")
 
 STYLE = """<style>
 li, code { overflow-wrap: anywhere } text { font: inherit } td, th { vertical-align: top }
@@ -33,6 +34,7 @@ EXPLANATION = f"""<h2>How it was measured</h2><ul>
 the slowest call. A row of the table covers the calls that overlap its event.</li>
 <li>Goodput counts successful calls. A customer retries a failed call, and each attempt is counted, also for latency.
 Customers wait for each response, so an outage lowers goodput more than it raises the number of slow calls.</li>
+<li>Job delay is the longest time from storing a job to its start, while the members were being replaced.</li>
 <li>Memory is the resident size of one member process. Data size is <code>used_memory</code> in Redis, and
 <code>pg_database_size</code> in PostgreSQL, which includes the reusable space of deleted rows.</li></ul>"""
 
@@ -44,6 +46,8 @@ class Event:
     ended: float = 0.0
     """Zero if the rehearsal was aborted during the event."""
     checked: str = ""
+    job_delay_s: float | None = None
+    """The longest delay of a job during the event's deployments. None if it has none."""
 
 
 @dataclass
@@ -91,7 +95,7 @@ def write_report(folder: Path, rehearsals: Sequence[Rehearsal], about: Mapping[s
     for rehearsal in rehearsals:
         svg = _plot(rehearsal)
         (folder / f"{rehearsal.database.lower()}.svg").write_text(svg, encoding="utf-8")
-        events = table(_rows(rehearsal), ("Event", "Duration", "Calls", "Failed", "p99", "Peak memory", "Checked"))
+        events = table(_rows(rehearsal), COLUMNS)
         parts.append(f'<h2>{rehearsal.database}</h2><div class="wide">{svg}</div><div class="wide">{events}</div>')
     settings = table((name, f"<code>{escape(text)}</code>") for name, text in about.items())
     parts += [EXPLANATION, "<h2>How to reproduce it</h2>", settings]
@@ -109,7 +113,8 @@ def _verdict(rehearsal: Rehearsal) -> str:
 
 
 def _rows(rehearsal: Rehearsal) -> Iterator[Sequence[str]]:
-    for event in [*rehearsal.events, Event("Whole rehearsal", rehearsal.began)]:
+    longest_s = max((event.job_delay_s for event in rehearsal.events if event.job_delay_s is not None), default=None)
+    for event in [*rehearsal.events, Event("Whole rehearsal", rehearsal.began, job_delay_s=longest_s)]:
         start, end = event.began, event.ended or rehearsal.ended
         period = Period(
             [call for call in rehearsal.calls if call.ended >= start and call.begun < end],
@@ -121,6 +126,7 @@ def _rows(rehearsal: Rehearsal) -> Iterator[Sequence[str]]:
             f"{len(period.calls):,}",
             f"{period.count(ok=False):,}",
             _quantity(period.latency_ms(99), "ms"),
+            _quantity(None if event.job_delay_s is None else 1000 * event.job_delay_s, "ms"),
             _quantity(period.memory_mb(), "MB"),
             escape(event.checked),
         )

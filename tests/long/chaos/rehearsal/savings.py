@@ -12,6 +12,7 @@ from datetime import timedelta
 
 from dbgrains import Grain, GrainError, State, Topics, readonly, transaction, workflow
 from tests.long.chaos import bank
+from tests.long.chaos.rehearsal.job_delay import Stopwatch
 
 CODE = os.environ.get("REHEARSAL_CODE", "original")
 """`original`, `edited` or `faulty`. `converting` is `edited` with numbered bookings, and `converted` has dropped their
@@ -97,7 +98,7 @@ class Saver(Grain):
 
 
 def kinds():
-    return [*bank.kinds(), Saver.kind(keep_keys=RETENTION, idle_timeout_s=10)]
+    return [*bank.kinds(), Saver.kind(keep_keys=RETENTION, idle_timeout_s=10), Stopwatch.kind(idle_timeout_s=10)]
 
 
 def topics() -> Topics:

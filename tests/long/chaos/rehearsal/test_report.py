@@ -15,14 +15,14 @@ pytestmark = pytest.mark.smoke
 def test_outage_is_measured(tmp_path):
     calls = [Call(101, 101.1, "a", "ok"), Call(106, 106.1, "a", "ok"), Call(109, 112, "a", "Timeout:may_have_run")]
     samples = [Sample(101, {"a": 90e6}, 1e6), Sample(106, {"a": 60e6, "b": 70e6}, None), Sample(111, {}, 1e6)]
-    events = [Event("Failover", 105, 110, "Balances")]
+    events = [Event("Failover", 105, 110, "Balances", job_delay_s=0.25)]
 
     write_report(tmp_path, [Rehearsal("Redis", 100, 115, events, calls, samples)], {"seed": "7"})
 
     page = (tmp_path / "index.html").read_text()
     rows = [
-        ("Failover", "5 s", "2", "1", "3,000 ms", "70 MB", "Balances"),
-        ("Whole rehearsal", "15 s", "3", "1", "3,000 ms", "90 MB", ""),
+        ("Failover", "5 s", "2", "1", "3,000 ms", "250 ms", "70 MB", "Balances"),
+        ("Whole rehearsal", "15 s", "3", "1", "3,000 ms", "250 ms", "90 MB", ""),
     ]
     assert table(rows).removeprefix("<table>") in page
     assert "Redis: no violations." in page

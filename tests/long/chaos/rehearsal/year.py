@@ -22,6 +22,8 @@ then serve the bank's ten customers, who send about ten requests a second throug
 - Expiry. 6,000 runs, keys and topic messages of the previous release, and 600 of the checkout, leave the database.
   Newer ones stay.
 
+Each deployment also stores up to twenty jobs a second, and reports the longest delay of one.
+
 Calls may fail only in the failover, with errors that allow a retry. At the end, the bank must pass its audit. A second
 audit reads the database directly, and compares every stored grain and run with what the events must have left.
 """
@@ -37,6 +39,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import chain
+from pathlib import Path
 from random import Random
 
 from dbgrains.state.receipts.stored_keys import BUCKETS_PER_RETENTION
@@ -45,12 +48,13 @@ from tests.long.chaos.faults_of_copies import STAGING_COPY
 from tests.long.chaos.member import now
 from tests.long.chaos.proof import SETTLED_S
 from tests.long.chaos.rehearsal.audit import SavingsAudit, unconverted_savers
+from tests.long.chaos.rehearsal.job_delay import longest_job_delay_s
 from tests.long.chaos.rehearsal.production import Production
 from tests.long.chaos.rehearsal.report import Event, Rehearsal
 from tests.long.chaos.rehearsal.savers import Cohorts, Savers
 from tests.long.chaos.rehearsal.savings import Saver
 from tests.long.chaos.rehearsal.stored import stored_in
-from tests.released.packages import PREVIOUS
+from tests.released.packages import PREVIOUS, ROOT
 from tests.support.progress import say
 
 CHECK = "workflows --check saver.loan --json"
@@ -69,6 +73,7 @@ class Year:
         self._audit = SavingsAudit(cohorts)
         self._loans = Counter(waiting=sum(map(len, cohorts.old_loans)))
         """The number of loans that must reach each state."""
+        self._deployment_count = 0
         self._last_expiry = math.inf
         """The timestamp by which all data that is to expire has done so."""
 
@@ -109,13 +114,22 @@ class Year:
         failed, self._savers.errors = failed + self._savers.errors, []
         if not may_fail_calls:
             self._report.violations += [f"{name}: {count} × {error}" for error, count in Counter(failed).items()]
-        say(f"  {name}: {event.ended - event.began:.0f} s, {len(failed)} failed calls. {event.checked}")
+        late = "" if event.job_delay_s is None else f", jobs at most {event.job_delay_s:.2f} s late"
+        say(f"  {name}: {event.ended - event.began:.0f} s, {len(failed)} failed calls{late}. {event.checked}")
         assert all(member.exit_code is None for member in production.members.values()), production.members
+
+    async def _deploy(self, code: str, *, tree: Path = ROOT) -> None:
+        """Replace all members, and record the longest delay of a job in the current event."""
+        production, event = self._production, self._report.events[-1]
+        self._deployment_count += 1
+        name = str(self._deployment_count)
+        delay_s = await longest_job_delay_s(production.client, name, production.deploy(code, tree=tree))
+        event.job_delay_s = max(delay_s, event.job_delay_s or 0.0)
 
     async def _upgrade(self) -> str:
         cohorts = self._cohorts
         loans, statements = cohorts.old_loans.upgrade, cohorts.statements["old"]
-        await asyncio.gather(self._production.deploy("original"), self._approve(loans))
+        await asyncio.gather(self._deploy("original"), self._approve(loans))
         await self._assert_nothing_was_due(statement_count=len(statements))
 
         await self._savers.store_expiring_data(cohorts.statements["new"], "new")
@@ -130,7 +144,7 @@ class Year:
         self._loans["waiting"] += len(loans)
         await self._loans_settled()
         await production.command("workflows --check", code="original", tree=production.previous_release)
-        await production.deploy("original", tree=production.previous_release)
+        await self._deploy("original", tree=production.previous_release)
         await self._savers.deposit(keys, "new")  # duplicates, which the audit must not find
         await self._approve(loans)
         await self._loans_settled()
@@ -138,14 +152,14 @@ class Year:
 
     async def _upgrade_again(self) -> str:
         statements = self._cohorts.statements
-        await self._production.deploy("original")
+        await self._deploy("original")
         await self._assert_nothing_was_due(statement_count=len(statements["old"]) + len(statements["new"]))
         return "All members were replaced again."
 
     async def _edit(self) -> str:
         old, new = self._cohorts.old_loans, self._cohorts.new_loans
         checked = await self._check("edited", blocked=0)
-        await asyncio.gather(self._production.deploy("edited"), self._approve(old.edit[::2]))
+        await asyncio.gather(self._deploy("edited"), self._approve(old.edit[::2]))
         await self._savers.apply_for_loans(chain(*new))
         self._loans["waiting"] += sum(map(len, new))
         await asyncio.gather(self._approve(old.edit[1::2]), self._approve(new.edit))
@@ -155,14 +169,14 @@ class Year:
     async def _faulty_deployment(self) -> str:
         old, new = self._cohorts.old_loans, self._cohorts.new_loans
         checked = await self._check("faulty", blocked=len(old.fault) + len(old.failover) + len(old.never))
-        await self._production.deploy("faulty")
+        await self._deploy("faulty")
         await asyncio.gather(self._approve(old.fault, "blocked"), self._approve(new.fault, "failed"))
         await self._loans_settled()
         return f"{checked} Of those that then woke, {len(old.fault):,} blocked and {len(new.fault):,} failed."
 
     async def _rollback(self) -> str:
         blocked, failed = self._loans.pop("blocked"), self._loans.pop("failed")
-        await self._production.deploy("edited")
+        await self._deploy("edited")
         await self._production.command("workflows saver.loan --state failed --retry --yes", code="edited")
         self._loans["done"] += blocked + failed
         await self._loans_settled()
@@ -195,7 +209,7 @@ class Year:
         production, savers = self._production, self._cohorts.booking
         await self._check_data("converting", outdated=len(self._cohorts.everyone))
         async with self._booking(savers["deployment"]) as while_deploying:
-            await production.deploy("converting")
+            await self._deploy("converting")
         old = await asyncio.to_thread(unconverted_savers, self._stored)
         await self._check_data("converting", outdated=len(old))
 
@@ -207,7 +221,7 @@ class Year:
 
         await self._check_data("converted", outdated=0)
         async with self._booking(savers["migration"]) as afterwards:
-            await production.deploy("converted")
+            await self._deploy("converted")
         bookings = len(while_deploying) + len(while_migrating) + len(afterwards)
         return (
             f"The migration converted {result['writes']:,} savers, and their upgrade function was then dropped. "
