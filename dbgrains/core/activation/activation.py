@@ -30,6 +30,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import FOLLOW_UP, SELF_LOOP, Headers, ReplyTo, Sender
 from dbgrains.core.activation.lifecycle.due_ticks import end_timer_of_tick
 from dbgrains.core.activation.one_way import is_accepted_oneway
+from dbgrains.core.activation.short_outage import wait_for_lease
 from dbgrains.core.activation.turns.call_chain import begin_call
 from dbgrains.core.activation.turns.deadlock import deadlock_error, mailbox_waits_for
 from dbgrains.core.activation.turns.effects import Operation, has_effects, record_effect
@@ -230,6 +231,7 @@ class GrainCell(ActorCell):
         *call chain*: the calls that wait for this one, from which a receiver can detect a deadlock.
         """
         check_direct_effect("send a message directly")
+        await wait_for_lease(self)
         turn = self.current_turn()
         if turn is None:  # no turn awaits the request, so it only counts as a side effect
             with Operation(responsible_turns(self)):
@@ -272,6 +274,7 @@ class GrainCell(ActorCell):
 
     async def _send_wait(self, target: PID, message: object, timeout: float | timedelta | None) -> None:
         check_direct_effect("send a message directly")
+        await wait_for_lease(self)
         with Operation(responsible_turns(self)):
             await super()._send_wait(target, message, timeout)
 

@@ -13,16 +13,23 @@ the wait. See `awaits_store` and `_is_safe_to_repeat`. Other calls fail immediat
 A method that writes must not run again, because its attributes and outside effects are not rolled back. It keeps its
 turn and its locks, so to all other code its request is only slow, and later calls cannot overtake it.
 
+**The lease.** An outage also makes the lease expire, perhaps while a method awaits something else. A `FencedError`
+would make its caller retry. So the method waits for a renewal at its next effect (`require_lease`) and at its reply
+(`hold_reply`). If that wait fails, only another activation may run the retry (`check_not_withheld`).
+
 **How long.** For the database until the outage is `STORE_LIMIT_S` old, and then `RENEWAL_S` for the lease. Only the
 host knows that age, and passes the limit to callers in `StorageUnavailableError._retry_until`. A method gives up after
 `GIVE_WAY_S` if it delays calls that do not wait.
+
+**After a failed wait,** the method's error or fallback is sent even without a lease, if the lease would have been valid
+but for that wait. This is the only exception to fencing: see `hold_reply`.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Final, TypeGuard, TypeVar
@@ -32,14 +39,15 @@ from dbgrains.actor.cells.status import RUNNING
 from dbgrains.actor.process import Headers
 from dbgrains.config import LAPSED_WAIT_S, LeaseConfig
 from dbgrains.core.activation.hosted_grain import grain_in
-from dbgrains.core.activation.idempotency.keyed_run import keyed_run_in
+from dbgrains.core.activation.idempotency.keyed_run import Stored, keyed_run_in
 from dbgrains.core.activation.methods.cancellation import PausedTimeouts
 from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.core.activation.turns.turn import Turn, deadline_of, method_turn
-from dbgrains.core.grains.method import CallMessage, GrainMethod
+from dbgrains.core.grains.method import CallMessage, GrainMethod, InvalidValue
 from dbgrains.core.grains.reentrancy import TurnMode
-from dbgrains.errors import DbgrainsError, StorageUnavailableError
+from dbgrains.errors import DbgrainsError, Outcome, RequestError, StorageUnavailableError
+from dbgrains.model.error_messages import REPLY_WITHHELD
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, REMINDER_HEADER, RUN_HEADER
 from dbgrains.util.full_database import is_database_full
 
@@ -72,6 +80,12 @@ LONG_OUTAGE_PROBE_S: Final = 1.0
 RELAPSE_S: Final = 1.0
 """A failure this soon after a successful probe continues the outage, as with a database that can only be read."""
 
+DEADLINE_SKEW_S: Final = 1.0
+"""A retry has its call's deadline, but the host computes that from the remaining time, after the network's delay."""
+
+_CallId = tuple[str, str, int, str, str | None]
+"""The kind, identity and fencing token of an activation, and the method and idempotency key of a call."""
+
 
 # --- who waits ------------------------------------------------------------------------------------------------
 
@@ -89,10 +103,16 @@ def awaits_store(method: GrainMethod, headers: Headers | None) -> bool:
     return (method.repeatable or IDEMPOTENCY_HEADER in headers) and not has_own_retries
 
 
+def _is_retried_by_caller(turn: Turn) -> bool:
+    """True if a running call may wait for the lease. That adds no risk, because a FencedError causes a retry too."""
+    method = turn.grain_method
+    return method is not None and not method.oneway and awaits_store(method, turn.headers)
+
+
 def _is_safe_to_repeat(turn: Turn) -> bool:
-    """True if a running call may wait. A key suffices only if the commit that stores it is the only effect."""
+    """True if a running call may wait for the store. A key suffices only if its commit is the only effect."""
     method, headers, grain = turn.grain_method, turn.headers, grain_in(turn.cell)
-    if method is None or method.oneway or not awaits_store(method, headers):
+    if method is None or not _is_retried_by_caller(turn):
         return False
     if method.repeatable:
         return True
@@ -147,6 +167,8 @@ class StoreOutage:
         self.began_at = self._ended_at = -inf
         self._failed: StoreSession | None = None
         """The session of the latest failure, whose record is probed. None if there is no outage."""
+        self.withheld_calls: dict[_CallId, float] = {}
+        """The deadlines of the calls whose method has run, and whose reply an expired lease has withheld."""
 
     @property
     def is_ongoing(self) -> bool:
@@ -189,7 +211,11 @@ class TurnOutage:
     """The errors of a `@readonly` method's requests, as opposed to those of its calls or of its own code."""
     is_retried_by_method: bool = False
     waited_in_vain_since: float | None = None
-    """The start of a wait that has failed, and so has used up the time for which the lease was still valid."""
+    """The start of the first wait that has failed, and so has used up time for which the lease was still valid."""
+    waited_in_vain_s: float = 0.0
+    """The total duration of such waits."""
+    order: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held by the task that waits, so that the tasks of an `asyncio.gather` continue in their original order."""
 
 
 def _outage_of(turn: Turn) -> TurnOutage:
@@ -204,17 +230,23 @@ async def resend(
     request: Callable[[], Awaitable[T]],
     *,
     accepts: Callable[[T], bool] = lambda _: True,
+    only_if_unsent: bool = False,
 ) -> T:
-    """Resend a `request` that has failed with `error`, once the store responds. It must be safe to send twice.
+    """Resend a `request` that has failed with `error`, once the store responds.
 
     If the running call cannot wait that long, this raises the first error after which the request may have been
-    applied. It also does unless it `accepts` the reply, because a rejection says nothing about the earlier attempts.
+    applied.
+
+    Args:
+        accepts: False for a reply such as "not found", which an earlier attempt may have caused. If one was sent, its
+            error is raised instead.
+        only_if_unsent: True for a request that could be applied twice.
     """
     turn, failure = method_turn(cell), error
     if turn is not None and turn.mode is TurnMode.SHARED:
         _outage_of(turn).failed_reads.append(error)
         raise error  # the method may have a fallback, which should not be delayed
-    while is_outage(error) and await wait_for_store(cell):
+    while is_outage(error) and not (only_if_unsent and error.was_sent) and await wait_for_store(cell):
         try:
             reply = await request()
         except StorageUnavailableError as later:
@@ -222,18 +254,24 @@ async def resend(
             if later.was_sent and not failure.was_sent:
                 failure = later
         else:
-            if accepts(reply):
+            if accepts(reply) or not failure.was_sent:
                 return reply
             break
     raise failure
 
 
-async def resending(cell: GrainCell, request: Callable[[], Awaitable[T]]) -> T:
+async def resending(
+    cell: GrainCell,
+    request: Callable[[], Awaitable[T]],
+    *,
+    accepts: Callable[[T], bool] = lambda _: True,
+    only_if_unsent: bool = False,
+) -> T:
     """Send `request`, and `resend` it after an outage."""
     try:
         return await request()
     except StorageUnavailableError as error:
-        return await resend(cell, error, request)
+        return await resend(cell, error, request, accepts=accepts, only_if_unsent=only_if_unsent)
 
 
 async def read_again(turn: Turn, error: StorageUnavailableError, method: Callable[[], Awaitable[T]]) -> T:
@@ -257,29 +295,110 @@ def without_waiting(cell: GrainCell) -> Iterator[None]:
         outage.is_retried_by_method = False
 
 
-def may_wait(cell: GrainCell) -> bool:
-    """True if the running method would wait for the store, and resend a failed request."""
-    return (turn := method_turn(cell)) is not None and _session_of(cell) is not None and _deadline_of_wait(turn) > 0
-
-
 async def wait_for_store(cell: GrainCell) -> bool:
     """After a failed request, wait until the store responds and the lease is valid. False if the call must fail."""
     if (turn := method_turn(cell)) is None or (session := _session_of(cell)) is None:
         return False
-    outage = cell.hosted.activator.store_outage
+    outage, now = cell.hosted.activator.store_outage, asyncio.get_running_loop().time
     outage.record_failure(session)  # even if this call does not wait, so that the outage's age is known
-    return await _wait(turn, session, min(outage.began_at, _lease_lost_at(cell)))
+    has_own_sql = (block := transaction_of(cell)) is not None and block.transaction is not None  # it cannot be resent
+    if has_own_sql or _deadline_of_wait(turn, _is_safe_to_repeat) is None:
+        return False
+
+    began_at = min(outage.began_at, _lease_lost_at(cell))
+    # Let a lease that is about to expire be renewed first, or the request or the reply would be fenced.
+    needed_s = cell.hosted.activator.config.lease.renew_interval_s / 2
+    async with _waiting(turn, _is_safe_to_repeat) as wait_for_next_check:
+        waited_since, had_lease = now(), cell.may_act
+        while outage.is_ongoing or _lease_left_s(cell) <= needed_s:
+            age_s = now() - began_at
+            if outage.is_ongoing:
+                session.fail_writes_behind(turn, unless=_is_safe_to_repeat)  # plain calls fail immediately
+                must_stop = age_s + CHECK_S >= STORE_LIMIT_S or _must_give_way(turn, session, age_s=age_s)
+            else:
+                must_stop = age_s + CHECK_S >= STORE_LIMIT_S + RENEWAL_S
+            if must_stop or not await wait_for_next_check():
+                break
+
+    if not (outage.is_ongoing or cell._is_fenced() or _is_abandoned(turn)):
+        return True
+    if had_lease and not (has_begun_to_stop(cell) or turn.is_over):  # a FencedError leads to the next activation
+        for waiting in map(_outage_of, (turn, *turn.group)):
+            waiting.waited_in_vain_since = waiting.waited_in_vain_since or waited_since
+            waiting.waited_in_vain_s += now() - waited_since
+    return False
 
 
-async def wait_for_lease(cell: GrainCell) -> None:
-    """Before a write, wait for an expired lease. Otherwise the write would fail, and its caller would repeat the call.
+def _session_of(cell: GrainCell) -> StoreSession | None:
+    grain = grain_in(cell)
+    return None if grain is None or grain.__dbgrains_states__ is None else grain.__dbgrains_states__.session_of(grain)
 
-    If an earlier wait of the method has outlasted the lease, raise the error that the write would have got without it.
+
+@asynccontextmanager
+async def _waiting(turn: Turn, may_wait: Callable[[Turn], bool]) -> AsyncIterator[Callable[[], Awaitable[bool]]]:
+    """Yield a function that sleeps for `CHECK_S`, or returns False if the caller of `turn` cannot wait that long.
+
+    The time in the block counts neither towards `turn_timeout_s` nor as overload.
     """
-    if (turn := method_turn(cell)) is None or not cell._is_fenced() or (session := _session_of(cell)) is None:
-        return
-    if turn.outage is None or turn.outage.waited_in_vain_since is None:
-        await _wait(turn, session, _lease_lost_at(cell))
+    load, timeouts = turn.cell._system._load, PausedTimeouts()
+
+    async def wait_for_next_check() -> bool:
+        deadline = _deadline_of_wait(turn, may_wait)  # a duplicate that joins a keyed call can extend it
+        if deadline is None or asyncio.get_running_loop().time() + CHECK_S >= deadline - REPLY_S or _is_abandoned(turn):
+            return False
+        timeouts.pause(_turns_of(turn.cell))  # the others may be waiting for this turn's locks
+        await asyncio.sleep(CHECK_S)
+        return True
+
+    async with _outage_of(turn).order:
+        load.store_waiting += 1
+        try:
+            yield wait_for_next_check
+        finally:
+            load.store_waiting -= 1
+            timeouts.resume()
+
+
+def _deadline_of_wait(turn: Turn, may_wait: Callable[[Turn], bool]) -> float | None:
+    """The latest deadline of the calls of `turn` that `may_wait`. None if there are none."""
+    if turn.outage is not None and turn.outage.is_retried_by_method:
+        return None
+    deadlines = (call.waits_until for call in turn.group or (turn,) if may_wait(call))
+    return max((deadline for deadline in deadlines if deadline is not None), default=None)
+
+
+def _is_abandoned(turn: Turn) -> bool:
+    """True if the call's member, activation, method or caller has stopped."""
+    cell = turn.cell
+    return cell.hosted.activator.closed is not None or has_begun_to_stop(cell) or turn.is_over or turn.has_lost_caller
+
+
+# --- in a method: its lease has expired -----------------------------------------------------------------------
+
+
+async def require_lease(cell: GrainCell) -> None:
+    """Raise FencedError unless the lease is valid, or is renewed while the running method waits for it."""
+    await wait_for_lease(cell)
+    cell.check_fence()
+
+
+async def wait_for_lease(cell: GrainCell) -> bool:
+    """Wait for an expired lease if the running method may. Returns True if it has waited, and the lease is valid."""
+    turn = method_turn(cell)
+    if turn is None or turn.mode is TurnMode.SHARED or not cell._is_fenced():
+        return False
+    async with _waiting(turn, _is_retried_by_caller) as wait_for_next_check:
+        while cell._is_fenced() and _expects_renewal(cell):
+            if not await wait_for_next_check():
+                break
+    return not cell._is_fenced()
+
+
+async def wait_before_write(cell: GrainCell) -> None:
+    """Like `wait_for_lease`. But if a failed wait has used up the lease, raise the error that a write would get."""
+    turn = method_turn(cell)
+    if turn is None or turn.outage is None or turn.outage.waited_in_vain_since is None:
+        await wait_for_lease(cell)
         return
     await asyncio.sleep(0)  # a loop of retries must not block the event loop
     if cell._is_fenced() and not (has_begun_to_stop(cell) or turn.has_lost_caller):
@@ -288,9 +407,57 @@ async def wait_for_lease(cell: GrainCell) -> None:
         raise error
 
 
-def _session_of(cell: GrainCell) -> StoreSession | None:
-    grain = grain_in(cell)
-    return None if grain is None or grain.__dbgrains_states__ is None else grain.__dbgrains_states__.session_of(grain)
+async def hold_reply(turn: Turn) -> None:
+    """Call this when a method has returned or raised, and its lease has expired or will within `REPLY_S`."""
+    cell = turn.cell
+    waited_s = 0.0 if turn.outage is None else turn.outage.waited_in_vain_s
+    if waited_s and _lease_left_s(cell) + waited_s > 0:
+        turn.exempt_reply_from_fence()  # without those waits, it would have been sent under a valid lease
+        return
+    await wait_for_lease(cell)
+    if _lease_left_s(cell) < REPLY_S:
+        _record_withheld(turn)
+
+
+def _record_withheld(turn: Turn) -> None:
+    """Record until its deadline that a call has run here, unless a retry of it is harmless."""
+    if turn.mode is TurnMode.SHARED or (deadline := _deadline_of_wait(turn, _is_retried_by_caller)) is None:
+        return
+    run = keyed_run_in(turn.cell, (turn.headers or {}).get(IDEMPOTENCY_HEADER, ""))
+    if run is not None and (not run.may_run_again or run.stored in (Stored.REPLY, Stored.RESULT)):
+        return  # the retry finds the cached error, or the stored key
+    withheld, call = turn.cell.hosted.activator.store_outage.withheld_calls, _id_of(turn)
+
+    def expire() -> None:
+        if withheld.get(call) == deadline:
+            del withheld[call]
+
+    withheld[call] = max(deadline, withheld.get(call, deadline))
+    asyncio.get_running_loop().call_at(deadline, expire)
+
+
+def check_not_withheld(turn: Turn) -> None:
+    """Reject the automatic retry of a call whose method has run in this activation. Its caller may call again."""
+    deadline = turn.cell.hosted.activator.store_outage.withheld_calls.get(_id_of(turn))
+    if deadline is not None and (turn.waits_until or inf) <= deadline + DEADLINE_SKEW_S:
+        if (run := keyed_run_in(turn.cell, (turn.headers or {}).get(IDEMPOTENCY_HEADER, ""))) is not None:
+            run.knows_key()  # so that this error is not cached
+        raise InvalidValue(RequestError(REPLY_WITHHELD, outcome=Outcome.MAY_HAVE_RUN))
+
+
+def _id_of(turn: Turn) -> _CallId:
+    cell = turn.cell
+    return cell.kind, cell.identity, cell.token, turn.method, (turn.headers or {}).get(IDEMPOTENCY_HEADER)
+
+
+def _expects_renewal(cell: GrainCell) -> bool:
+    """True while the outage is short, or the member still queues new calls, as after a pause of its process."""
+    age_s = asyncio.get_running_loop().time() - _lease_lost_at(cell)
+    return age_s + CHECK_S < STORE_LIMIT_S + RENEWAL_S or (cell.fence is not None and cell.fence.rejection is None)
+
+
+def _lease_left_s(cell: GrainCell) -> float:
+    return cell.fence_deadline - cell.system.clock.boottime()
 
 
 def _lease_lost_at(cell: GrainCell) -> float:
@@ -300,81 +467,44 @@ def _lease_lost_at(cell: GrainCell) -> float:
     return asyncio.get_running_loop().time() - _overdue_s(cell.fence, cell.hosted.activator.config.lease)
 
 
-async def _wait(turn: Turn, session: StoreSession, began_at: float) -> bool:
-    """Wait until `turn` can send its request, in an outage that `began_at` that time. False if it must give up."""
-    cell, now = turn.cell, asyncio.get_running_loop().time
-    activator, load = cell.hosted.activator, cell._system._load
-    if not _deadline_of_wait(turn):
-        return False
-    waited_since, had_lease = now(), cell.may_act
-    timeouts = PausedTimeouts()
-    load.store_waiting += 1
-    try:
-        while not (has_begun_to_stop(cell) or activator.closed is not None or turn.is_over or turn.has_lost_caller):
-            is_store_back = not activator.store_outage.is_ongoing
-            limit_s = STORE_LIMIT_S + RENEWAL_S if is_store_back else STORE_LIMIT_S
-            is_last_check = now() + CHECK_S >= min(began_at + limit_s, _deadline_of_wait(turn) - REPLY_S)
-            # Let a lease that is about to expire be renewed first, or the reply to the caller could be withheld.
-            needed_s = 0.0 if is_last_check else activator.config.lease.renew_interval_s / 2
-            if is_store_back and cell.fence_deadline > cell.system.clock.boottime() + needed_s:
-                return True
-            if is_last_check or (not is_store_back and _must_give_way(turn, session, age_s=now() - began_at)):
-                break
-            timeouts.pause(_turns_of(cell))  # the others may be waiting for this turn's locks
-            await asyncio.sleep(CHECK_S)
-    finally:
-        load.store_waiting -= 1
-        timeouts.resume()
-    if had_lease and not (has_begun_to_stop(cell) or turn.is_over):  # a FencedError leads to the next activation
-        _record_failed_wait(turn, waited_since)
-    return False
-
-
-def _record_failed_wait(turn: Turn, waited_since: float) -> None:
-    """Without its wait, the method's error or fallback would have been sent under a valid lease. So send it anyway."""
-    outage, fence = _outage_of(turn), turn.cell.fence
-    outage.waited_in_vain_since = outage.waited_in_vain_since or waited_since
-    if fence is not None and _overdue_s(fence, turn.cell.hosted.activator.config.lease) > 0:
-        for call in turn.group or (turn,):
-            call.exempt_reply_from_fence()
-
-
-def _deadline_of_wait(turn: Turn) -> float:
-    """The latest deadline of the calls of `turn` that may wait. 0 if there are none."""
-    block = transaction_of(turn.cell)
-    has_own_sql = block is not None and block.transaction is not None  # statements on a lost connection are gone
-    if has_own_sql or (turn.outage is not None and turn.outage.is_retried_by_method):
-        return 0.0
-    return max((call.waits_until or 0.0 for call in turn.group or (turn,) if _is_safe_to_repeat(call)), default=0.0)
+# --- giving way to the calls that a wait for the store delays -------------------------------------------------
 
 
 def _must_give_way(turn: Turn, session: StoreSession, *, age_s: float) -> bool:
     """True if a longer wait could fail other calls, which the grain may be able to serve from memory."""
-    if not (deadlines := _deadlines_of_delayed_calls(turn, session)):
+    deadlines = [
+        inf if deadline is None else deadline
+        for method, headers, deadline in _delayed_calls(turn, session)
+        if not _would_wait_too(method, headers)
+    ]
+    if not deadlines:
         return False
     is_hurried = min(deadlines) - asyncio.get_running_loop().time() < 3 * CHECK_S
     return age_s >= GIVE_WAY_S or (is_hurried and not session.has_unconfirmed_write)  # that would delay them anyway
 
 
-def _deadlines_of_delayed_calls(turn: Turn, session: StoreSession) -> list[float]:
-    """The deadlines of the calls that wait for `turn`, and might not need the store."""
+def _delayed_calls(
+    turn: Turn, session: StoreSession
+) -> Iterator[tuple[GrainMethod | None, Headers | None, float | None]]:
+    """The method, headers and deadline of each call that cannot continue until `turn` does."""
     cell, turns = turn.cell, turn.cell._running_turns
-    held = [other for other in _turns_of(cell) if other.is_held]
-    deadlines = [other.waits_until or inf for other in held if not _writes(other.grain_method, other.headers)]
-    queued = list(cell.box or ())
-    if turn is not cell._mailbox_turn and turn.mode is not TurnMode.EXCLUSIVE:  # other calls may run concurrently
-        if turns is not None and turns.waiting_count:
-            queued.append((cell._message, cell._sender, cell._headers, None))
-        elif not (cell._status & RUNNING and (held or session.has_queued_writes)):  # nothing blocks the mailbox
-            return deadlines
+    held = [other for other in _turns_of(cell) if other.is_held]  # they have started, and wait for its write
+    yield from ((other.grain_method, other.headers, other.waits_until) for other in held)
+
+    if turn is cell._mailbox_turn or turn.mode is TurnMode.EXCLUSIVE:  # it blocks the mailbox itself
+        queued = [*(cell.box or ())]
+    elif turns is not None and turns.waiting_count:  # the mailbox's current call may not interleave with it
+        queued = [(cell._message, cell._sender, cell._headers, None), *(cell.box or ())]
+    elif cell._status & RUNNING and (held or session.has_queued_writes):  # the mailbox's turn may wait for its write
+        queued = [*(cell.box or ())]
+    else:
+        return
     for message, sender, headers, _ in queued:
-        if not _writes(message.method if isinstance(message, CallMessage) else None, headers):
-            deadlines.append(deadline_of(sender) or inf)
-    return deadlines
+        yield message.method if isinstance(message, CallMessage) else None, headers, deadline_of(sender)
 
 
-def _writes(method: GrainMethod | None, headers: Headers | None) -> bool:
-    """True for a call with a key, which includes jobs, and for an `@idempotent` method."""
+def _would_wait_too(method: GrainMethod | None, headers: Headers | None) -> bool:
+    """True for a call that presumably needs the store: one with a key, such as a job, or an `@idempotent` one."""
     if headers is not None and IDEMPOTENCY_HEADER in headers:
         return True
     return method is not None and method.repeatable and method.mode is not TurnMode.SHARED

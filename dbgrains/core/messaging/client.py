@@ -152,7 +152,8 @@ class MessagingClient(Requests):
         is_effect = block is not None and not (isinstance(message, CallMessage) and message.method.repeatable)
         try:
             if block is not None:
-                block._count_effects(is_effect)  # from its start, because the commit may not await this call
+                if is_effect:
+                    block._count_effect()  # from its start, because the commit may not await this call
                 block._check_direct_effect("call a grain directly")
             if timeout is not None and not (type(timeout) is float and 0.0 < timeout <= REQUEST_TIMEOUT_S_MAX):
                 timeout = check_timeout(timeout)
@@ -190,13 +191,13 @@ class MessagingClient(Requests):
         except DbgrainsError as error:
             if isinstance(message, CallMessage):
                 message.method.name_in(error, identity)
-            if block is not None and has_changed_nothing(error):
-                block._count_effects(-is_effect)
+            if block is not None and is_effect and has_changed_nothing(error):
+                block._uncount_effect()
             block = None  # a failed call is the usual reason for a rollback, and no mistake
             raise
         finally:
             if block is not None and isinstance(message, CallMessage) and _may_write(message.method):
-                block._record_call(message.method.full_name, effects=0)
+                block._record_call(message.method.full_name)
 
     def _cell_here(self, kind: str, identity: str) -> GrainCell | None:
         """The local activation, if the fast path may use it. Activates the grain if that can be done inline."""

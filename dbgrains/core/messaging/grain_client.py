@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Sender
+from dbgrains.core.activation.short_outage import require_lease, wait_for_lease
 from dbgrains.core.activation.turns.call_chain import begin_call, end_reading, grace_deadline
 from dbgrains.core.activation.turns.effects import Operation
 from dbgrains.core.activation.turns.open_transaction import check_direct_effect, record_direct_call
@@ -24,6 +25,7 @@ from dbgrains.core.grains.streams import StreamChannel, StreamNext, StreamOpened
 from dbgrains.core.messaging.call import ClusterCall
 from dbgrains.core.messaging.client import Requests
 from dbgrains.core.messaging.store_and_forward import OnewayCall, StoreAndForward, mark_of
+from dbgrains.errors import FencedError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, ONEWAY_CALLER_HEADER
 
 if TYPE_CHECKING:
@@ -97,8 +99,8 @@ class GrainRequests(Requests, GrainCalls):
                 record_direct_call(message.method.full_name)
             return message.method.accepted if response is None else response
         cell = self._cell
-        if cell.fence is not None:
-            cell.check_fence()
+        if cell.fence is not None and cell._is_fenced():
+            await require_lease(cell)
         turn = cell.current_turn()
         is_repeatable = isinstance(message, CallMessage) and message.method.repeatable
         if turn is None:  # as in a background task: there is no chain or deadline, so only record the side effect
@@ -107,15 +109,20 @@ class GrainRequests(Requests, GrainCalls):
                     identity, kind, message, timeout, FencedHeaders.of(cell, headers)
                 )
         receiver = (kind, identity, message)
-        with begin_call(
-            turn, timeout, headers, receiver, is_repeatable=is_repeatable, has_own_time=has_own_time
-        ) as call:
-            if call.is_late:
-                raise await call.rejection(f"{kind}/{identity}")
-            response = await self._cluster._send_request(identity, kind, message, call.timeout, call.headers)
-            if type(response) is StreamOpened:
-                call.stream = response  # the turn counts as awaiting this call until it closes the stream
-            return response
+        try:
+            with begin_call(
+                turn, timeout, headers, receiver, is_repeatable=is_repeatable, has_own_time=has_own_time
+            ) as call:
+                if call.is_late:
+                    raise await call.rejection(f"{kind}/{identity}")
+                response = await self._cluster._send_request(identity, kind, message, call.timeout, call.headers)
+                if type(response) is StreamOpened:
+                    call.stream = response  # the turn counts as awaiting this call until it closes the stream
+                return response
+        except FencedError:  # the lease may have expired while the request was waiting for its receiver
+            if not ((is_repeatable or IDEMPOTENCY_HEADER in (headers or ())) and await wait_for_lease(cell)):
+                raise
+        return await self._send_request(identity, kind, message, timeout, headers, has_own_time=has_own_time)
 
     async def _send_oneway(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
@@ -125,7 +132,9 @@ class GrainRequests(Requests, GrainCalls):
         Returns None if the receiver is unreachable or full, and the request was buffered (see `store_and_forward`).
         """
         check_direct_effect("call a grain directly")
-        fenced_headers = self._detached_headers(headers)
+        if self._cell._is_fenced():
+            await require_lease(self._cell)
+        fenced_headers = FencedHeaders.of(self._cell, headers)
         with Operation(responsible_turns(self._cell)):  # records the side effect
             local_receiver = self._activator.find(kind, identity)
             if local_receiver is not None and _accepts_immediately(local_receiver, message, fenced_headers):
@@ -139,24 +148,21 @@ class GrainRequests(Requests, GrainCalls):
             sending = self._cluster._send_request(identity, kind, message, timeout, fenced_headers)
             return await self._one_way_calls.send(oneway, sending)
 
-    def _request_detached(
+    async def _request_detached(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
-    ) -> Coroutine[object, None, Any]:
+    ) -> Any:
         """Send a request that belongs to no turn, so it continues after the turn's caller has timed out."""
-        return self._cluster._send_request(identity, kind, message, timeout, self._detached_headers(headers))
-
-    def _detached_headers(self, headers: Headers | None) -> FencedHeaders:
-        cell = self._cell
-        if cell.fence is not None:
-            cell.check_fence()
-        return FencedHeaders.of(cell, headers)
+        if self._cell._is_fenced():
+            await require_lease(self._cell)
+        fenced_headers = FencedHeaders.of(self._cell, headers)
+        return await self._cluster._send_request(identity, kind, message, timeout, fenced_headers)
 
     async def get(
         self, identity: Identity, kind: str, timeout: float | timedelta | None = None, *, headers: Headers | None = None
     ) -> PID:
         """Activate a grain and return its PID, as `Cluster.get` does."""
         identity = identity_text(identity)
-        self._cell.check_fence()
+        await require_lease(self._cell)
         turn = self._cell.current_turn()
         if turn is None:
             return await self._cluster.get(identity, kind, timeout, headers=FencedHeaders.of(self._cell, headers))

@@ -20,6 +20,7 @@ from dbgrains.errors import (
     RequestTimeoutError,
     StorageUnavailableError,
 )
+from dbgrains.model.error_messages import DELIVERY_UNKNOWN, REPLY_WITHHELD
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.full_database import is_database_full
 
@@ -29,12 +30,6 @@ BACKOFF_MAX_S: Final = 0.5
 
 ATTEMPT_MIN_S: Final = 0.25
 """Time that must remain for another attempt. A shorter one would probably time out with an unknown outcome."""
-
-_WITHHELD: Final = "so its reply was withheld"
-"""Marks the error of `KeyedRun`, which has no class of its own."""
-
-_DELIVERY_UNKNOWN: Final = "doesn't know whether it was handled"
-"""Marks a subscriber's failure in the `Dispatcher`'s receipt for a duplicate."""
 
 
 def may_be_outage(error: Exception, *, waits_for_delivery: bool) -> bool:
@@ -53,8 +48,8 @@ def is_reply_withheld(error: Exception) -> bool:
     The topic responds again, and the batch is never resent, so later batches cannot duplicate or overtake it.
     """
     if isinstance(error, DeliveryFailedError):  # a persistent topic has found the key in its log
-        return all(_DELIVERY_UNKNOWN in failure.text for failure in error.result.failures)
-    return type(error) is RequestError and _WITHHELD in str(error)
+        return all(DELIVERY_UNKNOWN in failure.text for failure in error.result.failures)
+    return type(error) is RequestError and REPLY_WITHHELD in str(error)
 
 
 def is_key_retained(*, age_s: float, keep_s: float | None) -> bool:

@@ -201,6 +201,7 @@ class BatchingProducer:
         self._queue.put(produced)
         if block is not None:
             block._record_call("produce")
+            block._count_effect()
         if (cell := self._publisher.grain_context) is not None:
             record_effect(responsible_turns(cell))
         if self._sender is None or self._sender.done():

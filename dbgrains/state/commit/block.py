@@ -154,26 +154,30 @@ class Block:
     def _too_many_changes(self) -> ValueError:
         return ValueError(f"Cannot save {self._session.what}: more than {CHANGES_MAX:,} changes in one {self.noun}")
 
-    def _record_call(self, name: str, *, effects: int = 1) -> None:
-        if (turn := CURRENT_TURN.get()) is not None and turn.cell is not self._session.context:
-            return  # another grain has inherited the context variable
-        for block in self._open_blocks():
-            block._direct_call = block._direct_call or name
-        if self._turn is not None:
-            self._turn.direct_effects += effects
+    def _record_call(self, name: str) -> None:
+        if self._is_of_running_code:
+            for block in self._open_blocks():
+                block._direct_call = block._direct_call or name
 
-    def _count_effects(self, count: int) -> None:
-        self._record_call("", effects=count)
+    def _count_effect(self) -> None:
+        if self._turn is not None and self._is_of_running_code:
+            self._turn.direct_effects += 1
+
+    def _uncount_effect(self) -> None:
+        if self._turn is not None and self._is_of_running_code:
+            self._turn.direct_effects -= 1
+
+    @property
+    def _is_of_running_code(self) -> bool:
+        """False in another grain's turn that has inherited the context variable."""
+        return (turn := CURRENT_TURN.get()) is None or turn.cell is self._session.context
 
     @property
     def _is_in_group_commit(self) -> bool:
         return any(block._has_group_commit for block in self._open_blocks())
 
     def _check_direct_effect(self, effect: str) -> None:
-        turn = CURRENT_TURN.get()
-        if turn is not None and turn.cell is not self._session.context:
-            return  # another grain has inherited the context variable
-        if self._is_in_group_commit:
+        if self._is_of_running_code and self._is_in_group_commit:
             raise ConfigError(
                 f"{self._session.what}: a @group_commit method cannot {effect}, because the state that it sees may not "
                 "be stored yet. That was not done. Use the outbox, as in `self.outbox.call` or `self.outbox.publish`, "

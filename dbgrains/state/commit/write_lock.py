@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -20,7 +20,7 @@ import msgspec
 from dbgrains.core.activation.turns.call_chain import calls_in
 from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.core.activation.turns.turn import Turn, method_turn
-from dbgrains.errors import StateError
+from dbgrains.errors import StateError, StorageUnavailableError
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
@@ -44,8 +44,10 @@ class WriteLock(msgspec.Struct, eq=False):
     """The holder's changes, while their write is in flight."""
     replacement: Replacement | None = None
     """Holds the grain's new calls during that write, if they could conflict with it."""
-    waiters: deque[asyncio.Future[None]] | None = None
-    """Oldest first. Each future completes when the lock has passed to its waiter."""
+    waiters: deque[tuple[asyncio.Future[None], Turn | None]] | None = None
+    """Oldest first. Each future completes when the lock has passed to its waiter, which may be a method."""
+    awaits_store: bool = False
+    """True once the holder has had to wait for the end of an outage."""
 
 
 async def acquire(writer: StateWriter, *, for_transaction: bool = False) -> None:
@@ -73,7 +75,7 @@ def release(writer: StateWriter) -> None:
     """Pass the lock to the oldest waiter, or free it. It is never free in between, so no new write can overtake."""
     lock = writer.lock
     assert lock is not None
-    lock.sending = None
+    lock.sending, lock.awaits_store = None, False
     if lock.replacement is not None:  # the write has failed
         lock.replacement.end()
         lock.replacement = None
@@ -81,10 +83,27 @@ def release(writer: StateWriter) -> None:
         lock.transactions -= 1  # `acquire` has counted this holder
         lock.is_in_transaction, lock.holder = False, None
     while lock.waiters:
-        if not (waiter := lock.waiters.popleft()).cancelled():
+        waiter, _ = lock.waiters.popleft()
+        if not waiter.cancelled():
             waiter.set_result(None)  # that waiter now holds the lock
             return
     writer.lock = None
+
+
+def fail_waiters(writer: StateWriter, waiting: Turn, *, unless: Callable[[Turn], bool]) -> None:
+    """If the turn that is `waiting` for the store holds the lock, fail the other methods that wait for the lock."""
+    lock = writer.lock
+    if lock is None or not (lock.holder is waiting if lock.is_in_transaction else lock.sending is not None):
+        return
+    lock.awaits_store = True
+    for waiter, turn in lock.waiters or ():
+        if turn is not None and not (waiter.done() or turn is waiting or unless(turn)):
+            error = StorageUnavailableError(
+                f"Cannot save {writer.what}: the database is unavailable. Nothing was written"
+            )
+            error.was_sent = False
+            waiter.set_exception(error)
+    lock.waiters = deque((waiter, turn) for waiter, turn in lock.waiters or () if not waiter.done())
 
 
 @asynccontextmanager
@@ -100,16 +119,17 @@ async def _wait(writer: StateWriter, lock: WriteLock, wait_s: float | None) -> N
     """Return once `release` has passed the lock to this task. If this raises, the task does not hold the lock."""
     if lock.waiters is None:
         lock.waiters = deque()
-    lock.waiters.append(waiter := asyncio.get_running_loop().create_future())
-    if (turn := method_turn(writer.context)) is not None:
+    waiter, turn = asyncio.get_running_loop().create_future(), method_turn(writer.context)
+    lock.waiters.append((waiter, turn))
+    if turn is not None:
         turn.is_held = True
     try:
         async with asyncio.timeout(wait_s):
             await waiter
     except BaseException as error:
         waiter.cancel()  # makes `release` skip this waiter, but has no effect if it has already passed the lock here
-        if not waiter.cancelled():  # it has, so pass the lock on, or no write could ever get it again
-            release(writer)
+        if not waiter.cancelled() and waiter.exception() is None:
+            release(writer)  # it has, so pass the lock on, or no write could ever get it again
         if isinstance(error, TimeoutError):
             raise StateError(
                 f"Cannot write the state of {writer.what}: timed out after {wait_s:.0f} s waiting for "

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, cast
 import msgspec
 
 from dbgrains.core.activation.lifecycle.due_ticks import deactivate_deleted
+from dbgrains.core.activation.short_outage import require_lease
 from dbgrains.core.activation.turns.open_transaction import check_direct_effect
 from dbgrains.errors import ConfigError, StateFencedError
 from dbgrains.interfaces.capabilities import capabilities_of
@@ -95,7 +96,7 @@ async def _delete_expired_idempotency_keys(context: GrainCell, cls: type | None)
 
 async def _open_session(context: GrainCell, cls: type | None) -> StateSession | None:
     """Read the grain's stored record, without decoding its state. None if the cluster has no state store."""
-    context.check_fence()
+    await require_lease(context)
     session = None
     try:
         session = new_session(context, cls)
@@ -137,7 +138,7 @@ class _Deletion:
         2. Delete the rest, such as subscriptions and jobs in the outboxes of other grains.
         3. Save `final_write`. Until then, the state still lists what step 2 must delete.
         """
-        self._context.check_fence()
+        await require_lease(self._context)
         if session is None:
             await self._cancel_reminders(interrupted_jobs=())
             self._deactivate(None)
@@ -262,7 +263,7 @@ class _Deletion:
         `own_jobs` in its outbox, are removed here only if they are not in the same database as its state.
         """
         context = self._context
-        context.check_fence()  # the lease may have expired since `run`, and no store fences these deletions
+        await require_lease(context)  # it may have expired since `run`, and no store fences these deletions
         # A subscription inside a transaction takes effect even without a commit, so `topics` may not list it.
         for topic in {*session.topics, *session.topics_of_blocks}:
             pubsub = PUBSUB.for_system(context.system)

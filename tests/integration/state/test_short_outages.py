@@ -20,6 +20,7 @@ from dbgrains import (
     workflow,
 )
 from dbgrains.config import RemoteConfig
+from dbgrains.testing import until
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.long.chaos.proxy import Proxy, Way
@@ -66,6 +67,31 @@ class Meter(Grain, transactional=True):
         return await self.add(3)
 
 
+class Planner(Grain):
+    plans = State(int, default=0)
+
+    async def on_started(self) -> None:
+        self.done = []
+
+    @idempotent
+    async def schedule(self, numbers: list[int]) -> None:
+        for number in numbers:
+            await self.outbox.call(self.do, number)
+
+    async def do(self, number: int) -> None:
+        self.done.append(number)
+
+    async def read(self) -> list[int]:
+        return self.done
+
+    async def remind(self) -> None:
+        await self.reminders.set("check", self.read, after=3600)
+
+    @idempotent
+    async def cancel(self) -> bool:
+        return await self.reminders.cancel("check")
+
+
 @asynccontextmanager
 async def member_behind_proxy(database):
     """Yields a member, a function that makes its database unreachable for some seconds, and the direct URL."""
@@ -93,7 +119,7 @@ async def _member(database, url, port):
             asyncio.get_running_loop().call_later(seconds, proxy.set, Way.OPEN)
 
         options = {database: proxy.url(url), "remote": RemoteConfig.bind_to_localhost()}
-        async with Cluster("meters", kinds=[Meter], **options) as cluster:
+        async with Cluster("meters", kinds=[Meter, Planner], **options) as cluster:
             await cluster.grain(Meter, "first", timeout=30).read()
             yield cluster, refuse, url
 
@@ -178,3 +204,45 @@ async def test_applied_commit_with_statements_succeeds_without_its_reply():
         await admin.close()
 
         assert (RUNS["a"], total, rows) == (1, 1, 1)
+
+
+async def wait_for_outage(cluster):
+    """Return once the member has noticed that its connections are closed, and so sends no more requests."""
+    for attempt in range(100):
+        try:
+            await cluster.outbox.call_later(3600, cluster.grain(Planner, "probe").do, attempt)
+        except StorageUnavailableError as error:
+            if not error.was_sent:
+                return
+    pytest.fail("the database is still reachable")
+
+
+@DATABASES
+async def test_job_that_was_not_sent_is_resent_and_keeps_its_order(database):
+    async with member_behind_proxy(database) as (cluster, refuse, _):
+        planner = cluster.grain(Planner, "a", timeout=30)
+
+        await planner.schedule(list(range(20)))
+        await until(lambda: has_done(planner, 20))
+        refuse(1)
+        await wait_for_outage(cluster)
+        await planner.schedule(list(range(20, 40)))
+        await until(lambda: has_done(planner, 40))
+
+        assert await planner.read() == list(range(40))
+
+
+async def has_done(planner, count):
+    return len(await planner.read()) >= count
+
+
+@DATABASES
+async def test_cancel_that_was_not_sent_reports_whether_the_reminder_existed(database):
+    async with member_behind_proxy(database) as (cluster, refuse, _):
+        planner = cluster.grain(Planner, "a", timeout=30)
+        await planner.remind()
+
+        for existed in (True, False):
+            refuse(0.5)
+            await wait_for_outage(cluster)
+            assert await planner.cancel() is existed

@@ -50,11 +50,14 @@ class OpenTransaction(Protocol):
     def change_reminder(self, name: str, change: ReminderWrite, saved: Callable[[], None]) -> None:
         """Add a reminder change to the block. `saved` is called after the commit."""
 
-    def _record_call(self, name: str, *, effects: int = 1) -> None:
-        """Record a call or a publish that has taken effect, for the warning after a rollback and as `effects`."""
+    def _record_call(self, name: str) -> None:
+        """Record a call or a publish that has taken effect, for the warning after a rollback."""
 
-    def _count_effects(self, count: int) -> None:
-        """Add to the `direct_effects` of the block's turn."""
+    def _count_effect(self) -> None:
+        """Add one to the `direct_effects` of the block's turn."""
+
+    def _uncount_effect(self) -> None:
+        """Undo `_count_effect` for a call that has failed without changing anything."""
 
     def _check_direct_effect(self, effect: str) -> None:
         """Raise ConfigError in a `@group_commit` method. `effect` completes the sentence "it cannot ..."."""
@@ -82,12 +85,13 @@ def record_direct_call(name: str) -> None:
     """Record a call or publish in the running code's block, if any, because a rollback cannot undo it."""
     if (block := OPEN_TRANSACTION.get()) is not None:
         block._record_call(name)
+        block._count_effect()
 
 
 def count_direct_effect() -> None:
     """Record an effect that a repeat of the running call would have again."""
     if (block := OPEN_TRANSACTION.get()) is not None:
-        block._count_effects(1)
+        block._count_effect()
 
 
 def check_direct_effect(effect: str) -> None:
