@@ -266,12 +266,13 @@ async def test_small_kind_replaces_the_grains_that_filled_the_member(container, 
     async with Cluster("shop", kinds=[Order, Invoice]) as cluster:
         await outgrow(cluster, container)
         await container.use(490)
-        before = len(active(cluster))
+        before, latest = len(active(cluster)), min(active(cluster))
+        await place(cluster, [latest], pause_s=0)  # the others may all have been used in one tick of the coarse clock
 
         await place(cluster, "abc", Invoice, pause_s=0)
 
         await until(lambda: len(active(cluster)) <= before)
-        assert active(cluster) >= {*"abc", "29"}
+        assert active(cluster) >= {*"abc", latest}
 
 
 async def test_kind_that_has_not_grown_keeps_its_grains(container):
