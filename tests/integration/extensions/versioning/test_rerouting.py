@@ -32,6 +32,7 @@ from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.client.survey import ClusterView, Survey
 from dbgrains.reminders.memory import MemoryReminderStore
 from dbgrains.reminders.messages import QUEUE_KIND
+from dbgrains.reminders.rules import after_loss
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.simulation import start_with_client
@@ -280,8 +281,11 @@ async def test_operators_see_mixed_versions():
 
 
 @pytest.mark.parametrize(("method", "arguments"), [("clear", ()), ("add", ("tea", True))])
-async def test_outbox_calls_run_on_newer_member(method: str, arguments: tuple[Any, ...]):
-    store = MemoryReminderStore()
+@pytest.mark.parametrize("is_tracked", [False, True])
+async def test_outbox_calls_run_on_newer_member(method: str, arguments: tuple[Any, ...], is_tracked: bool, monkeypatch):
+    store, losses = MemoryReminderStore(), []
+    monkeypatch.setattr("dbgrains.reminders.queue.is_tracked", lambda *_, **__: is_tracked)
+    monkeypatch.setattr("dbgrains.jobs.attempts.after_loss", lambda *args: losses.append(args) or after_loss(*args))
     async with cluster_of(1, kinds=[Old], client=True, extensions=lambda: [Reminders(store)]) as cluster:
         client, older = cluster.client, cluster.members[0]
         await client.outbox.call(client.grain(Old, "0").add, "tea")
@@ -293,6 +297,7 @@ async def test_outbox_calls_run_on_newer_member(method: str, arguments: tuple[An
         await until(lambda: not store.table.entries, timeout=20)
 
         assert cluster.owner_of("0", QUEUE_KIND) is older
+        assert losses == []
 
 
 @dataclass(frozen=True)
