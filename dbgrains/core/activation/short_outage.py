@@ -305,12 +305,14 @@ async def wait_for_store(cell: GrainCell) -> bool:
     if has_own_sql or _deadline_of_wait(turn, _is_safe_to_repeat) is None:
         return False
 
-    began_at = min(outage.began_at, _lease_lost_at(cell))
+    began_at = outage.began_at
     # Let a lease that is about to expire be renewed first, or the request or the reply would be fenced.
     needed_s = cell.hosted.activator.config.lease.renew_interval_s / 2
     async with _waiting(turn, _is_safe_to_repeat) as wait_for_next_check:
         waited_since, had_lease = now(), cell.may_act
         while outage.is_ongoing or _lease_left_s(cell) <= needed_s:
+            if not _still_queues_calls(cell):  # the expired lease shows that the outage began before this failure
+                began_at = min(began_at, _lease_lost_at(cell))
             age_s = now() - began_at
             if outage.is_ongoing:
                 session.fail_writes_behind(turn, unless=_is_safe_to_repeat)  # plain calls fail immediately
@@ -451,9 +453,13 @@ def _id_of(turn: Turn) -> _CallId:
 
 
 def _expects_renewal(cell: GrainCell) -> bool:
-    """True while the outage is short, or the member still queues new calls, as after a pause of its process."""
     age_s = asyncio.get_running_loop().time() - _lease_lost_at(cell)
-    return age_s + CHECK_S < STORE_LIMIT_S + RENEWAL_S or (cell.fence is not None and cell.fence.rejection is None)
+    return age_s + CHECK_S < STORE_LIMIT_S + RENEWAL_S or _still_queues_calls(cell)
+
+
+def _still_queues_calls(cell: GrainCell) -> bool:
+    """True while the member expects to renew its lease, as after a pause of its process, which is no outage."""
+    return cell.fence is not None and cell.fence.rejection is None
 
 
 def _lease_left_s(cell: GrainCell) -> float:
