@@ -49,7 +49,7 @@ async def main() -> None:
     async with Cluster(
         "shop",
         kinds=[Cart.kind(idle_timeout_s=600)],
-        redis=os.getenv("DBGRAINS_REDIS"),
+        redis=os.environ["DBGRAINS_REDIS"],
         config=ClusterConfig(request_timeout_s=timedelta(minutes=1)),
     ) as cluster:
         await cluster.grain(Cart, "ada").ping()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 from fastapi.testclient import TestClient
@@ -22,6 +23,7 @@ def guide(monkeypatch):
     for block in examples(ROOT / "docs/guides/live-updates.md"):
         if block.prints is None:
             exec(compile(block.text, "live-updates.md", "exec", dont_inherit=True), vars(module))
+    module.os = SimpleNamespace(environ={"DBGRAINS_REDIS": None})  # these tests need no database
     return module
 
 
@@ -89,7 +91,7 @@ async def test_silence_reveals_a_lost_last_message(guide):
 
 @pytest.mark.parametrize("line", [{"key": "k" * 300, "text": "tea"}, {"key": "k", "text": 5}])
 def test_invalid_line_is_rejected(guide, line):
-    with TestClient(guide.app) as client, client.websocket_connect("/rooms/tea") as socket:
+    with TestClient(guide.app) as client, client.websocket_connect("/rooms/tea?user=ada") as socket:
         socket.send_json(line)
 
         assert socket.receive_json() == {"rejected": line["key"]}
@@ -100,7 +102,7 @@ def test_outage_closes_the_socket(guide, monkeypatch):
         raise StorageUnavailableError("no response")
 
     monkeypatch.setattr(guide.Cluster, "subscribe", unavailable)
-    with TestClient(guide.app) as client, client.websocket_connect("/rooms/tea") as socket:
+    with TestClient(guide.app) as client, client.websocket_connect("/rooms/tea?user=ada") as socket:
         closed = socket.receive()
 
     assert closed["code"] == 1013

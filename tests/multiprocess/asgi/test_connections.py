@@ -111,7 +111,7 @@ class Deployment:
         for number in range(members):
             home = self._directory / f"member-{number}"
             home.mkdir()
-            (home / "devices.py").write_text(application())
+            (home / "devices.py").write_text(application(store))
             self.members.append(self._stack.enter_context(running(home, "devices:new_cluster", **self._environment)))
         self.cluster = await self._stack.enter_async_context(self._guide.new_cluster(client=True))
         await until(lambda: len(self.cluster.member_list.members) == members, RECOVERY_S)
@@ -172,17 +172,18 @@ def database(store):
             yield {"DBGRAINS_POSTGRES": postgres.dsn}
 
 
-def application():
+def application(store):
     """The guide's `devices.py`."""
-    return "\n".join(block.text for block in examples(ROOT / "docs/guides/connections.md") if block.prints is None)
+    source = "\n".join(block.text for block in examples(ROOT / "docs/guides/connections.md") if block.prints is None)
+    return source.replace('redis=os.environ["DBGRAINS_REDIS"]', f'{store}=os.environ["DBGRAINS_{store.upper()}"]')
 
 
 @asynccontextmanager
 async def deployed(store, directory, monkeypatch, members):
-    (directory / "devices.py").write_text(application())
+    (directory / "devices.py").write_text(application(store))
     guide = empty_module("devices")
     monkeypatch.setitem(sys.modules, "devices", guide)
-    exec(compile(application(), "connections.md", "exec", dont_inherit=True), vars(guide))
+    exec(compile(application(store), "connections.md", "exec", dont_inherit=True), vars(guide))
     async with AsyncExitStack() as stack:
         environment = stack.enter_context(database(store))
         for variable in ("DBGRAINS_REDIS", "DBGRAINS_POSTGRES"):

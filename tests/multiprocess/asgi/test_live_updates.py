@@ -49,7 +49,7 @@ class Client:
     async def run(self):
         for attempt in count():
             after = self.changes[-1]["number"] if self.changes else 0
-            url = f"{self._urls[attempt % len(self._urls)]}/rooms/{self.room}?after={after}"
+            url = f"{self._urls[attempt % len(self._urls)]}/rooms/{self.room}?user={self.name}&after={after}"
             with suppress(OSError, WebSocketException):
                 async with connect(url, proxy=None) as socket, asyncio.TaskGroup() as tasks:
                     self.connections += 1
@@ -91,11 +91,12 @@ def database(store):
             yield {"DBGRAINS_POSTGRES": postgres.dsn}, lambda: (postgres.stop(crashes=True), postgres.start())
 
 
-def application():
+def application(store):
     """The guide's `chat.py`. Its poll is turned off, because that would hide a topic that delivers nothing."""
     blocks = [block.text for block in examples(ROOT / "docs/guides/live-updates.md") if block.prints is None]
     assert any("QUIET_S = " in block for block in blocks)
-    return "\n".join([*blocks, "QUIET_S = 3600\n"])
+    source = "\n".join([*blocks, "QUIET_S = 3600\n"])
+    return source.replace('redis=os.environ["DBGRAINS_REDIS"]', f'{store}=os.environ["DBGRAINS_{store.upper()}"]')
 
 
 async def say_through(clients, fault, lines=LINES):
@@ -113,7 +114,7 @@ async def all_have_heard(clients):
 
 
 async def test_clients_get_each_change_once_through_crashes(store, tmp_path):
-    (tmp_path / "chat.py").write_text(application())
+    (tmp_path / "chat.py").write_text(application(store))
     with database(store) as (environment, restart_database), ExitStack() as stack:
         servers = [WebServer(tmp_path, "chat:app", **environment) for _ in range(SERVERS)]
         for server in servers:
