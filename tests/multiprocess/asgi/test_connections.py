@@ -111,7 +111,7 @@ class Deployment:
         for number in range(members):
             home = self._directory / f"member-{number}"
             home.mkdir()
-            (home / "devices.py").write_text(application(store))
+            (home / "devices.py").write_text((self._directory / "devices.py").read_text())
             self.members.append(self._stack.enter_context(running(home, "devices:new_cluster", **self._environment)))
         self.cluster = await self._stack.enter_async_context(self._guide.new_cluster(client=True))
         await until(lambda: len(self.cluster.member_list.members) == members, RECOVERY_S)
