@@ -41,8 +41,8 @@ SECTIONS = {
     "Failed calls": {
         "GrainError": "Catch [your subclass](../guides/grains.md#raising-errors), or check its "
         "[code](#codes-of-grainerror).",
-        "RequestTimeoutError ConnectionLostError FencedError StreamLostError": "Retry only a keyed transaction or a "
-        "harmless call.",
+        "RequestTimeoutError ConnectionLostError FencedError": "Retry only a keyed transaction or a harmless call.",
+        "StreamLostError": "Open the stream again, with an argument that lets it continue after your last item.",
         "StorageUnavailableError RequestCancelledError": "Check `outcome`, which is normally `NOT_STARTED`. Then back "
         "off and retry.",
         "UnreachableError NoMemberForKindError": "Retry. If the error persists, run `dbgrains doctor`, and check that "
@@ -55,6 +55,8 @@ SECTIONS = {
         "[serializable](serialization.md), register its type, or make it smaller.",
         "WorkflowBlockedError": "[Repair the run](../operations/workflows.md#repairing-a-run), and do not start "
         "another.",
+        "ProducerStoppedError": "Create a new producer. To keep a producer running after a failed batch, give it an "
+        "[`on_error`](../guides/pubsub.md#long-lived-producers).",
         "DeliveryFailedError": "Republish only if the subscribers tolerate duplicates.",
         "NotHereError MovedError": "Call the grain by its identity instead of a PID.",
         "IdentityRefusedError": "Use another identity.",
@@ -73,8 +75,8 @@ SECTIONS = {
         "database.",
         "ClusterStateError": "Retry if it is `retryable`, as during an "
         "[index build](../guides/queries.md#index-builds). Otherwise follow the message.",
-        "ClusterNotRunningError AlreadyStartedError StoppedError ProducerStoppedError": "Use the object inside its "
-        "`async with` block, and enter that only once.",
+        "ClusterNotRunningError AlreadyStartedError StoppedError": "Use the object inside its `async with` block, and "
+        "enter that only once.",
         "WrongLoopError": "Call the cluster from "
         "[its own event loop](../guides/concurrency.md#blocking-code-and-threads).",
     },

@@ -90,7 +90,11 @@ function membersTable(view) {
       "memory",
       (member) => [
         member.memory_bytes ? `${number(member.memory_bytes / 2 ** 20)} MB` : "",
-        h("div", { class: "quiet", title: "All processes of its container or host" }, limitUsage(member)),
+        h(
+          "div",
+          { class: "quiet", title: "All processes of its container or host" },
+          member.memory_limit_bytes ? `all processes: ${limitUsage(member)}` : "",
+        ),
       ],
       { number: true, extra: true, by: "memory_bytes" },
     ],

@@ -28,8 +28,7 @@ Noun = Literal["reminder", "job"]
 
 _HELP: Final = """{summary}
 
-Failed entries come first, then the others by due time in UTC. A suspended job shows the signal that it waits for,
-and its deadline as the due time.
+Failed entries come first, then the others by due time in UTC.
 
 An ENTRY is a job's id, or a listed grain and name in quotes: 'KIND/ID NAME'.
 
@@ -37,7 +36,7 @@ An ENTRY is a job's id, or a listed grain and name in quotes: 'KIND/ID NAME'.
 name it in --retry.
 
 The list omits internal entries that have no error. --kind adds that kind's forget_after deadlines, or a workflow's
-timers and expiries.
+timers and expiries. A job that waits in the older outbox.wait shows its signal, and its deadline as the due time.
 
 Exits with 1 if the list has failed entries, or if --retry or --give-up finds no such entry.
 """

@@ -74,6 +74,10 @@ def run(
 ) -> None:
     """Run an application's cluster in one or more member processes.
 
+    --dev starts a Redis on port 6379, and sets DBGRAINS_REDIS for the members if that is unset. Once all members have
+    joined, it prints the variables that a second terminal needs. If that port already has a server, --dev uses it,
+    but --data-dir fails: add --dev-port, which starts a Redis on another port and always sets the variable.
+
     Ctrl-C or SIGTERM starts a graceful shutdown. A second Ctrl-C, or a SIGTERM after two seconds, exits immediately.
     An earlier second SIGTERM is ignored, as in `cluster_lifespan`, because systemd and `uv run` can both deliver one.
     Exits with 0 after a graceful shutdown, 74 if that lost pending saves or on_stopping hooks, 69 if Redis or another
@@ -82,9 +86,6 @@ def run(
     Workers are restarted unless they were drained. If the application fails to load at startup, the command exits.
     When a worker crashes, the processes that it started, such as a process pool, are ended too. To let one survive,
     start it with start_new_session=True.
-
-    --dev uses the server on port 6379 if there is one, and sets DBGRAINS_REDIS for the members if that is unset.
-    --dev-port always sets it. Once all members have joined, --dev prints the variables that a second terminal needs.
     """
     level = logging.getLevelNamesMapping().get("INFO" if log_level is None else log_level.upper())
     if level is None:
@@ -147,10 +148,10 @@ def _run_worker(program: str, *, is_dev: bool) -> int:
     internals(cluster).is_development = is_dev
     processes = int(os.environ[WORKER_VARIABLE])
     if processes > 1 and cluster.provider is None:
-        raise ConfigError(
-            f"--workers {processes}: cluster {cluster.name!r} has one process, so each would have grains of its own; "
-            f'add redis=os.getenv("{REDIS_VARIABLE}") or postgres=URL to Cluster(...)'
-        )
+        advice = f'add redis=os.getenv("{REDIS_VARIABLE}") or postgres=URL to Cluster(...)'
+        if REDIS_VARIABLE not in os.environ:
+            advice = f"{REDIS_VARIABLE} is not set. Set it, or add --dev. If the code does not read it, also {advice}"
+        raise ConfigError(f"--workers {processes}: cluster {cluster.name!r} has no database to share; {advice}")
     if cluster.remote is not None:
         cluster.remote._spare_ports = processes - 1
     code = run_member(cluster, until=lambda _: _serve_supervisor(cluster, listener, pipe, ready), is_worker=True)

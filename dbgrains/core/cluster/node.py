@@ -99,7 +99,9 @@ class Node:
         self.reachability = ReachabilityCheck(self)
         self.leaving = LeaveProcedure(self)
         self.listener = TopologyListener(self)
-        self.members = MemberList(system.clock.now, self.listener.topology_changed, self.listener.unreachable)
+        self.members = MemberList(
+            system.clock.now, self.listener.topology_changed, self.listener.unreachable, cluster.name
+        )
         self.flapping = FlappingMembers()
         self.cache = LocationCache(config.pid_cache_max, config.pid_cache_ttl_s, system.now)
         outbound = GrainMessaging(system, config, cluster, cluster._grain_client)

@@ -45,6 +45,7 @@ from dbgrains.model.placement import (
     RendezvousStrategy,
 )
 from dbgrains.util.introspection import signature, type_hints
+from dbgrains.util.spelling import did_you_mean
 
 if TYPE_CHECKING:
     from dbgrains.core.grains.contract import GrainContract
@@ -243,6 +244,10 @@ class GrainKind(ClusterKind):
         **options: Unpack[ActivationOptions],
     ) -> None:
         """`factory` must return instances of `base`. `options` are those of `ClusterKind`."""
+        for name in options.keys() - ActivationOptions.__annotations__.keys():
+            known = [*GrainOptions.__annotations__, "factory", "provider", "tracebacks"]
+            hint = did_you_mean(name, known, otherwise=f"expected one of {', '.join(known)}")
+            raise ConfigError(f"kind {contract.kind!r}: got an unexpected keyword argument {name!r}; {hint}")
         try:
             super().__init__(contract.kind, Props.from_producer(_unhosted), **options)
         except TypeError as error:

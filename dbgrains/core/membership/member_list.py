@@ -41,8 +41,10 @@ class MemberList:
         now: Callable[[], float],
         publish: Callable[[TopologyChanged], None],
         unreachable: Callable[[], frozenset[str]] = frozenset,
+        cluster: str = "",
     ) -> None:
         """`unreachable` returns the ids of the members that this process cannot currently reach."""
+        self._cluster = cluster
         self._now = now
         self._publish = publish
         self._find_unreachable = unreachable
@@ -133,7 +135,7 @@ class MemberList:
         """Describe the live members and the kinds they host, for error messages."""
         members = self.topology.members
         if not members:
-            return "no members known"
+            return f"no members known in cluster {self._cluster!r}"
         shown = ", ".join(m.id for m in members[:8]) + (", ..." if len(members) > 8 else "")
         kinds = sorted({k for m in members for k in m.kinds})
         hosted = ", ".join(kinds[:16]) + (", ..." if len(kinds) > 16 else "")

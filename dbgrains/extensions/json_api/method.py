@@ -93,16 +93,19 @@ class TypedJson:
         fields = required + optional  # msgspec rejects a required field after an optional one
         return msgspec.defstruct(self.method.attribute, fields, forbid_unknown_fields=True, module=self.method.kind)
 
+    def _form(self) -> str:
+        return "{" + ", ".join(f'"{one.name}": ...' for one in self.parameters) + "}"
+
     def call(self, arguments: bytes, caller: GrainCalls) -> CallMessage:
         name = self.method.full_name
         try:
             values = in_name_of(caller, self._decode, arguments.strip() or b"{}")
         except (msgspec.ValidationError, MismatchError) as error:
             text, path = _explained(MismatchError(error))
-            raise ArgumentsError(name, text, path=path) from None
+            form = "" if arguments.lstrip()[:1] in b"{" else f"; pass the arguments as {self._form()}"
+            raise ArgumentsError(name, text + form, path=path) from None
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            form = ", ".join(f'"{one.name}": ...' for one in self.parameters)
-            raise ArgumentsError(name, f"invalid JSON: {error}; expected {{{form}}}", is_json=False) from None
+            raise ArgumentsError(name, f"invalid JSON: {error}; expected {self._form()}", is_json=False) from None
         while values and values[-1] is self.parameters[len(values) - 1]:
             values.pop()  # trailing omitted arguments get the grain's own defaults
         try:

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 TIMEOUT_S: Final = 600.0
 """The default time limit for an attempt of an async function."""
 
+_RETRY_HELP: Final = {"help": "by default, the run waits for hours of retries; see workflow.options(attempts=...)"}
 _IMMUTABLE: Final = (str, bytes, int, float, Decimal, UUID, date, Enum)
 _ATOMS: Final = frozenset({*_IMMUTABLE, bool, type(None)})
 """A step cannot change an argument of exactly such a type."""
@@ -100,7 +101,7 @@ class FunctionStep:
             if isinstance(error, DbgrainsError) and not self._context._cell.may_act:
                 return attempt.unsent(error)
             cell, about = self._context._cell, {"run": self._context._run.id, "step": self.signature.name}
-            cell.system.summary.report_bug("workflow step failed", about, error, kind=cell.kind)
+            cell.system.summary.report_bug("workflow step failed", about | _RETRY_HELP, error, kind=cell.kind)
             return attempt.failed(error, self._policy)
         self._warn_of_changed_arguments()
         try:

@@ -74,7 +74,7 @@ async def note(cluster: Cluster) -> str:
 async def test_client_needs_hosting_member(server: RedisServer):
     lookup = DbIdentityLookup(RedisIdentityStorage(server.url))
     async with cluster_on(server, client=True, lookup=lookup) as client:
-        assert await readiness(client) == (503, {**READY, "members": "no members known"})
+        assert await readiness(client) == (503, {**READY, "members": "no members known in cluster 'web'"})
 
         async with cluster_on(server) as idle:
             await until(lambda: idle.member_id in client.member_list.topology)

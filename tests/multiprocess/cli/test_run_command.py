@@ -33,7 +33,7 @@ def test_runs_until_signalled(tmp_path: Path):
         (["shpo"], 78, "there is no module 'shpo' in .*; did you mean shop?"),
         (["shop.py:alon"], 78, "shop.py has no 'alon'; did you mean shop.py:alone?"),
         (["shop:Counter"], 78, "shop:Counter is .*; expected a Cluster"),
-        (["shop:alone", "--workers", "2"], 78, r'grains of its own; add redis=os.getenv\("DBGRAINS_REDIS"\)'),
+        (["shop:alone", "--workers", "2"], 78, r"DBGRAINS_REDIS is not set. Set it, or add --dev\. .* add redis="),
         (["shop", "--workers", "0"], 2, "--workers: got '0'"),
         (["broken"], 1, 'File ".*broken.py", line 1, in <module>\n    1 / 0'),
         (["broken", "--workers", "2"], 1, "ZeroDivisionError"),

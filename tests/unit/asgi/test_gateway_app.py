@@ -226,7 +226,7 @@ async def test_path_accepts_any_identity(prefix: str):
         ("POST", "/shop/%FF/name", "", 400, "not percent-encoded UTF-8"),
         ("GET", "/shop/x/name", "", 405, "call it by POST"),
         ("POST", "/shop/x/order", "{", 400, "invalid JSON"),
-        ("POST", "/shop/x/order", "[1]", 422, "Expected `object`, got `array`"),
+        ("POST", "/shop/x/order", "[1]", 422, "got `array`; pass the arguments as {"),
         ("POST", "/shop/x/name", '{"a": 1}', 422, "argument `a`: there is no such parameter or field"),
         ("POST", "/shop/x/refuse", "{}", 422, "sold out"),
     ],

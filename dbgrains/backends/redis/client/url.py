@@ -300,7 +300,7 @@ def split_url(url: str) -> tuple[str, str, str]:
     """Scheme, credentials with hosts, and the rest. Errors show nothing that may be part of a password."""
     scheme, mark, after = url.lstrip().partition("://")
     if not mark:
-        raise ConfigError("redis url: got no ://; expected redis://host:6379/0")
+        raise ConfigError(f"redis url: got {'no ://' if url else 'an empty string'}; expected redis://host:6379/0")
     base, plus, topology = scheme.lower().partition("+")
     scheme = _ALIASES.get(scheme.lower(), _ALIASES.get(base, base) + plus + topology)
     hosts = re.split("[/?#]", after, maxsplit=1)[0]

@@ -49,7 +49,10 @@ def decide(cell: TypedCell, method: GrainMethod, headers: Headers | None, *, oth
 
 
 def cycle_error(cell: TypedCell, method: GrainMethod, headers: Headers | None) -> CallCycleError:
-    advice = f"Make {method.full_name} @readonly or @reentrant, or register the kind with call_chain_reentrancy=True"
+    change = "@reentrant instead of @readonly" if method.mode is TurnMode.SHARED else "@reentrant"
+    if all(turn.mode is not TurnMode.EXCLUSIVE for turn in method_turns(cell)):  # the waiting methods are @readonly
+        change = "@readonly or @reentrant"
+    advice = f"Make {method.full_name} {change}, or register the kind with call_chain_reentrancy=True"
     return deadlock_error(cell, method.name, headers, advice)
 
 

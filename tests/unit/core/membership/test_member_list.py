@@ -23,7 +23,7 @@ class Recorder:
     def __init__(self) -> None:
         self.now = 0.0
         self.events: list[TopologyChanged] = []
-        self.list = MemberList(lambda: self.now, self.events.append)
+        self.list = MemberList(lambda: self.now, self.events.append, cluster="shop")
 
 
 @pytest.fixture
@@ -96,7 +96,7 @@ async def test_change_wakes_waiter_once(seen):
 
 
 def test_description_lists_members_and_kinds(seen):
-    assert seen.list.describe() == "no members known"
+    assert seen.list.describe() == "no members known in cluster 'shop'"
     seen.list.update([A, B, C])
 
     assert seen.list.describe() == "3 members alive: a.01, b.01, c.01; they host: order, user"

@@ -52,7 +52,7 @@ def test_url_shows_server_and_hides_password(url: str, shown: str):
     [
         ("http://h", "scheme 'http'"),
         ("h:6379", "got no ://"),
-        ("", "got no ://"),
+        ("", "got an empty string"),
         ("redis:/user:s3cret@h:6379", "got no ://"),
         ("redis://h:port", "port is not a number"),
         ("redis://h:70000", "port is not a number"),
