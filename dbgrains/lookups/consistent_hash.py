@@ -44,7 +44,8 @@ class ConsistentHashIdentityLookup(HandoverLookup):
     """Places each grain on the member that owns its identity by rendezvous hashing. Use one instance per cluster.
 
     Grains move as soon as the membership changes, and calls between two moving grains can fail. Placement strategies
-    are ignored. A single activation is guaranteed only with an ordered provider.
+    are ignored. A single activation is guaranteed only with an ordered provider. A rolling restart moves most grains,
+    some of them several times.
 
     Identities are hashed into `slots` slots, which the members own. All members must use the same number. More slots
     balance better and use more memory. A member's `weight` label sets its relative fraction of the slots.

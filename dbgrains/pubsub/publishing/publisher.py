@@ -156,6 +156,7 @@ class Publisher:
 
         A grain that publishes with `wait_for="accepted"` does not wait for an unavailable topic: see
         `PublishResult.accepted`. A grain cannot wait for delivery to itself: `failures` lists it with `CallCycleError`.
+        A subscriber that calls the grain that is waiting for its delivery can deadlock, like any cycle of calls.
 
         With an `idempotency_key`, the publish is retried even if it may have been accepted, and the topic deduplicates
         it until the key expires. The error code is `idempotency_key_reused` if the key was used for another message.
