@@ -15,6 +15,10 @@ Each is imported on first access, because some tools need pytest or an extra. Th
     conformance/                       test suites for custom providers, lookups and stores
     waiting                            polling for a condition
 
+A fake that you patch into a grain class, before or after the cluster starts, interleaves like the method that it
+replaces, but runs without its transaction. Patch a workflow without `autospec`, and a hook before its grain is
+activated.
+
 See docs/guides/testing.md for a guide.
 """
 

@@ -57,7 +57,8 @@ async def cluster_of(
 ) -> AsyncIterator[ClusterFixture]:
     """Start `count` members, wait until they agree on the membership, and shut them down on exit.
 
-    * `kinds` and `messages` are registered on every member.
+    * `kinds` and `messages` are registered on every member. Members serialize their messages, so pass the same
+      `messages` as in production.
     * `client=True` also starts a client, available as `ClusterFixture.client`.
     * `site` supplies each member's provider, lookup and transport. The default is a `MemorySite`.
     * `config` defaults to `ClusterConfig.for_tests()`, and `seed` seeds each actor system.

@@ -33,7 +33,10 @@ def binaries() -> Path | None:
 
 
 class PostgresServer:
-    """A PostgreSQL server that runs for the duration of a `with` block, or until this process dies."""
+    """A PostgreSQL server that runs for the duration of a `with` block, or until this process dies.
+
+    Use a plain `with PostgresServer() as postgres`, and pass `postgres=postgres.dsn` to `Cluster`.
+    """
 
     def __init__(self, *, settings: Sequence[str] = ()) -> None:
         """`settings` override the defaults, which favor speed over durability: `settings=["fsync=on"]`."""

@@ -94,9 +94,10 @@ class GrainCalls:
         idempotency_key: str | None = None,
     ) -> G:
         """Return a reference to the grain of class `cls` with the ID `identity`. Nothing is activated until it is
-        called. An int or a UUID names the same grain as its `str()`.
+        called. An ID has 1 to 1,024 bytes, and no control characters. An int or a UUID is converted with `str()`.
 
-        `timeout` applies to each call, in seconds; None uses `ClusterConfig.request_timeout_s`.
+        `timeout` applies to each call, in seconds; None uses `ClusterConfig.request_timeout_s`. A method whose
+        caller has timed out gets one more `request_timeout_s` for all its remaining calls, so that it can clean up.
 
         With an `idempotency_key`, a call is retried even if it may already have run, and the grain deduplicates it. A
         transactional method stores the key with its state, so it is applied exactly once, even through a crash.
@@ -104,7 +105,12 @@ class GrainCalls:
         A key has 1 to 256 printable characters, and is scoped to one method of the grain. A
         duplicate must pass and omit the same arguments, or it fails with the code `idempotency_key_reused`. If the
         activation may have dropped the key, an automatic retry fails as `MAY_HAVE_RUN` instead of running twice.
-        Streams ignore the key, and their `timeout` applies to each batch of items.
+        Streams ignore the key, and their `timeout` applies to each batch of items. An error is cached in memory,
+        unless it is retryable.
+
+        `forget` and `forget_after` delete a grain's keys, so a transaction that calls `forget()` runs again for a
+        duplicate. To close an account exactly once, mark it as closed, and leave the deletion to a `forget_after` of
+        at least `keep_keys`.
 
         Raises `InvalidIdentityError` for an invalid identity, and `ConfigError` for an invalid timeout or key.
         """
@@ -222,7 +228,11 @@ class CallsOfAnotherClass:
 
 
 class GrainReference:
-    """A reference to one grain. It equals the grain and its other references, and can be an argument or result."""
+    """A reference to one grain, which can be an argument, a result or state.
+
+    It equals its other references and the grain itself, also in sets and stored state, unless the grain defines
+    `__eq__`.
+    """
 
     __slots__ = ()
 
