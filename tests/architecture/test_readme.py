@@ -11,8 +11,9 @@ from uuid import uuid4
 
 import pytest
 
+from dbgrains import Cluster
 from dbgrains.testing.redis_server import free_port
-from tests.architecture.pages import blocks
+from tests.architecture.pages import blocks, definitions
 from tests.architecture.source import ROOT
 from tests.long.matrix.packages import README, first_program, titled_files
 
@@ -67,6 +68,13 @@ def transcript(containing, page=README):
     return command.findall(text), command.sub("", text)
 
 
+async def test_grain_of_the_first_screen_can_be_called():
+    page = definitions(README)
+
+    async with Cluster("shop", kinds=[page.Cart]) as cluster:
+        await page.add_tea(cluster)
+
+
 def test_first_example_needs_no_server(tmp_path):
     _, output = first_program()
 
@@ -99,7 +107,7 @@ def test_shop_passes_its_test(tmp_path):
 @pytest.mark.timeout(180)
 def test_vouchers_survive_restart(tmp_path):
     terminal = Terminal(tmp_path, QUICKSTART)
-    [start] = re.findall(r"`(dbgrains run shop .*?)`", QUICKSTART.read_text(encoding="utf-8"))
+    [start] = re.findall(r"`(dbgrains run shop:.*?)`", QUICKSTART.read_text(encoding="utf-8"))
     [export, issue, buy], output = transcript("shop/main", QUICKSTART)
 
     with terminal.running(start, until=["Ready: 1 member"], stop=signal.SIGINT):
@@ -123,7 +131,7 @@ def test_vouchers_survive_restart(tmp_path):
 def test_saga_resumes_after_kill(tmp_path, request, database, shipment, ending):
     terminal = Terminal(tmp_path, QUICKSTART)
     url = request.getfixturevalue(f"{database}_url")
-    saga = titled_files(QUICKSTART)["orders.py"].replace('os.getenv("DBGRAINS_REDIS")', repr(url))
+    saga = titled_files(QUICKSTART)["orders.py"].replace('os.environ["DBGRAINS_REDIS"]', repr(url))
     saga = saga.replace("redis=", f"{database}=").replace(STEP, STEP_WITH_REFUND)
     saga = saga.replace('"orders"', repr(uuid4().hex))
     assert SHIPMENT in saga

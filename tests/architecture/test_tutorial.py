@@ -3,16 +3,18 @@
 import asyncio
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 from fastapi.testclient import TestClient
 
 from dbgrains.testing.waiting import until
-from tests.architecture.pages import blocks, empty_module, examples
+from tests.architecture.pages import blocks, definitions, empty_module, examples
 from tests.architecture.source import ROOT, TUTORIAL
 
 pytestmark = pytest.mark.slow
 
+QUICKSTART = TUTORIAL.with_name("quickstart.md")
 TESTING_GUIDE = ROOT / "docs" / "guides" / "testing.md"
 
 
@@ -32,7 +34,7 @@ def test_service_passes_its_tests(tmp_path):
     (tmp_path / "tickets.py").write_text("\n".join(service), encoding="utf-8")
     (tmp_path / "test_tickets.py").write_text(tests, encoding="utf-8")
 
-    assert "3 passed" in run_pytest(tmp_path, TUTORIAL)
+    assert "3 passed" in run_pytest(tmp_path, QUICKSTART)
 
 
 @pytest.mark.parametrize(("page", "count"), [("testing.md", 5), ("simulation.md", 3)])
@@ -45,10 +47,13 @@ def test_testing_guide_passes_its_tests(page, count, tmp_path):
     assert f"{count} passed" in output
 
 
-@pytest.fixture(params=["DBGRAINS_REDIS", pytest.param("DBGRAINS_POSTGRES", marks=pytest.mark.thorough)])
-def database(request, monkeypatch):
-    fixture = {"DBGRAINS_REDIS": "redis_url", "DBGRAINS_POSTGRES": "postgres_url"}[request.param]
-    monkeypatch.setenv(request.param, request.getfixturevalue(fixture))
+@pytest.fixture(params=["redis", pytest.param("postgres", marks=pytest.mark.thorough)])
+def database(request, tickets):
+    url = request.getfixturevalue(f"{request.param}_url")
+    if request.param == "redis":
+        tickets.redis_url = lambda: url
+    else:
+        tickets.Cluster = partial(tickets.Cluster, postgres=url)
 
 
 @pytest.fixture
@@ -56,7 +61,15 @@ def tickets(monkeypatch):
     module = empty_module("tickets")
     monkeypatch.setitem(sys.modules, "tickets", module)
     exec("\n".join(block.text for block in examples(TUTORIAL)[:-1]), vars(module))
+    monkeypatch.setattr(module, "redis_url", lambda: None)
     return module
+
+
+def test_service_does_not_start_without_its_database(monkeypatch):
+    monkeypatch.delenv("DBGRAINS_REDIS", raising=False)
+
+    with pytest.raises(KeyError, match="DBGRAINS_REDIS"):
+        definitions(TUTORIAL).make_cluster()
 
 
 async def test_cancel_during_charge_still_sells(tickets):
