@@ -128,7 +128,9 @@ async def test_always_running_grains_start_first(postgres: PostgresServer, in_me
 async def test_guides_fixture_isolates_tests(postgres: PostgresServer, monkeypatch):
     monkeypatch.setenv("DBGRAINS_POSTGRES", postgres.dsn)
     guide = vars(definitions(ROOT / "docs/guides/testing.md"))
-    fixture = asynccontextmanager(inspect.unwrap(guide["postgres_cluster"]))
+    servers = vars(definitions(ROOT / "docs/guides/simulation.md"))
+    servers["Book"] = guide["Book"]
+    fixture = asynccontextmanager(inspect.unwrap(servers["postgres_cluster"]))
 
     async with Cluster("library", kinds=[guide["Book"]], postgres=postgres.dsn) as development:
         for _ in range(2):
