@@ -47,7 +47,6 @@ VARIABLES = {
 
 NOT_USES = {
     "proto-actor.md": {"Publish"},
-    "state.md": {"Counter"},
 }
 """By page, the words that mean something else there, or that the page calls internal."""
 
