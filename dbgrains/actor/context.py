@@ -42,7 +42,10 @@ class CapturedContext:
 
 
 class Context(Protocol):
-    """The argument of an actor's `receive`."""
+    """The argument of an actor's `receive`.
+
+    `timers` schedules messages. To stop an idle actor, call `set_receive_timeout` and handle `ReceiveTimeout`.
+    """
 
     # --- this actor
 
@@ -179,7 +182,7 @@ class Context(Protocol):
         """Poison an actor, and wait until it has stopped."""
 
     def watch(self, target: PID) -> None:
-        """Receive `Terminated` when `target` stops, or immediately if it does not exist.
+        """Receive `Terminated` when `target` stops or its member is gone, or immediately if it does not exist.
 
         `Terminated` overtakes queued messages. A watch on a remote actor survives reconnects. Do not reuse the names of
         remote actors, or a watch may reach the next actor of that name.

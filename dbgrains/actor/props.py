@@ -77,7 +77,14 @@ class SpawnCall:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Props:
-    """The settings of an actor. Create them with `from_producer` or `from_function`."""
+    """The settings of an actor. Create them with `from_producer` or `from_function`.
+
+    `with_supervisor` sets the strategy for an actor's children, and `with_guardian_supervisor` that for a top-level
+    actor itself: `OneForOne` (default), `AllForOne`, `AlwaysRestart` or `ExponentialBackoff`.
+
+    `with_mailbox` takes `bounded(...)`, or `batching(n)` from `dbgrains.actor.mailbox.batching`, which delivers up to
+    `n` queued messages as one `MessageBatch`.
+    """
 
     producer: Callable[..., Any]
     takes_context: bool = False

@@ -54,6 +54,13 @@ class GrpcServer:
     `services` are the implementing classes, as in `kinds=`. In a process that does not host the grains, pass the
     generated actor classes, such as `OrdersActor`.
 
+    A client names the grain in the metadata `grain-identity`, in ASCII, or `grain-identity-bin`, in UTF-8.
+    `traceparent`, `tracestate` and `baggage` continue its trace. Cancelling a stream closes its generator. An error
+    suggests a backoff in `google.rpc.RetryInfo`.
+
+    With `TlsConfig(require_peer_certificate=False)`, clients need no certificate. Processes on one host need separate
+    ports.
+
     By default, an `AccessPolicy` identifies callers by the names in their certificates. For tokens or other schemes,
     pass `authenticate`: it takes the call's metadata, returns the caller's names, and may be async. To reject a caller,
     it raises `GrainError(..., code="unauthenticated")`. `interceptors` are passed to `grpc.aio.server`; they see
@@ -62,8 +69,8 @@ class GrpcServer:
     When TLS files are renewed, a second server briefly shares the port through `SO_REUSEPORT`. Do not run another
     application with that option on the same port.
 
-    The server listens once the cluster has joined. At shutdown, it rejects new calls and gives running calls time to
-    finish.
+    The server listens once the cluster has joined. At shutdown, `grpc.health.v1.Health` reports `NOT_SERVING`, new
+    calls are rejected, and running calls get a sixth of `shutdown_timeout_s` to finish.
     """
 
     def __init__(
