@@ -54,7 +54,11 @@ class Right(NamedTuple):
 @dataclass(frozen=True, kw_only=True)
 class AccessPolicy:
     """The permissions of members and callers, by the names in their certificates. Names are DNS names, IP addresses,
-    email addresses, and URIs such as `spiffe://shop/web`. `*` in a name or kind is a wildcard.
+    email addresses, and URIs such as `spiffe://shop/web`. `*` in a name or kind is a wildcard. A certificate with
+    several names has the permissions of all of them.
+
+    A process without any permission gets a `HandshakeError` when it connects. Every client can read the members'
+    addresses and the method signatures of all kinds. A denied message to a PID becomes a dead letter on its member.
     """
 
     members: Sequence[str] = ()
@@ -65,13 +69,21 @@ class AccessPolicy:
     callers: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """The kinds that each name may call: `{"web.shop": ["cart", "order"]}`. Topics have the kind `dbgrains.topic`. The
     kind "*" allows calling all kinds, and sending messages to other actors.
+
+    A kind includes storing and cancelling its jobs, and using its workflows; `order.fulfil` allows only that workflow.
+    A request needs permission for every grain that it names, including a job's `on_failure` and a reply address.
+    `dbgrains.topic` allows reading dead letters, subscribing any grain and unsubscribing any subscriber, but not
+    calling a grain's methods.
     """
 
     viewers: Sequence[str] = ()
     """Names that may inspect members and grains."""
 
     operators: Sequence[str] = ()
-    """Names that may inspect members and grains, read grain state, drain members and deactivate grains."""
+    """Names that may inspect members and grains, read and change state, add `values=` to their searches, and read
+    topics. They may also drain members, deactivate and delete grains, retry and remove jobs and reminders, rebuild
+    indexes, redeliver dead letters, and control workflow runs, but not start them.
+    """
 
     enforced: bool = True
     """If False, violations are logged but allowed. Use this to try out a new policy."""

@@ -219,6 +219,10 @@ class RequestFields(logging.Filter):
 
     Each field becomes a record attribute, as JSON formatters expect. The `request` attribute always exists, and holds
     all fields as one string: `logging.Formatter("%(levelname)s %(message)s %(request)s")`.
+
+    Add it with `handler.addFilter(RequestFields())`. `%(request)s` then expands to
+    `tenant='acme' kind='order' identity='17' method='place'`, plus `trace_id` inside a trace. For structlog, use the
+    processor `add_request_fields` from this module.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:

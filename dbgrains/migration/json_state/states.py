@@ -1,4 +1,8 @@
-"""StateJson: reads the `Content` of one declared state from what a grain has stored."""
+"""StateJson: reads the `Content` of one declared state from what a grain has stored.
+
+A `State` that was never saved shows its default, unless a factory generates that. States that the class no longer
+declares are not shown.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Converts the plain form of a value to JSON.
 
 JSON lacks bytes, timestamps, NaN and keys other than strings. They become strings where the type tells them apart from
-text. Elsewhere, as in a `dict[str, Any]`, they become an object with one of the `TAGS`, so that nothing is lost.
+text. Elsewhere, as in a `dict[str, Any]`, they become an object with one of the `TAGS`, so that nothing is lost:
+`$bytes`, `$datetime` or `$float`. A dict with other keys is a `$map` of pairs, and anything else is `$msgpack`.
 """
 
 from __future__ import annotations
