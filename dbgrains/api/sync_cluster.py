@@ -53,7 +53,8 @@ class SyncCluster:
     after the first call works with `redis=` or `postgres=`, but not if you passed `Topics`, `Reminders`, a store, a
     provider or a lookup. In that case, call `close` before the fork.
 
-    In `atexit` handlers and Celery's `worker_process_shutdown`, wrap calls in a `with` block of the cluster.
+    In `atexit` handlers and Celery's `worker_process_shutdown`, wrap calls in a `with` block of the cluster. To stop
+    uWSGI gracefully, signal only its master process (`KillMode=mixed` in systemd).
 
     A call after `close`, or after the process was removed from the cluster, starts a new `Cluster`. Publishers, PIDs,
     subscribed functions and in-memory reminders of the previous one do not carry over, and a `PostgresStateStore`
