@@ -17,9 +17,6 @@ DIRECTORIES = (ROOT / "examples", ROOT / "deploy")
 SOURCES = {".py", ".proto", ".go", ".html", ".ini", ".yaml", ".yml", ".json", ".conf", ".hcl", ".toml", "Dockerfile"}
 """The suffixes or names of the files that are published as a page with one code block."""
 
-RELEASE_NOTES = (ROOT / "CHANGELOG.md", ROOT / "UPGRADING.md", ROOT / "UPGRADING-ARCHIVE.md")
-"""Excluded from the search, where their older forms would compete with the manual."""
-
 CODE_OR_LINK = re.compile(r"^```.*?^```|\[(?P<text>[^][]*)\]\((?P<path>[^)\s:#]+)(?P<anchor>#[^)\s]*)?\)", re.M | re.S)
 
 published: dict[Path, str] = {}
@@ -29,7 +26,7 @@ published: dict[Path, str] = {}
 def on_files(files: Files, config: MkDocsConfig) -> None:
     published.clear()
     published.update({page: page.name for page in ROOT.glob("*.md")} | {ROOT / "README.md": "index.md"})
-    published[ROOT / "benchmarks" / "README.md"] = "benchmarks/README.md"
+    published.update({ROOT / uri: uri for uri in ("benchmarks/README.md", "tests/released/behavior.md")})
     for directory in DIRECTORIES:
         published.update(_walk(directory))
     for uri, path in {uri: path for path, uri in published.items()}.items():  # a directory replaces its README
@@ -77,8 +74,6 @@ def _content(path: Path) -> str | bytes:
         text = readme.read_text(encoding="utf-8") if readme.exists() else f"# {name}/\n"
         entries = [entry.name for entry in published if entry.parent == path and entry != readme]
         return f"{text}\n## Files\n\n" + "".join(f"- [`{entry}`]({entry})\n" for entry in entries)
-    if path in RELEASE_NOTES:
-        return f"---\nsearch: {{exclude: true}}\n---\n{path.read_text(encoding='utf-8')}"
     if path.suffix in (".md", ".png"):
         return path.read_bytes()
     header = "---\nsearch: {exclude: true}\nhide: [toc]\n---\n"

@@ -1,4 +1,4 @@
-"""Each row of "Changed behavior" has a program, which prints what it printed before unless the row says why not."""
+"""Each row of tests/released/behavior.md has a program, which prints what it did before unless the row says why not."""
 
 import functools
 import os
@@ -13,7 +13,7 @@ from dbgrains.testing.postgres_server import binaries
 from tests.released.changes import CHECKOUT, PROGRAMS, Outcome, changes_in, check
 from tests.released.packages import PREVIOUS, ROOT, environment_of, unpack
 
-NOTES = "\n".join((ROOT / name).read_text(encoding="utf-8") for name in ("UPGRADING.md", "UPGRADING-ARCHIVE.md"))
+NOTES = (ROOT / "tests/released/behavior.md").read_text(encoding="utf-8")
 CHANGES = list(dict.fromkeys(changes_in(NOTES)))
 
 
@@ -48,6 +48,14 @@ def test_rows_and_files_match():
     assert {change.program.with_suffix(".txt") for change in CHANGES if change.mark} == set(PROGRAMS.glob("*.txt"))
 
 
+def test_each_release_has_upgrade_notes():
+    pages = ("UPGRADING.md", "docs/reference/older-upgrades.md")
+    notes = "".join((ROOT / page).read_text(encoding="utf-8") for page in pages)
+    released = re.findall(r"^## \[([\d.]+)\]", (ROOT / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)
+
+    assert set(released[1:]) | {PREVIOUS} <= set(re.findall(r"^## From (.*)", notes, re.MULTILINE))
+
+
 @pytest.mark.slow
 def test_program_runs_on_the_requested_release(run, tmp_path):
     program = tmp_path / "version.py"
@@ -78,7 +86,7 @@ RIGHT, WRONG, CRASH = Outcome("right"), Outcome("wrong"), Outcome("right", "Trac
     ],
 )
 def test_rules_for_a_row(cell, older, previous, now, failure, tmp_path):
-    notes = NOTES.replace("### Changed behavior\n", f"### Changed behavior\n| Call | It differs. | {cell} |\n", 1)
+    notes = NOTES.replace(f"## From {PREVIOUS}\n", f"## From {PREVIOUS}\n| Call | It differs. | {cell} |\n")
     (tmp_path / "a.txt").write_text("right")
 
     with pytest.raises(AssertionError, match=failure) if failure else nullcontext():

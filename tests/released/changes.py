@@ -1,4 +1,4 @@
-"""Read the "Changed behavior" tables of the upgrade notes, and check their programs. README.md has the rules."""
+"""Read the tables of behavior.md, and check their programs. README.md has the rules."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def changes_in(notes: str, folder: Path = PROGRAMS) -> list[Change]:
     """The programs of all rows since 0.6.0. Earlier tables have none."""
     changes = []
     for release in releases_since("0.6.0"):
-        tables = _section(_section(notes, "##", f"From {release}"), "###", "Changed behavior")
+        tables = _section(notes, f"From {release}")
         for row in re.findall(r"^\|.*", _TABLE_HEAD.sub("", tables), re.MULTILINE):
             for text in row.rstrip().removesuffix("|").rpartition("|")[2].split(";"):
                 entry = _ENTRY.fullmatch(text.strip())
@@ -71,7 +71,7 @@ def _check_same(now: Outcome, other: Outcome, source: str) -> None:
     assert now == other, f"the output differs from {source}:\n{other.output}\nThe checkout prints:\n{now.output}"
 
 
-def _section(text: str, level: str, title: str) -> str:
-    found = re.search(rf"^{level} {re.escape(title)}.*?(?=^{level} |\Z)", text, re.MULTILINE | re.DOTALL)
-    assert found, f"the upgrade notes lack a section '{level} {title}'"
+def _section(text: str, title: str) -> str:
+    found = re.search(rf"^## {re.escape(title)}.*?(?=^## |\Z)", text, re.MULTILINE | re.DOTALL)
+    assert found, f"behavior.md lacks a section '## {title}'"
     return found[0]
