@@ -27,7 +27,7 @@ from tests.architecture.source import PACKAGE, ROOT, listed, sources
 from tests.support.check_warnings import no_check_warnings
 
 README = ROOT / "README.md"
-PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md")), ROOT / "deploy" / "README.md"]
 TIMEOUT_S = 60
 COLUMNS_MAX = 88
 """The longest line of code that the website shows without scrolling."""
