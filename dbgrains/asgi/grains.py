@@ -72,8 +72,9 @@ def grain(cls: type[G], parameter: str, *, timeout: float | timedelta | None = N
 def http_status(error: DbgrainsError) -> int:
     """Return the HTTP status for `error`. 503 means that a retry may succeed.
 
-    A `GrainError` with a custom code maps to 422, because the client can fix the request. If the method failed because
-    a database or another grain was unavailable or timed out, the status is that of the underlying error.
+    A `GrainError` with a custom code maps to 422, because the client can fix the request. The code `not_implemented`
+    maps to 501. If the method failed because a database or another grain was unavailable or timed out, the status is
+    that of the underlying error.
     """
     if isinstance(error, GrainError) and error.code != GrainError.code:
         return HTTPStatus.NOT_IMPLEMENTED if error.code == "not_implemented" else HTTPStatus.UNPROCESSABLE_ENTITY

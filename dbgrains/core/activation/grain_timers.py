@@ -28,7 +28,10 @@ if TYPE_CHECKING:
 
 
 class GrainTimers:
-    """The timers of one activation: `self.timers`. They are in memory, so a rollback does not undo their changes."""
+    """The timers of one activation: `self.timers`. They are in memory, so a rollback does not undo their changes.
+
+    To send a message to `on_receive` instead of calling a method, use the `Timers` in `self.context.timers`.
+    """
 
     __slots__ = ("_cell", "_grain")
 

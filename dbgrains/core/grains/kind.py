@@ -89,7 +89,9 @@ class GrainOptions(ActivationOptions, total=False):
 class ClusterKind:
     """A kind of grain: a name, the actor that runs each identity, and the options of its activations.
 
-    For a `Grain` subclass, pass these options to its `kind()` method.
+    For a `Grain` subclass, pass these options to its `kind()` method. To run a plain actor as a grain, pass its
+    `Props`, as in `ClusterKind("user", Props.from_producer(User))`. Unlike a `Grain`, such an actor is restarted when
+    it raises, and loses what it held in memory.
 
     * `can_spawn` validates an identity before it is activated. If it returns False, callers get `IdentityRefusedError`,
       which is not retried.
@@ -111,6 +113,11 @@ class ClusterKind:
       it has timers that `on_started` created. None (default) migrates it only if that loses nothing: it has no timers,
       and its class declares state or `on_stopping`, or the object has no attributes. A full member evicts by the same
       rule, except that timers from `on_started` only make a grain the last choice.
+
+    Rebalancing never migrates a grain with a running turn, a stream, child actors, watchers or a subscription by PID.
+
+    A grain in `always` is restarted within about ten seconds if a task in one of its attributes has crashed, or if its
+    lease lapsed and was renewed. A failed activation is logged, and retried with a backoff of up to a minute.
 
     A member is full when only a reserve of its memory is left: 5% of its limit, within 20 to 512 MB, and never over
     10%. The limit is that of the host or cgroup with the least free memory, where caches that the kernel can free count

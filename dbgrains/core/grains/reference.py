@@ -108,6 +108,9 @@ class GrainCalls:
         Streams ignore the key, and their `timeout` applies to each batch of items. An error is cached in memory,
         unless it is retryable.
 
+        The comparison of arguments ignores the order of sets, new fields that have their defaults, and scalars from a
+        pydantic `default_factory`. To have a generated ID compared, set it explicitly.
+
         `forget` and `forget_after` delete a grain's keys, so a transaction that calls `forget()` runs again for a
         duplicate. To close an account exactly once, mark it as closed, and leave the deletion to a `forget_after` of
         at least `keep_keys`.

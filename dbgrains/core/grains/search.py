@@ -114,7 +114,8 @@ class Search(AsyncIterator[G]):
 
         `values` is a `State` of the class, such as `Ticket.data`. The page then has its stored value for each grain.
         That can be None only if the search is on another state. A grain that no longer matches is omitted, so such a
-        page may be short although `next` is set. A value that does not load raises StorageCorruptError.
+        page may be short although `next` is set. A value that does not load raises StorageCorruptError, which names its
+        grain. Repair that grain, or request the page without `values`.
 
         Raises ValueError for a cursor that is malformed or belongs to another index.
         """

@@ -54,7 +54,10 @@ class GossipEntry:
 
 @dataclass(frozen=True, slots=True)
 class GossipUpdate:
-    """Published on the event stream when any member, including this one, publishes a new value."""
+    """Published on the event stream when any member, including this one, publishes a new value.
+
+    An update has the `member_id`, the `key` and the `value`.
+    """
 
     member_id: str
     key: str
@@ -78,7 +81,7 @@ class Gossip:
     async def set_state(self, key: str, value: object) -> None:
         """Publish `value` under `key`. A member that has received a newer value never sees an older one.
 
-        Raises ConfigError for an invalid key, and a MessageError if the value cannot be serialized.
+        Raises ConfigError on a client or for an invalid key, and a MessageError if the value cannot be serialized.
         """
         self._check_key(key)
         if self._gossiper is not None and self._gossiper.is_client:
@@ -98,7 +101,8 @@ class Gossip:
         """Return the values published under `key`, by member id.
 
         Values of other types are omitted, as are those of crashed members, which `snapshot` may still contain. A member
-        that shut down gracefully remains in the result for a minute or two.
+        that shut down gracefully remains in the result for a minute or two. To count only live members, compare the
+        ids with `cluster.members`.
         """
         entries = await self.get_state_entry(key)
         return {id_: entry.value for id_, entry in entries.items() if isinstance(entry.value, value_type)}

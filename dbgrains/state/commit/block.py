@@ -296,7 +296,8 @@ class Block:
 
         The default statement timeout, a lost connection, a deadlock and a serialization failure count as outages. Your
         code gets asyncpg's exception. If that escapes, the caller's `GrainError` is `retryable`, unless the method had
-        other side effects. Constraint violations and timeouts that you set are ordinary errors.
+        other side effects. Constraint violations and timeouts that you set are ordinary errors. By default, a statement
+        may take five seconds: see `postgres_options` of `Cluster`.
 
         If you catch a statement's error, wrap the statement in a savepoint with `async with connection.transaction():`.
         The state is written on the same connection, so undo a `SET LOCAL ROLE` or `SET LOCAL search_path` before the

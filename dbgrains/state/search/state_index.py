@@ -50,9 +50,10 @@ class StateIndex:
     reveal them, so a secret, `repr=False` or `exclude=True` field raises ConfigError, as does a misspelt one.
 
     When a deployment adds or removes an `upgrade` function, the old entries keep serving queries until the index is
-    rebuilt. If it changes an indexed value, rename the index. Otherwise, and for `State(index=True)`, run
-    `dbgrains index` after the deployment, and after its rollback. On an old member, a page that has a converted value
-    raises the retryable StorageUnavailableError.
+    rebuilt. If it changes an indexed value, such as dollars to cents, queries then miss grains. So rename the index in
+    the same deployment, and they fail until it is built. Otherwise, and for `State(index=True)`, run `dbgrains index`
+    after the deployment, and after its rollback. On an old member, a page that has a converted value raises the
+    retryable StorageUnavailableError.
 
     An entry has the fields as they loaded when it was written. If you change the validator or default of an indexed
     field, or add one with a factory, `dbgrains migrate` updates the affected grains once you accept the edit.
