@@ -144,9 +144,8 @@ def test_exception_tree_matches_bases():
 
 
 def test_documented_log_events_exist():
-    page = (ROOT / "docs" / "operations" / "troubleshooting.md").read_text(encoding="utf-8")
-    section = page.partition("## Log events")[2].partition("## ")[0]
-    events = re.findall(r"^[|-] `([^`]+)`", section, flags=re.MULTILINE)
+    page = (ROOT / "docs" / "reference" / "log-events.md").read_text(encoding="utf-8")
+    events = re.findall(r"^[|-] `([^`]+)`", page, flags=re.MULTILINE)
     logged = set()
     for node in (node for source in sources(PACKAGE) for node in source.nodes):
         match node:
