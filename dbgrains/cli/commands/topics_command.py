@@ -67,7 +67,8 @@ def topics(
     """Inspect topics, read their messages, and list or redeliver dead letters.
 
     Readers of `cluster.messages` and gateway clients do not count as subscribers. Exits with 1 if there are no active
-    topics, or if a redelivery fails. Handled dead letters leave the list, so --redeliver is safe to repeat.
+    topics, or if a redelivery fails. Handled dead letters leave the list, so --redeliver is safe to repeat. Run one
+    at a time, or a dead letter may be delivered twice.
     """
     if dead_letters or redeliver:
         after = _position(start or FIRST)

@@ -29,7 +29,12 @@ def migrate(
     check: Annotated[bool, typer.Option("--check", help="Only try the code on the data. Needs no member.")] = False,
     accept: Annotated[
         list[str] | None,
-        typer.Option("--accept", metavar="NAME", help="Accept the finding with this name, such as account.credits."),
+        typer.Option(
+            "--accept",
+            metavar="NAME",
+            help="Accept this finding, such as account.credits, or all in this kind or state. "
+            "With --check, it is only hidden.",
+        ),
     ] = None,
     accept_setting: Annotated[
         list[str] | None,
@@ -54,6 +59,7 @@ def migrate(
 
     Run it with --check before a deployment, and without afterwards, while the service runs. It can be repeated at any
     time. Exits with 1 if the code of --program would lose, change or fail to load data. Such data is not rewritten.
+    Under an `AccessPolicy`, a migration needs the operator's permission.
 
     In CI, use --check with --schema-file. It exits with 1 if the code differs from that file. A default that varies
     between runs, such as the time, is no difference.
