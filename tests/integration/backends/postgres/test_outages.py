@@ -330,8 +330,8 @@ async def test_login_failure_is_outage_only_after_startup(server, admin):
         await cluster.grain(Ledger, "a", timeout=30).add()
         ledger = cluster.grain(Ledger, "a", timeout=30, idempotency_key="one")
         await admin.execute("ALTER ROLE shop PASSWORD 'new'")
-        await admin.execute("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'shop'")
-        while await admin.fetchval("SELECT count(*) FROM pg_stat_activity WHERE usename = 'shop'"):
+        cut = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'shop'"
+        while await admin.fetchval(cut):  # repeated, because a login with the old password may be under way
             await asyncio.sleep(0.02)
         reason = ""
         while "password authentication failed" not in reason:  # the connections that were cut may fail first
