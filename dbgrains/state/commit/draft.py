@@ -108,6 +108,8 @@ class Draft(Generic[T]):
         """The latest `save_later` whose changes are part of `value`."""
         self._commit_save: ValueSave[T] | None = None
         """The save that commits the draft."""
+        self._next_snapshot: bytes | None = None
+        """The committed bytes, if they are also the snapshot of `value`."""
         self.is_write_applied = False
         """True once the write is acknowledged. A cancellation can still follow, and must not roll the value back."""
         memory.draft = self
@@ -153,6 +155,7 @@ class Draft(Generic[T]):
         # Assigning an equal value still needs a write if that value is not stored yet, as with a default.
         if not is_changed and memory.is_stored(encoded.payload):
             return None
+        self._next_snapshot = packed if packed is not None and memory.codec.stores_snapshots else None
         self._commit_save = memory.new_save(self.value)
         self._commit_save.is_conflicting = memory.history.last_requested > self._included_save_later
         changes = memory.changes(self._commit_save, encoded)
@@ -199,6 +202,7 @@ class Draft(Generic[T]):
             self._commit_save.is_rolled_back = True
         self.value = self._original = self._memory.current
         self._is_assigned, self._cleared, self._checked, self._commit_save = False, None, None, None
+        self._next_snapshot = None
 
     def close(self, *, is_committed: bool) -> None:
         """End the transaction. Unless it has committed, call `roll_back` first."""
@@ -211,6 +215,8 @@ class Draft(Generic[T]):
         if memory.current is self.value and self.is_target:
             # The method's next transaction must notice further mutations.
             memory.record_use(self.value, in_transaction=True)
+            if self._next_snapshot is not None:
+                memory.record_snapshot(self._next_snapshot)
 
     # --- for `unshare` ------------------------------------------------------------------------------------
 
@@ -264,7 +270,7 @@ class Draft(Generic[T]):
             self.value = self._original = memory.current
 
     def _replace_changed_value(self, value: T) -> None:
-        self.value = value
+        self.value, self._next_snapshot = value, None  # the copy of a set may have another order
         if self._commit_save is not None:
             self._commit_save.value = value
         elif self._checked is not None:

@@ -574,15 +574,18 @@ class ValueInMemory(Generic[T]):
         return self._spec.codec.pack(value)
 
     def snapshot_for_transaction(self) -> bytes | None:
-        """The snapshot of `current`. If only transactions can mutate it, one snapshot serves until the next write."""
+        """The snapshot of `current`. If only transactions can mutate it, the last snapshot or commit serves again."""
         if self._baseline is _Baseline.STORED:
             return self._stored
-        snapshot = self.snapshot(self.current)
+        self.record_snapshot(snapshot := self.snapshot(self.current))
+        return snapshot
+
+    def record_snapshot(self, snapshot: bytes | None) -> None:
+        """Record the snapshot of `current`. If the store has the same bytes, the next transaction starts from those."""
         if snapshot is not None and snapshot == self._stored:
             self._has_unknown_fields = False
             if self._baseline is not None:
                 self._baseline = _Baseline.STORED
-        return snapshot
 
     @property
     def codec(self) -> VersionedCodec:

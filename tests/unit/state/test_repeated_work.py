@@ -1,11 +1,13 @@
 """Commits reuse encoded values, and a full list removes items by key. Neither may change what is stored."""
 
+import uuid
 from contextlib import nullcontext, suppress
 
 import pydantic
 import pytest
 
-from dbgrains import Grain, GrainError, State, StateList, StorageUnavailableError, readonly, reentrant
+from dbgrains import Cluster, Grain, GrainError, State, StateList, StorageUnavailableError, readonly, reentrant
+from dbgrains.state.encoding.versioned import VersionedCodec
 from dbgrains.testing import cluster_of
 from dbgrains.testing.cluster_fixture import MemorySite
 from tests.unit.state.lost_writes import lose_next_write
@@ -124,3 +126,75 @@ async def test_a_read_does_not_rewrite_a_value_for_a_new_serializer():
 
         async with cluster_of(1, kinds=[Diary], site=site) as cluster:
             assert await cluster.members[0].grain(Diary, "one").read() == "hello"
+
+
+class Order(pydantic.BaseModel):
+    lines: list[str] = []
+
+
+class Desk(Grain, transactional=True):
+    order = State(Order, default_factory=Order)
+
+    async def place(self, order: Order) -> None:
+        self.order.value = order
+
+    async def add(self, line: str) -> None:
+        self.order.value.lines.append(line)
+        if line == "bad":
+            raise GrainError("rejected")
+
+    async def read(self) -> list[str]:
+        return self.order.value.lines
+
+
+async def test_a_repeated_commit_encodes_its_value_once(monkeypatch):
+    encoded = []
+    for name in ("pack", "snapshot"):
+        encode = getattr(VersionedCodec, name)
+        monkeypatch.setattr(VersionedCodec, name, lambda *given, encode=encode: encoded.append(1) or encode(*given))
+
+    async with Cluster("desks", kinds=[Desk]) as cluster:
+        desk = cluster.grain(Desk, "one")
+        for _ in range(2):  # the first calls, and then a sample, are also encoded to look for mistakes
+            encoded.clear()
+            for _ in range(100):
+                await desk.add("b")
+                await desk.place(Order(lines=["c"]))
+
+        assert 200 <= len(encoded) < 250
+        with pytest.raises(GrainError, match="rejected"):
+            await desk.add("bad")
+        assert await desk.read() == ["c"]
+
+
+class SaltedNote(PlainNote):
+    """Like encryption, its serializer gives other bytes each time."""
+
+    @pydantic.field_serializer("text")
+    def seal(self, text):
+        return f"{uuid.uuid4().hex}:{text}"
+
+    @pydantic.field_validator("text", mode="before")
+    @classmethod
+    def unseal(cls, text):
+        return text.rpartition(":")[2]
+
+
+async def test_a_read_after_a_commit_of_encrypted_values_writes_nothing():
+    class Diary(Grain, transactional=True):
+        notes = State(list[SaltedNote], default=[])
+
+        async def write(self, texts: list[str]) -> None:
+            self.notes.value = [SaltedNote(text=text) for text in texts]
+
+        async def read(self) -> list[str]:
+            return [note.text for note in self.notes.value]
+
+    site = MemorySite()
+    async with cluster_of(1, kinds=[Diary], site=site) as cluster:
+        diary = cluster.members[0].grain(Diary, "one")
+        for texts in (["old"], [], ["new"]):  # only the empty list is stored as its snapshot
+            await diary.write(texts)
+        lose_next_write(site, applied=False)
+
+        assert await diary.read() == ["new"]
