@@ -2,7 +2,7 @@
 
 LONG_RUNS := age bench-page chaos collector compose-test deposits fuzz maintenance matrix migration mutants orders packages \
     peers proof registries rehearsal reminders repairs rolling sim soak states stops twins workflows
-PEERS ?= remote_peers durable_http workflows steady_state outbox delays
+PEERS ?= remote_peers producer durable_http workflows steady_state outbox delays
 PEERS_ENV ?= .matrix/peers
 OPTIMIZED := .matrix/optimized
 PEERS_PYTHON ?= $(if $(shell command -v micromamba),$(OPTIMIZED)/bin/python,python3.12)
@@ -10,9 +10,8 @@ BENCH_WITH_PEERS = PATH="$(abspath $(PEERS_ENV))/bin:$$PATH" $(PEERS_ENV)/bin/py
 
 .PHONY: $(LONG_RUNS) peers-env
 
-bench-page: peers-env  ## write the benchmark pages and the README's chart on an idle machine, in at most 35 minutes; ARGS=workflows
+bench-page: peers-env  ## measure the published results, tables and chart again, in 40 minutes on an idle machine; ARGS=workflows
 	$(BENCH_WITH_PEERS) --page --peers $(ARGS)
-	$(PEERS_ENV)/bin/python -m benchmarks.harness.chart
 
 chaos: $(VENV)/.dev  ## inject faults into real processes and servers, and print a table; ARGS="--rows 1,11 --lease default"
 	$(BIN)/python -m tests.long.chaos $(ARGS)

@@ -2,7 +2,7 @@
 
 1,000 callers read the `State` of new typed grains. Each remote activation claims an ownership record in Redis and loads
 the state; the baseline writes such records with plain redis-py, without lease checks. The client, the member and Redis
-compete for CPU on a small machine.
+compete for CPU on a small machine. The baseline of a local activation is a new object in a dict.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from benchmarks.fixtures.counter import QUICK, Increment, ProcessorTime, QuickCo
 from benchmarks.fixtures.member import Site, a_site, cluster_of
 from benchmarks.fixtures.redis_baselines import BareClaims
 from benchmarks.harness.catalog import Effort
-from benchmarks.harness.report import Row, Target, quantity
+from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import Case, Result, Sample, callers, interleave, measured
 from dbgrains.api.cluster import Cluster
 from dbgrains.errors import DbgrainsError
@@ -54,8 +54,11 @@ async def rows(effort: Effort) -> list[Row]:
             Target(also=(("2 Redis round trips", trips <= 2),)),
             floor=bare.rate,
             ratio=cold.ratio_to(bare),
-            note=f"Redis round trips: {trips:g}; "
-            f"CPU: caller {quantity(cold.cpu_us, 'µs')}, member {quantity(cold.peer_cpu_us, 'µs')}",
+            extras={
+                "Redis round trips": Extra(trips, ""),
+                "CPU of the caller": Extra(cold.cpu_us, "µs"),
+                "CPU of the member": Extra(cold.peer_cpu_us, "µs"),
+            },
         ),
         Row.of(
             "local, without a database",
@@ -64,7 +67,6 @@ async def rows(effort: Effort) -> list[Row]:
             Target(),
             floor=made.rate,
             ratio=alone.ratio_to(made),
-            note="baseline: a new object in a dict",
         ),
         Row.of(
             "ownership claims only",
@@ -73,7 +75,7 @@ async def rows(effort: Effort) -> list[Row]:
             Target(at_least=60_000),
             floor=bare.rate,
             ratio=records.ratio_to(bare),
-            note=f"CPU {quantity(records.cpu_us, 'µs')}, baseline {quantity(bare.cpu_us, 'µs')}",
+            extras={"CPU of the member": Extra(records.cpu_us, "µs"), "CPU of the baseline": Extra(bare.cpu_us, "µs")},
         ),
     ]
 

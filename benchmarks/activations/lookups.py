@@ -1,7 +1,7 @@
 """Identity lookups: call throughput, activation and load distribution for each lookup.
 
-Each lookup has three members, and a client with 256 callers. A first call activates its grain. The baseline is the
-database lookup, `db`.
+Each lookup has three members, and a client with 256 callers. A first call activates its grain. `db` is the database
+lookup. The owner lookup of the other two is timed for 200,000 identities, and the sizes of partitions are computed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Final
 from benchmarks.fixtures.counter import QUICK, Increment
 from benchmarks.fixtures.member import LOOKUPS, Site, a_site
 from benchmarks.harness.catalog import Effort
-from benchmarks.harness.report import Row, Target
+from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import Case, Sample, callers, interleave, measured
 from dbgrains.lookups.handover.rules import Ownership
 from dbgrains.model.topology import Member, Topology, View
@@ -53,7 +53,6 @@ async def rows(effort: Effort) -> list[Row]:
         )
     for lookup in LOOKUPS:
         cold, floor = results[f"cold {lookup}"], results["cold db"]
-        latency = f"p50 {1e3 * cold.latency_s(0.5):.1f} ms, p99 {1e3 * cold.latency_s(0.99):.1f} ms"
         found.append(
             Row.of(
                 f"first calls: dbgrains ({lookup})",
@@ -61,8 +60,7 @@ async def rows(effort: Effort) -> list[Row]:
                 "/s",
                 Target(),
                 floor=None if cold is floor else floor.rate,
-                note=latency,
-                detail=latency,
+                extras={f"Latency, p{rank}": Extra(cold.latency_ms(rank / 100), "ms") for rank in (50, 99)},
             )
         )
     return [*found, _owner_row(effort), *(_share_row(count) for count in SHARES_OF)]
@@ -122,7 +120,7 @@ def _owner_row(effort: Effort) -> Row:
         1e6 * median(seconds[1:]) / len(identities),
         "µs",
         Target(at_most=2),
-        note=f"{len(identities):,} identities; {1e6 * seconds[0] / len(identities):.1f} µs cold",
+        extras={"Cold": Extra(1e6 * seconds[0] / len(identities), "µs")},
     )
 
 
@@ -135,7 +133,6 @@ def _share_row(count: int) -> Row:
         max(shares.values()) / (SHARED / count),
         "× mean",
         Target(at_most=SHARE_MAX),
-        note="deterministic",
     )
 
 

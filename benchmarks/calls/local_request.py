@@ -1,9 +1,9 @@
 """Local calls: throughput of calls to an active grain in the same process.
 
 The grain increments a counter in memory. The baseline is a minimal asyncio worker pool without deadlines or
-supervision; in the first row it is a plain `await`. Other libraries run on the same uvloop with their default
-settings. They are called through method proxies, and dbgrains through `Cluster.request`; `typed_calls` has the
-difference.
+supervision. For one caller of a method without await, it is a plain `await`. Other libraries run on the same uvloop
+with their default settings. They are called through method proxies, and dbgrains through `Cluster.request`;
+`typed_calls` has the difference.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from benchmarks.calls import local_peers
 from benchmarks.calls.local_baselines import BareActors, await_in_a_loop, nothing
 from benchmarks.fixtures.counter import QUICK, SUSPENDING, WAITING, Increment, kinds
 from benchmarks.harness.catalog import Effort
-from benchmarks.harness.report import Row, Target, quantity, ratio_text
+from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import Case, Result, Sample, callers, interleave, measured
 from dbgrains.api.cluster import Cluster
 from dbgrains.config.cluster import ClusterConfig
@@ -51,7 +51,10 @@ async def rows(effort: Effort) -> list[Row]:
             Target(also=() if against_peer is None else (("≥ 1.5 × the fastest peer", against_peer >= 1.5),)),
             floor=bare.rate,
             ratio=quick.ratio_to(bare),
-            note=_peer_note(fastest, others, against_peer),
+        ),
+        *(
+            Row.of(f"1 caller, {name.removeprefix('peer: ')}", result.rate, "/s", Target(), floor=bare.rate)
+            for name, result in others.items()
         ),
         Row.of(
             "1 caller, await that does not suspend",
@@ -76,7 +79,13 @@ async def rows(effort: Effort) -> list[Row]:
             Target(),
             floor=pool_many.rate,
             ratio=many.ratio_to(pool_many),
-            note=f"{quantity(results['many callers, waiting'].rate, '/s')} with a non-suspending await",
+        ),
+        Row.of(
+            f"{CALLERS} callers, {GRAINS:,} grains, await that does not suspend",
+            results["many callers, waiting"].rate,
+            "/s",
+            Target(),
+            floor=pool_many.rate,
         ),
         Row.of(
             f"{CONTENDERS:,} callers, 1 grain, no await",
@@ -85,7 +94,7 @@ async def rows(effort: Effort) -> list[Row]:
             Target(),
             floor=pool_contended.rate,
             ratio=contended.ratio_to(pool_contended),
-            note=f"{quantity(contended.cpu_us, 'µs')} CPU per call",
+            extras={"CPU per call": Extra(contended.cpu_us, "µs")},
         ),
     ]
 
@@ -148,10 +157,3 @@ async def measure(effort: Effort) -> dict[str, Result]:
             increment = await stack.enter_async_context(other.counters(GRAINS))
             cases.append(Case(f"peer: {other.name}", partial(peer, increment, few)))
         return await interleave(cases, rounds=effort.rounds)
-
-
-def _peer_note(fastest: str, others: dict[str, Result], ratio: float | None) -> str:
-    if ratio is None:
-        return ""
-    rates = ", ".join(f"{name.removeprefix('peer: ')} {quantity(result.rate, '/s')}" for name, result in others.items())
-    return f"÷ {fastest.removeprefix('peer: ')}: {ratio_text(ratio)}; {rates}"

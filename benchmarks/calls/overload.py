@@ -23,7 +23,7 @@ import structlog
 import uvloop
 
 from benchmarks.harness.catalog import Effort
-from benchmarks.harness.report import Row, Target
+from benchmarks.harness.report import Extra, Row, Target
 from dbgrains import Cluster, DbgrainsError, Grain, Outcome, State
 from dbgrains.config import RemoteConfig
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
@@ -140,7 +140,8 @@ async def _row(name: str, traffic: Traffic, effort: Effort) -> Row:
     goodput = failures.pop(None, 0) / (duration_s / 2)
     share = failures[Outcome.NOT_STARTED] / failures.total() if failures else 1.0
     target = Target(ratio_at_least=0.7, also=(("95% of failures not started", share >= 0.95),))
-    return Row.of(name, goodput, "/s", target, floor=capacity, note=f"{share:.1%} of failures did not start")
+    extras = {"Failures that did not start": Extra(100 * share, "%")}
+    return Row.of(name, goodput, "/s", target, floor=capacity, extras=extras)
 
 
 async def _start_member(store: str, url: str, hosts: str) -> MemberProcess:

@@ -1,7 +1,7 @@
 """Remote calls: throughput and latency of calls to an active grain in another process.
 
 One client calls one member over loopback, and the grain suspends once per call. The baseline is a batched gRPC echo
-stream without any dispatch.
+stream without any dispatch. With three members, it is the row above.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from benchmarks.calls.grpc_baseline import BareLink, start_server
 from benchmarks.fixtures.counter import QUICK, SUSPENDING, Increment, ProcessorTime
 from benchmarks.fixtures.member import a_site
 from benchmarks.harness.catalog import Effort
-from benchmarks.harness.report import Row, Target, quantity
+from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import Case, Result, Sample, callers, interleave, measured
 from dbgrains.api.cluster import Cluster
 
@@ -42,7 +42,7 @@ async def rows(effort: Effort) -> list[Row]:
             Target(ratio_at_least=0.9, also=(("p50 ≤ 1.15 × baseline", p50 <= 1.15 * bare_p50),)),
             floor=bare_one.rate,
             ratio=one.ratio_to(bare_one),
-            note=f"p50 {quantity(p50, 'µs')}, baseline {quantity(bare_p50, 'µs')}",
+            extras={"p50": Extra(p50, "µs"), "p50 of the baseline": Extra(bare_p50, "µs")},
         ),
         Row.of(
             f"{CALLERS} callers, {GRAINS:,} grains",
@@ -51,6 +51,11 @@ async def rows(effort: Effort) -> list[Row]:
             Target(at_least=70_000),
             floor=bare_many.rate,
             ratio=many.ratio_to(bare_many),
+            extras={
+                "CPU of the caller": Extra(many.cpu_us, "µs"),
+                "CPU of the member": Extra(many.peer_cpu_us, "µs"),
+                "CPU of the baseline's caller": Extra(bare_many.cpu_us, "µs"),
+            },
         ),
         Row.of(
             f"{CALLERS} callers, {GRAINS:,} grains on 3 members",
@@ -59,7 +64,6 @@ async def rows(effort: Effort) -> list[Row]:
             Target(),
             floor=many.rate,
             ratio=spread.ratio_to(many),
-            note="baseline: 1 member",
         ),
         Row.of(
             f"{FEW_CALLERS} callers, 1 KiB messages",
@@ -68,14 +72,6 @@ async def rows(effort: Effort) -> list[Row]:
             Target(),
             floor=bare_large.rate,
             ratio=large.ratio_to(bare_large),
-        ),
-        Row.of(
-            f"CPU per call on the busier side, {CALLERS} callers",
-            max(many.cpu_us, many.peer_cpu_us),
-            "µs",
-            Target(),
-            floor=bare_many.cpu_us,
-            note=f"caller {quantity(many.cpu_us, 'µs')}, callee {quantity(many.peer_cpu_us, 'µs')}",
         ),
     ]
 

@@ -19,7 +19,7 @@ import trustme
 from benchmarks.fixtures.counter import QUICK, Increment
 from benchmarks.fixtures.member import Site, a_site
 from benchmarks.harness.catalog import Effort
-from benchmarks.harness.report import Row, Target, quantity
+from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import Case, Result, Sample, callers, interleave, measured
 from dbgrains.api.cluster import Cluster
 
@@ -38,8 +38,8 @@ async def rows(effort: Effort) -> list[Row]:
 
 def _row(results: Mapping[str, Result], variant: str, count: int) -> Row:
     result, plain = results[f"{variant} {count}"], results[f"plain text {count}"]
-    note = f"CPU {quantity(result.cpu_us, 'µs')}, baseline {quantity(plain.cpu_us, 'µs')}"
-    return Row.of(f"{variant}, concurrency {count}", result.rate, "/s", TARGETS[variant], floor=plain.rate, note=note)
+    cpu = {"CPU per call": Extra(result.cpu_us, "µs"), "CPU of the baseline": Extra(plain.cpu_us, "µs")}
+    return Row.of(f"{variant}, concurrency {count}", result.rate, "/s", TARGETS[variant], floor=plain.rate, extras=cpu)
 
 
 async def measure(effort: Effort) -> dict[str, Result]:

@@ -11,13 +11,18 @@ from typing import Final
 
 from benchmarks.harness.report import Row
 
+ROOT: Final = Path(__file__).parents[2]
+
 SUBJECTS: Final = {
-    "calls": ("local_request", "many_calls", "remote_request", "transports", "remote_peers", "typed_calls", "overload"),
+    "calls": (
+        "local_request", "many_calls", "remote_request", "transports", "remote_peers", "typed_calls", "members",
+        "overload",
+    ),
     "http": ("gateway", "durable_http", "steady_state"),
     "workflows": ("workflows", "long_workflows", "backlog", "heavy_steps", "cluster_limit"),
     "jobs": ("reminders", "outbox", "delays", "cheap_jobs"),
     "state": ("states", "scaling", "find", "list_page", "storage"),
-    "topics": ("pubsub", "many_subscribers", "large_topic"),
+    "topics": ("producer", "pubsub", "many_subscribers", "large_topic"),
     "activations": (
         "activation", "memory", "large_member", "garbage_collection", "large_database", "identity", "lookups",
     ),
@@ -41,7 +46,7 @@ class Description:
 
 def describe(name: str) -> Description:
     """Read the docstring of a benchmark without importing it, because its dependencies may be missing."""
-    module = Path(__file__).parents[1] / _SUBJECT_OF[name] / f"{name}.py"
+    module = ROOT / "benchmarks" / _SUBJECT_OF[name] / f"{name}.py"
     source = module if module.exists() else module.with_name(name) / "__init__.py"
     first_line, _, method = (ast.get_docstring(ast.parse(source.read_bytes())) or "").partition("\n")
     title, summary = first_line.split(": ", 1)

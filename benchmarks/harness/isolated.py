@@ -6,6 +6,7 @@ import asyncio
 import logging
 import multiprocessing
 import sys
+from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import Final
 
@@ -55,5 +56,5 @@ def _child(name: str, effort: Effort, timeout_s: float | None, results: Connecti
                 sys.exit(f"{name} timed out after {timeout_s:.0f} s")
             raise
 
-    with results:
+    with results, suppress(KeyboardInterrupt):
         results.send(uvloop.run(measure()))

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 from rich import box
 from rich.console import Console
@@ -68,6 +69,13 @@ class Target:
         return " and ".join([*parts, *(text for text, _ in self.also)])
 
 
+class Extra(NamedTuple):
+    """A further figure of a row, such as its CPU time."""
+
+    value: float
+    unit: str
+
+
 @dataclass(frozen=True)
 class Row:
     """One result of a benchmark."""
@@ -82,8 +90,10 @@ class Row:
     target: str
     met: bool
     note: str = ""
-    detail: str = ""
-    """A short note for the page's table of several systems, which has no space for `note`."""
+    """Text for the terminal. It is not published."""
+
+    extras: Mapping[str, Extra] = field(default_factory=dict)
+    """By heading. Those that start with "CPU" are published in a table of their own."""
 
     @classmethod
     def of(
@@ -96,16 +106,18 @@ class Row:
         floor: float | None = None,
         ratio: float | None = None,
         note: str = "",
-        detail: str = "",
+        extras: Mapping[str, Extra] | None = None,
     ) -> Row:
         """A row with its verdict. `ratio` defaults to value ÷ baseline."""
         if ratio is None and floor:
-            ratio = _ratio(value, floor)
-        return cls(name, value, unit, floor, ratio, target.text(unit), target.met(value, ratio), note, detail)
+            ratio = ratio_of(value, floor)
+        return cls(name, value, unit, floor, ratio, target.text(unit), target.met(value, ratio), note, extras or {})
 
 
-def _ratio(value: float, floor: float) -> float:
-    if isinstance(value, Figure) and isinstance(floor, Figure) and all(floor.rounds):
+def ratio_of(value: float, floor: float) -> float:
+    """Round by round, unless one of the two has the pooled rounds of several rows."""
+    are_paired = len(rounds_of(value)) == len(rounds_of(floor))
+    if isinstance(value, Figure) and isinstance(floor, Figure) and are_paired and all(floor.rounds):
         return value.ratio_to(floor)
     return value / floor
 
@@ -113,25 +125,25 @@ def _ratio(value: float, floor: float) -> float:
 def quantity(value: float, unit: str) -> str:
     """A figure, with its spread if it has rounds: 1,234 /s ±5%."""
     spread = f" ±{value.spread:.0%}" if isinstance(value, Figure) and rounds_of(value) else ""
-    return _rounded(value, unit) + spread
+    return rounded(value, unit) + spread
 
 
 def ratio_text(ratio: float) -> str:
     """A ratio with the range of its rounds. A difference within the spread is marked, as `LEGEND` describes."""
     if not (rounds := rounds_of(ratio)):
-        return _two_digits(ratio)
+        return two_digits(ratio)
     doubt = "?" if isinstance(ratio, Ratio) and ratio.overlaps else ""
-    verdict = "tie" if min(rounds) <= 1 <= max(rounds) else _two_digits(ratio) + doubt
-    return f"{verdict} ({_two_digits(min(rounds))} to {_two_digits(max(rounds))})"
+    verdict = "tie" if min(rounds) <= 1 <= max(rounds) else two_digits(ratio) + doubt
+    return f"{verdict} ({two_digits(min(rounds))} to {two_digits(max(rounds))})"
 
 
-def _two_digits(ratio: float) -> str:
+def two_digits(ratio: float) -> str:
     """Two decimals, or as many as two significant digits need."""
     return f"{ratio:#.2g}" if 0 < ratio < 0.1 else f"{ratio:.2f}"
 
 
 def figure_columns(rows: Sequence[Row]) -> dict[str, list[str]]:
-    """The cells that the terminal and the page have in common, by heading."""
+    """The terminal's cells, by heading."""
     return {
         "Result": [quantity(row.value, row.unit) for row in rows],
         "Baseline": ["" if row.floor is None else quantity(row.floor, row.unit) for row in rows],
@@ -139,14 +151,14 @@ def figure_columns(rows: Sequence[Row]) -> dict[str, list[str]]:
     }
 
 
-def _rounded(value: float, unit: str) -> str:
+def rounded(value: float, unit: str) -> str:
     """A figure with three or four digits that mean something: 1,234 /s, 12.3 k/s, 0.87 s."""
     if unit == "/s" and value >= 1e6:
         return f"{value / 1e6:.2f} M/s"
     if unit == "/s" and value >= 1e4:
-        return f"{value / 1e3:.0f} k/s"
+        return f"{value / 1e3:.{0 if value >= 1e5 else 1}f} k/s"
     digits = 0 if value >= 100 or value == int(value) else 1 if value >= 10 else 2
-    return f"{value:,.{digits}f} {unit}"
+    return f"{value:,.{digits}f} {unit}".rstrip()
 
 
 def report_skipped(name: str, reason: str) -> None:
@@ -163,8 +175,12 @@ def write_json(path: Path, rows: Sequence[Row]) -> None:
 
 
 def read_baseline(path: Path) -> dict[str, float]:
-    """Row name to value, of a file that `write_json` wrote."""
-    return {entry["name"]: float(entry["value"]) for entry in json.loads(path.read_text(encoding="utf-8"))}
+    """Row name to value, of a file that `write_json` wrote, or of the published results."""
+    content = json.loads(path.read_text(encoding="utf-8"))
+    if isinstance(content, list):
+        return {entry["name"]: float(entry["value"]) for entry in content}
+    benchmarks = (one for run in content["runs"] for one in run["benchmarks"].items())
+    return {f"{name}: {row['name']}": Figure(row["rounds"]) for name, rows in benchmarks for row in rows}
 
 
 def print_table(console: Console, title: str, rows: Sequence[Row], previous: dict[str, float] | None = None) -> None:
@@ -183,8 +199,9 @@ def print_table(console: Console, title: str, rows: Sequence[Row], previous: dic
 def _scenario(row: Row) -> str:
     """The name, with the note and the target below it, so that the table fits a narrow terminal."""
     lines = [row.name]
-    if row.note:
-        lines.append(f"  [dim]{row.note}[/]")
+    notes = [f"{heading}: {quantity(*extra)}" for heading, extra in row.extras.items()]
+    if note := "; ".join(filter(None, [*notes, row.note])):
+        lines.append(f"  [dim]{note}[/]")
     if row.target:
         lines.append(f"  [dim]target {row.target}:[/] {'[green]met[/]' if row.met else '[red]not met[/]'}")
     return "\n".join(lines)

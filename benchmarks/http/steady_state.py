@@ -3,7 +3,7 @@
 The systems are those of `durable_http`, with 64 connections and a retention of one second. Each round sends load until
 deletions have started, measures for two more seconds, and then waits until everything is deleted, so that no system
 pays for another's deletions. If that wait is much longer than the retention, deletion has fallen behind, and the rate
-is not sustainable. The baseline is asyncpg for keys, and Restate for runs.
+is not sustainable.
 
 - **dbgrains** stores a key while its call can be resent, here for up to nine seconds. It deletes keys grain by grain,
   so a key costs more on a grain that is rarely called. The calls go to 100 counters, which gives about as many keys per
@@ -24,7 +24,7 @@ from typing import Final
 
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.figure import Figure
-from benchmarks.harness.report import Row, quantity
+from benchmarks.harness.report import Extra, Row
 from benchmarks.harness.runner import Case, Sample, interleave, with_machine_cpu
 from benchmarks.http.durable_http.comparison import compare
 from benchmarks.http.durable_http.service import LIFETIME_S, READY_S, STEPS, WORKFLOW_PATH, Service
@@ -64,7 +64,7 @@ async def rows(effort: Effort) -> list[Row]:
 
     if not (systems := available(peers=effort.peers)):
         return []
-    async with running(systems | {ASYNCPG: partial(upsert.start, "tuned")}, expiring=True) as services:
+    async with running(systems | {ASYNCPG: upsert.start}, expiring=True) as services:
         keys = {
             name: Churn(one, Load(one.port, one.path, counters=COUNTERS), one.key_lifetime_s)
             for name, one in services.items()
@@ -81,8 +81,8 @@ async def rows(effort: Effort) -> list[Row]:
 async def _rows(title: str, churns: Mapping[str, Churn], baseline: str, effort: Effort) -> list[Row]:
     cases = [Case(name, partial(churn.run, effort.scale)) for name, churn in churns.items()]
     results = await interleave(cases, rounds=effort.rounds, warm_up=False)
-    compared = compare(title, results, baseline, connections=CONNECTIONS)
+    compared = compare(title, results, baseline)
     return [
-        replace(row, note=f"all deleted after {quantity(Figure(churn.waits_s), 's')}; {row.note}".removesuffix("; "))
+        replace(row, extras={**row.extras, "Wait until everything is deleted": Extra(Figure(churn.waits_s), "s")})
         for row, churn in zip(compared, churns.values(), strict=True)
     ]

@@ -1,9 +1,17 @@
 """Jobs and outbox: throughput of background jobs and of transfers between grains.
 
-In each round, 200 callers enqueue a burst of empty jobs for 1,000 grains on one member, with Redis and without
-fsync. Completion includes the enqueueing. A transfer is two transactions, linked by an outbox call. The baseline sends
-the minimal Redis commands and runs nothing. Celery has Redis as the broker, no result backend, one synchronous producer
-that holds its connection, and one `solo` worker that prefetches 128 jobs, without gossip or heartbeats.
+In each round, 200 callers enqueue a burst of 2,000 empty jobs for 1,000 grains, with Redis and without fsync. One
+process is both their caller and their member, so no job crosses a process. Completion includes the enqueueing. A
+transfer is two transactions, linked by an outbox call. *Redis commands alone* sends the minimal commands in batches,
+and runs nothing.
+
+Celery has Redis as the broker, and no result backend. Unlike those of dbgrains, its jobs always cross from a producer's
+process to a worker's. Each producer holds its connection. Two `solo` workers prefetch 128 jobs each, without gossip or
+heartbeats. More processes complete no more jobs on two cores. Celery acknowledges a job before it runs, and dbgrains
+after it has succeeded.
+
+Empty jobs show only the overhead, and a rate is not a [delay](#delays): **Celery starts a job sooner, most of all under
+load.**
 """
 
 from __future__ import annotations
@@ -31,7 +39,6 @@ CALLS: Final = 2_000
 GRAINS: Final = 1_000
 CALLERS: Final = 200
 TIMEOUT_S: Final = 300.0
-CELERY: Final = "Celery"
 
 
 class Worker(Grain):
@@ -82,9 +89,7 @@ async def rows(effort: Effort) -> list[Row]:
     async with AsyncExitStack() as stack:
         queues: dict[str, JobQueue] = {}
         if effort.peers and importlib.util.find_spec("celery"):  # before the member starts: imports block the loop
-            queues[CELERY] = await stack.enter_async_context(
-                importlib.import_module("benchmarks.jobs.celery_jobs").start()
-            )
+            queues |= await stack.enter_async_context(importlib.import_module("benchmarks.jobs.celery_jobs").start())
         queues |= await stack.enter_async_context(_own_queues())
         count = max(CALLS, effort.operations(CALLS))  # a smaller burst would mostly measure the delay until jobs start
         cases = [Case(name, partial(queue.run, count)) for name, queue in queues.items()]
@@ -97,10 +102,11 @@ async def rows(effort: Effort) -> list[Row]:
 
 
 def _compare(title: str, rates: Mapping[str, Figure]) -> Iterator[Row]:
-    note = f"÷ Celery: {ratio_text(rates['jobs'].ratio_to(rates[CELERY]))}" if CELERY in rates else ""
+    celery = {name: rate for name, rate in rates.items() if name.startswith("Celery")}
+    note = f"÷ Celery: {ratio_text(rates['jobs'].ratio_to(max(celery.values())))}" if celery else ""
     yield Row.of(f"{title}: dbgrains on Redis", rates["jobs"], "/s", Target(), floor=rates["floor"], note=note)
-    if CELERY in rates:
-        yield Row.of(f"{title}: Celery", rates[CELERY], "/s", Target(), floor=rates["floor"])
+    for name, rate in celery.items():
+        yield Row.of(f"{title}: {name}", rate, "/s", Target(), floor=rates["floor"])
     yield Row.of(f"{title}: Redis commands alone", rates["floor"], "/s", Target())
 
 

@@ -3,7 +3,7 @@
 One of three members is killed (SIGKILL) or frozen (SIGSTOP), and each of its grains is called until it responds. The
 baseline is the default lease duration. With process locks, which members use by default, another member on the
 same host detects the kill. The last two rows show how long Redis is blocked while the grains of a large member are
-taken over.
+taken over: by the clock, and as CPU time on the slowest of the installed servers.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from benchmarks.fixtures.counter import QUICK, Increment
 from benchmarks.fixtures.member import Site, a_site
 from benchmarks.fixtures.redis_command_costs import costs_of_a_loss
 from benchmarks.harness.catalog import Effort
-from benchmarks.harness.report import Row, Target
+from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import callers
 from dbgrains.config import LeaseConfig
 from dbgrains.errors import RequestError
@@ -59,7 +59,7 @@ async def rows(effort: Effort) -> list[Row]:
             "s",
             Target(at_most=1.5),
             floor=ttl_s,
-            note=_spread(detected),
+            extras=_median_and_longest(detected),
         ),
         Row.of(
             "after SIGKILL without them, p99",
@@ -67,7 +67,7 @@ async def rows(effort: Effort) -> list[Row]:
             "s",
             Target(at_most=5),
             floor=ttl_s,
-            note=_spread(killed),
+            extras=_median_and_longest(killed),
         ),
         Row.of(
             "after SIGSTOP, p99",
@@ -75,7 +75,7 @@ async def rows(effort: Effort) -> list[Row]:
             "s",
             Target(at_most=8),
             floor=ttl_s,
-            note=_spread(stopped),
+            extras=_median_and_longest(stopped),
         ),
         Row.of(
             f"longest Redis command, {many:,} grains",
@@ -179,5 +179,5 @@ def _p99(seconds: list[float]) -> float:
     return sorted(seconds)[min(len(seconds) - 1, int(0.99 * len(seconds)))]
 
 
-def _spread(seconds: list[float]) -> str:
-    return f"median {statistics.median(seconds):.1f} s, max {max(seconds):.1f} s"
+def _median_and_longest(seconds: list[float]) -> dict[str, Extra]:
+    return {"Median": Extra(statistics.median(seconds), "s"), "Longest": Extra(max(seconds), "s")}

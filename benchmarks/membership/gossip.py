@@ -86,9 +86,9 @@ def _cost(size: int) -> list[Row]:
     share = 100 * cpu_s / (rounds * interval_s * size)
     sent = sum(process.traffic.bytes for process in cluster.members) / rounds / size
     messages = sum(process.traffic.messages for process in cluster.members) / (rounds * interval_s * size)
-    note = f"{messages:.0f} messages/s"
     target = Target(at_most=2.0) if size == 100 else Target()
     return [
-        Row.of(f"CPU per member, {size} members", share, "%", target, note=note),
+        Row.of(f"CPU per member, {size} members", share, "%", target),
+        Row.of(f"messages per member, {size} members", messages, "/s", Target()),
         Row.of(f"bytes per round and member, {size} members", sent, "B", Target()),
     ]

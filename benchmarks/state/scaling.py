@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final
 
 from benchmarks.harness.catalog import Effort
-from benchmarks.harness.report import Row, Target, quantity
+from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import Case, Sample, callers, interleave, measured
 from dbgrains import Cluster, ClusterConfig, Grain, State
 from dbgrains.testing.redis_server import EmbeddedRedis
@@ -67,7 +67,7 @@ async def rows(effort: Effort) -> list[Row]:
             "/s",
             Target(),
             floor=None if result is base else base.rate,
-            note=f"{quantity(result.cpu_us, 'µs')} CPU per call",
+            extras={"CPU per call": Extra(result.cpu_us, "µs")},
         )
         for name, result in results.items()
     ]

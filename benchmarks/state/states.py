@@ -10,7 +10,7 @@ from typing import Final
 from redis.asyncio import Redis
 
 from benchmarks.harness.catalog import Effort
-from benchmarks.harness.report import Row, Target, quantity
+from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import interleave, one_by_one
 from dbgrains import (
     Cluster,
@@ -98,7 +98,7 @@ async def rows(effort: Effort) -> list[Row]:
             Target(),
             floor=floor.rate,
             ratio=results[name].ratio_to(floor),
-            note=", ".join(f"p{rank} {quantity(results[name].latency_us(rank / 100), 'µs')}" for rank in (50, 99)),
+            extras={f"p{rank}": Extra(results[name].latency_us(rank / 100), "µs") for rank in (50, 99)},
         )
         for name, text in names.items()
     ]

@@ -11,7 +11,7 @@ from typing import Final
 
 from benchmarks.fixtures.counter import Chain
 from benchmarks.harness.catalog import Effort
-from benchmarks.harness.report import Row, Target, quantity
+from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import Case, Sample, interleave, measured
 from dbgrains import Cluster
 from dbgrains.testing.redis_server import EmbeddedRedis
@@ -34,7 +34,7 @@ async def rows(effort: Effort) -> list[Row]:
             "µs",
             Target() if result is short else Target(ratio_at_most=1.1),
             floor=None if result is short else short.rate.map(lambda rate: 1e6 / rate),
-            note=f"{quantity(result.cpu_us, 'µs')} CPU per step",
+            extras={"CPU per step": Extra(result.cpu_us, "µs")},
         )
         for result in (short, long)
     ]

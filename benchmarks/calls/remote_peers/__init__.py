@@ -2,7 +2,7 @@
 
 Each library increments 1,000 counters in another process. The handlers await `asyncio.sleep(0)`, except that casty
 awaits a write to its in-memory state, and thespian is synchronous and has one counter. Only the rows that save to Redis
-persist anything, in a transaction and without fsync. The baseline is the fastest other library.
+persist anything, in a transaction and without fsync.
 
 All libraries have their default settings, and their clients and servers run on uvloop. The exception is thespian, which
 does not use asyncio, and runs on its UDP transport. The other libraries run with raised garbage collection thresholds,

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Final
 
+import anyio.to_thread
 import uvloop
 from dbos import DBOS, SetWorkflowID, SQLAlchemyDatasource
 from fastapi import FastAPI, Request
@@ -25,21 +26,26 @@ from benchmarks.http.durable_http.service import (
     Service,
     serve,
     serve_and_sweep,
+    workers_of,
 )
 from benchmarks.http.durable_http.upsert import query
-from dbgrains.testing.member_process import MemberProcess
 
 UPSERT: Final = text("INSERT INTO tally VALUES (:id, 1) ON CONFLICT (id) DO UPDATE SET n = tally.n + 1 RETURNING n")
+
+THREADS: Final = 6
+"""The fastest of 1 to 40, for all workers together. Fewer leave the core idle during fsync."""
+
+DISTANT_THREADS: Final = 16
 
 
 @asynccontextmanager
 async def start(databases: Databases) -> AsyncIterator[Service]:
     await query(databases.postgres, "CREATE TABLE tally (id int PRIMARY KEY, n bigint NOT NULL)")
-    arguments = [databases.postgres, *databases.flags]
-    async with await MemberProcess.start(__name__, *arguments, ready_timeout_s=READY_S) as process:
+    threads = DISTANT_THREADS if databases.delay_s else THREADS
+    async with workers_of(databases, __name__, databases.postgres, str(threads // databases.workers)) as workers:
         stored_total = partial(query, databases.postgres, "SELECT sum(n) FROM tally")
         has_retained = partial(query, databases.postgres, "SELECT 1 FROM dbos.workflow_status LIMIT 1")
-        yield Service(process.announcement["port"], "/workflows/%d/increment", stored_total, has_retained)
+        yield Service(workers[0].announcement["port"], "/workflows/%d/increment", stored_total, has_retained)
 
 
 def _add_approvals(app: FastAPI) -> None:
@@ -75,10 +81,16 @@ async def _sweep() -> None:
         await DBOS.delete_workflows_async([run.workflow_id for run in expired])
 
 
+async def _serve(app: FastAPI, threads: int) -> None:
+    anyio.to_thread.current_default_thread_limiter().total_tokens = threads  # for the synchronous routes
+    await (serve_and_sweep(app, _sweep) if EXPIRING in sys.argv else serve(app))
+
+
 def main() -> None:
     url = sys.argv[1].replace("@/", "@localhost/")  # DBOS requires a host; the socket in the query takes precedence
+    threads = int(sys.argv[2])
     DBOS(config={"name": "counters", "system_database_url": url, "log_level": "ERROR"})
-    database = SQLAlchemyDatasource.create(url)
+    database = SQLAlchemyDatasource.create(url, {"pool_size": threads})
     app = FastAPI()
 
     @database.transaction(isolation_level="READ COMMITTED")
@@ -110,7 +122,7 @@ def main() -> None:
     _add_approvals(app)
     DBOS.launch()
     try:
-        uvloop.run(serve_and_sweep(app, _sweep) if EXPIRING in sys.argv else serve(app))
+        uvloop.run(_serve(app, threads))
     finally:
         DBOS.destroy()
 

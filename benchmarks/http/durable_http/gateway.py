@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import AsyncIterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import timedelta
 from functools import partial
 from typing import Final
@@ -21,19 +21,18 @@ from benchmarks.http.durable_http.service import (
     EXPIRING,
     READY_S,
     RETENTION_S,
-    SHARED_PORT,
     STEPS,
     WORKFLOW_PATH,
     Databases,
     Service,
     post,
     serve,
+    workers_of,
 )
 from dbgrains import Cluster, ClusterConfig, Grain, State, group_commit, readonly, workflow
 from dbgrains.asgi import cluster_lifespan, gateway
 from dbgrains.core.grains.idempotency_key import TRAVEL_TIME_MAX_S
 from dbgrains.state.receipts.stored_keys import BUCKETS_PER_RETENTION
-from dbgrains.testing.member_process import MemberProcess
 
 EXPIRING_TIMEOUT_S: Final = 2.0
 """A key is stored while its call can be resent, so a short timeout shortens each round of `steady_state`."""
@@ -98,14 +97,8 @@ def on_postgres(databases: Databases) -> AbstractAsyncContextManager[Service]:
 
 @asynccontextmanager
 async def _start(url: str, databases: Databases) -> AsyncIterator[Service]:
-    async with AsyncExitStack() as stack:
-        port, workers = 0, list[MemberProcess]()
-        for _ in range(databases.workers):
-            worker = await MemberProcess.start(
-                __name__, url, *databases.flags, environment={SHARED_PORT: str(port)}, ready_timeout_s=READY_S
-            )
-            workers.append(await stack.enter_async_context(worker))
-            port = worker.announcement["port"]
+    async with workers_of(databases, __name__, url) as workers:
+        port = workers[0].announcement["port"]
 
         async def stored_total() -> int:
             for worker in workers:

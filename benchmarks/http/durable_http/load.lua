@@ -17,7 +17,7 @@ end
 local READ_CYCLE = 10 -- with a path for reads, one request in this many is a write
 
 local requests, is_read, reads = {}, {}, 0
-local first, seconds, requests_max, expected_body, started
+local first, seconds, requests_min, requests_max, expected_body, started
 local sent, acknowledged = -1, 0 -- wrk calls request() once to validate it, and does not send the result
 
 function init(args)
@@ -33,11 +33,11 @@ function init(args)
     requests[position + 1] = wrk.format(args[8], path:format(position % counters), headers, body)
   end
   first, seconds, requests_max = tonumber(args[3]), tonumber(args[4]), tonumber(args[5])
-  expected_body = args[7]
+  expected_body, requests_min = args[7], tonumber(args[11])
 end
 
 local function is_finished()
-  return sent >= requests_max or (started and now() - started >= seconds)
+  return sent >= requests_max or (sent >= requests_min and started and now() - started >= seconds)
 end
 
 local function exit_if_drained()

@@ -9,8 +9,8 @@ import logging
 import os
 import socket
 import urllib.request
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
@@ -18,7 +18,7 @@ import structlog
 import uvicorn
 
 from dbgrains.core.cluster.garbage_collection import THRESHOLD
-from dbgrains.testing.member_process import announce, parent_gone
+from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 
 COUNTERS: Final = 1000
 READY_S: Final = 90.0
@@ -39,9 +39,10 @@ SHARED_PORT: Final = "BENCHMARK_SHARED_PORT"
 _NO_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-RequestName: TypeAlias = Literal["increment", "place", "change", "read", "batch", "group"]
-"""`place` stores the `PlaceOrder` in its body, and `change` one line of it. `batch` increments one counter as
-`examples/sale` does, and `group` through `@group_commit`. All but `read` add one to `stored_total`.
+RequestName: TypeAlias = Literal["increment", "hot", "place", "change", "read", "batch", "group"]
+"""`hot` is an increment that a system tunes for a hot key. `place` stores the `PlaceOrder` in its body, and `change`
+one line of it. `batch` increments one counter as `examples/sale` does, and `group` with shared commits. All but
+`read` add one to `stored_total`.
 """
 
 
@@ -63,7 +64,10 @@ class Databases:
     """Whether the systems delete keys and runs after `RETENTION_S`. Otherwise these outlast the benchmark."""
 
     workers: int = 1
-    """The processes of dbgrains. Each serves HTTP, and is a member."""
+    """The processes that share each system's HTTP port. Restate always has its server and one service."""
+
+    delay_s: float = 0
+    """The time that a relay adds to each reply."""
 
     @property
     def flags(self) -> list[str]:
@@ -95,6 +99,20 @@ class Service:
 
 
 Start: TypeAlias = Callable[[Databases], AbstractAsyncContextManager[Service]]
+
+
+@asynccontextmanager
+async def workers_of(databases: Databases, module: str, *arguments: str) -> AsyncIterator[list[MemberProcess]]:
+    """Run `module` in each worker. All of them announce the same port."""
+    async with AsyncExitStack() as stack:
+        port, workers = 0, list[MemberProcess]()
+        for _ in range(databases.workers):
+            worker = await MemberProcess.start(
+                module, *arguments, *databases.flags, environment={SHARED_PORT: str(port)}, ready_timeout_s=READY_S
+            )
+            workers.append(await stack.enter_async_context(worker))
+            port = worker.announcement["port"]
+        yield workers
 
 
 def post(port: int, path: str, body: object = None) -> Any:

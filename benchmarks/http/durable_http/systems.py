@@ -20,7 +20,6 @@ ON_POSTGRES: Final = "dbgrains on PostgreSQL"
 RESTATE: Final = "Restate"
 DBOS: Final = "DBOS"
 ASYNCPG: Final = "asyncpg"
-ASYNCPG_DEFAULT: Final = "asyncpg, default pool"
 
 
 def available(*, peers: bool) -> dict[str, Start]:
@@ -60,5 +59,5 @@ async def running(
                 await stack.enter_async_context(relay_to(one, delay_s)) for one in (redis.port, socket)
             ]
             postgres_url = f"postgresql://postgres@127.0.0.1:{postgres_port}/postgres?sslmode=disable"
-            databases = Databases(f"redis://127.0.0.1:{redis_port}", postgres_url, expiring, workers)
+            databases = Databases(f"redis://127.0.0.1:{redis_port}", postgres_url, expiring, workers, delay_s)
         yield {name: await stack.enter_async_context(start(databases)) for name, start in systems.items()}

@@ -1,31 +1,38 @@
-"""The counters as rows: a FastAPI route that runs one upsert through an asyncpg pool."""
+"""The counters as rows: a route that runs one upsert through an asyncpg pool.
+
+The routes are plain Starlette ones in a FastAPI app. Like the gateway of dbgrains, they skip FastAPI's parameters.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from functools import partial
-from typing import Final, Literal
+from functools import cache, partial
+from typing import Any, Final
 
 import asyncpg
 import uvloop
-from fastapi import FastAPI, Request
+from fastapi import FastAPI, Request, Response
 
 from benchmarks.fixtures.order import Order, PlaceOrder
 from benchmarks.http.durable_http.service import (
     EXPIRING,
-    READY_S,
     RETENTION_S,
     Databases,
     RequestName,
     Service,
     serve,
     serve_and_sweep,
+    workers_of,
 )
-from dbgrains.testing.member_process import MemberProcess
 
 UPSERT: Final = "INSERT INTO counters VALUES ($1, 1) ON CONFLICT (id) DO UPDATE SET n = counters.n + 1 RETURNING n"
+
+BATCH_UPSERT: Final = (
+    "INSERT INTO counters VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET n = counters.n + $2 RETURNING n"
+)
 
 KEYED_UPSERT: Final = f"WITH counter AS ({UPSERT}) INSERT INTO keys SELECT $2, n FROM counter RETURNING n"
 """A duplicate key fails the whole statement, which rolls back the increment."""
@@ -37,7 +44,10 @@ ORDER_UPSERT: Final = (
 ORDER_UPDATE: Final = "UPDATE counters SET n = n + 1, body = $3 WHERE id = $1 AND n = $2 RETURNING n"
 """An optimistic update needs two round trips, where `SELECT FOR UPDATE` in a transaction needs four."""
 
+INCREMENT_PATH: Final = "/counters/%d/increment"
 PATHS: Final[dict[RequestName, str]] = {
+    "hot": "/hot/%d/increment",
+    "group": "/batched/%d/increment",
     "place": "/carts/%d/place",
     "change": "/carts/%d/change",
     "read": "/carts/%d/revision",
@@ -46,20 +56,27 @@ PATHS: Final[dict[RequestName, str]] = {
 SWEEP: Final = f"DELETE FROM keys WHERE created < now() - interval '{RETENTION_S} s'"
 
 
+POOL_SIZES: Final = (16, 2)
+"""The fastest of 1 to 32 connections: for many rows, and for one hot row, whose lock more connections only wait for."""
+
+DISTANT_POOL_SIZES: Final = (64, 16)
+
+
 @asynccontextmanager
-async def start(pool: Literal["default", "tuned", "large"], databases: Databases) -> AsyncIterator[Service]:
-    url = f"{databases.postgres}&search_path={pool}_pool"
-    await query(url, f"CREATE SCHEMA {pool}_pool")
+async def start(databases: Databases) -> AsyncIterator[Service]:
+    url = f"{databases.postgres}&search_path=upsert"
+    await query(url, "CREATE SCHEMA upsert")
     await query(url, "CREATE TABLE counters (id int PRIMARY KEY, n bigint NOT NULL, body text)")
     await query(url, "CREATE TABLE keys (key text PRIMARY KEY, n bigint NOT NULL)")
     if databases.expiring:
         await query(url, "ALTER TABLE keys ADD created timestamptz NOT NULL DEFAULT now()")
         await query(url, "CREATE INDEX ON keys (created)")
-    async with await MemberProcess.start(__name__, url, pool, *databases.flags, ready_timeout_s=READY_S) as process:
+    sizes = DISTANT_POOL_SIZES if databases.delay_s else POOL_SIZES
+    async with workers_of(databases, __name__, url, *map(str, sizes)) as workers:
         stored_total = partial(query, url, "SELECT sum(n) FROM counters")
         has_retained = partial(query, url, "SELECT 1 FROM keys LIMIT 1")
-        port = process.announcement["port"]
-        yield Service(port, "/counters/%d/increment", stored_total, has_retained, paths=PATHS)
+        port = workers[0].announcement["port"]
+        yield Service(port, INCREMENT_PATH, stored_total, has_retained, paths=PATHS)
 
 
 async def query(url: str, statement: str) -> int:
@@ -75,38 +92,73 @@ async def _skip_reset(_: object) -> None:
     """Save the round trip with which a pool resets each released connection."""
 
 
+class BatchedCounter:
+    """Adds up the increments that arrive during a commit, and writes them with the next one."""
+
+    def __init__(self, pool: Any, number: int) -> None:
+        self._pool, self._number = pool, number
+        self._queued: list[asyncio.Future[int]] = []
+        self._writer: asyncio.Task[None] | None = None
+
+    def increment(self) -> asyncio.Future[int]:
+        self._queued.append(asyncio.get_running_loop().create_future())
+        if self._writer is None or self._writer.done():
+            self._writer = asyncio.create_task(self._write())
+        return self._queued[-1]
+
+    async def _write(self) -> None:
+        while batch := self._queued:
+            self._queued = []
+            total = await self._pool.fetchval(BATCH_UPSERT, self._number, len(batch))
+            for value, reply in enumerate(batch, start=total - len(batch) + 1):
+                reply.set_result(value)
+
+
+def _route(app: FastAPI, path: str, handler: Callable[[int, Request], Awaitable[object]]) -> None:
+    async def endpoint(request: Request) -> Response:
+        return Response(str(await handler(request.path_params["number"], request)), media_type="application/json")
+
+    app.add_route(path.replace("%d", "{number:int}"), endpoint, methods=["POST"])
+
+
 async def main() -> None:
-    app = FastAPI()
-    reset = None if sys.argv[2] == "default" else _skip_reset
-    async with asyncpg.create_pool(sys.argv[1], reset=reset, max_size=64 if sys.argv[2] == "large" else 10) as pool:
+    app, (size, hot_size) = FastAPI(), map(int, sys.argv[2:4])
+    create_pool = partial(asyncpg.create_pool, sys.argv[1], reset=_skip_reset)
+    async with (
+        create_pool(min_size=size, max_size=size) as pool,
+        create_pool(min_size=hot_size, max_size=hot_size) as hot_pool,
+    ):
 
-        @app.post("/counters/{number}/increment")
-        async def increment(number: int, request: Request) -> int:
+        async def increment(number: int, request: Request) -> object:
             if (key := request.headers.get("idempotency-key")) is None:
-                return int(await pool.fetchval(UPSERT, number))
+                return await pool.fetchval(UPSERT, number)
             try:
-                return int(await pool.fetchval(KEYED_UPSERT, number, key))
+                return await pool.fetchval(KEYED_UPSERT, number, key)
             except asyncpg.UniqueViolationError:
-                return int(await pool.fetchval("SELECT n FROM keys WHERE key = $1", key))
+                return await pool.fetchval("SELECT n FROM keys WHERE key = $1", key)
 
-        @app.post("/carts/{number}/place")
-        async def place(number: int, request: Request) -> int:
+        async def place(number: int, request: Request) -> object:
             order = PlaceOrder.model_validate_json(await request.body()).order
-            return int(await pool.fetchval(ORDER_UPSERT, number, order.model_dump_json()))
+            return await pool.fetchval(ORDER_UPSERT, number, order.model_dump_json())
 
-        @app.post("/carts/{number}/change")
-        async def change(number: int) -> int:
+        async def change(number: int, _: Request) -> object:
             while True:
                 [(revision, body)] = await pool.fetch("SELECT n, body FROM counters WHERE id = $1", number)
                 order = Order.model_validate_json(body)
                 order.lines[0].quantity += 1
                 if changed := await pool.fetchval(ORDER_UPDATE, number, revision, order.model_dump_json()):
-                    return int(changed)
+                    return changed
 
-        @app.post("/carts/{number}/revision")
-        async def read(number: int) -> int:
-            return int(await pool.fetchval("SELECT n FROM counters WHERE id = $1", number))
+        async def read(number: int, _: Request) -> object:
+            return await pool.fetchval("SELECT n FROM counters WHERE id = $1", number)
 
+        _route(app, INCREMENT_PATH, increment)
+        _route(app, PATHS["hot"], lambda number, _: hot_pool.fetchval(UPSERT, number))
+        batched = cache(partial(BatchedCounter, hot_pool))
+        _route(app, PATHS["group"], lambda number, _: batched(number).increment())
+        _route(app, PATHS["place"], place)
+        _route(app, PATHS["change"], change)
+        _route(app, PATHS["read"], read)
         await (serve_and_sweep(app, partial(pool.execute, SWEEP)) if EXPIRING in sys.argv else serve(app))
 
 

@@ -18,6 +18,9 @@ SCRIPT: Final = Path(__file__).with_name("load.lua")
 
 ROUND_S: Final = 1.0
 
+WAVES_MIN: Final = 4
+"""The requests per connection that prolong the round of a slow system. One wave would only measure start and drain."""
+
 DRAIN_S: Final = 30
 """Timeout for the responses that are outstanding at the end of a round."""
 
@@ -51,12 +54,15 @@ class Load:
         self.acknowledged = 0
         """Successful responses in all rounds so far, without retries. It also numbers the idempotency keys."""
 
-    async def run(self, connections: int, *, seconds: float, requests_max: int = 10**9, keyed: bool = False) -> Sample:
+    async def run(
+        self, connections: int, *, seconds: float, requests_min: int = 0, requests_max: int = 10**9, keyed: bool = False
+    ) -> Sample:
         """Send requests for `seconds`, then wait for all responses. Raises RuntimeError if a request fails."""
         url, timeout_s = f"http://127.0.0.1:{self._port}", int(seconds) + DRAIN_S
         options = ["-t1", f"-c{connections}", f"-d{timeout_s}s", f"-s{SCRIPT}"]
         arguments = [self._path, self._counters, self.acknowledged, seconds, requests_max, keyed, self._expected_body]
-        command = ["wrk", *options, url, "--", *map(str, arguments), self._method, self._body, self._read_path]
+        arguments += [self._method, self._body, self._read_path, requests_min]
+        command = ["wrk", *options, url, "--", *map(str, arguments)]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
         report = next((json.loads(line) for line in done.stdout.splitlines() if line.startswith("{")), None)
         if report is None:
@@ -81,8 +87,7 @@ async def alternate(
     seconds = ROUND_S * effort.scale
     for load in loads.values():
         await load.run(connections, seconds=seconds / 4, keyed=keyed)
-    cases = [
-        Case(name, partial(with_machine_cpu, partial(load.run, connections, seconds=seconds, keyed=keyed)))
-        for name, load in loads.items()
-    ]
+    requests_min = int(WAVES_MIN * connections * effort.scale)
+    run = partial(Load.run, connections=connections, seconds=seconds, requests_min=requests_min, keyed=keyed)
+    cases = [Case(name, partial(with_machine_cpu, partial(run, load))) for name, load in loads.items()]
     return await interleave(cases, rounds=effort.rounds, warm_up=False)

@@ -22,8 +22,10 @@ from dbgrains.testing.postgres_server import binaries
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
 
 ROWS = {
-    "local_request": 5,
-    "remote_request": 5,
+    "local_request": 6,
+    "remote_request": 4,
+    "producer": 6,
+    "members": 10,
     "activation": 3,
     "memory": 1,
     "pubsub": 22,
@@ -34,7 +36,7 @@ ROWS = {
     "long_workflows": 2,
     "outbox": 5,
 }
-FLOORS = {"identity": 3, "scaling": 2, "long_workflows": 1, "outbox": 2, "pubsub": 0}
+FLOORS = {"identity": 3, "scaling": 2, "long_workflows": 1, "outbox": 2, "pubsub": 0, "producer": 0, "members": 0}
 """How many rows have one, where that isn't all."""
 
 
@@ -65,9 +67,9 @@ async def test_delays_cover_each_system(tmp_path: Path):
     assert done.returncode == 0, done.stderr
     rows = json.loads((tmp_path / "out.json").read_text())
     systems = Counter(row["name"].rpartition(": ")[2] for row in rows)
-    assert systems == {"dbgrains on Redis": 11, "dbgrains on PostgreSQL": 11, "Celery": 2, "Redis pub/sub": 2}
+    assert systems == {"dbgrains on Redis": 15, "dbgrains on PostgreSQL": 15, "Celery": 3, "Redis pub/sub": 3}
     assert all(row["value"] > 0 for row in rows)
-    assert sum(row["floor"] is not None for row in rows) == 8
+    assert sum(row["floor"] is not None for row in rows) == 12
 
 
 async def test_unknown_benchmark_lists_choices():

@@ -1,56 +1,55 @@
-"""The README's chart and figures come from the manual's pages."""
+"""The panels of the README's chart."""
 
 from __future__ import annotations
 
-import re
 from xml.etree import ElementTree
 
-from benchmarks.harness import chart, page
+from benchmarks.harness import chart
 from benchmarks.harness.figure import Figure
 from benchmarks.harness.report import Row, Target
+from benchmarks.harness.results import Run
 
 
-def test_chart_shows_each_system_of_a_measured_row():
+def panel(name, benchmark, rounds):
+    rows = [Row.of(row, Figure(values), "/s", Target()) for row, values in rounds.items()]
+    svg = ElementTree.fromstring(chart.draw([Run({}, {benchmark: rows})])[name])
+    texts = [one.text for one in svg.findall(".//{*}text")]
+    return texts[2:], [float(one.get("width")) for one in svg.findall(".//{*}rect")]
+
+
+def test_panel_shows_each_system_of_its_row_from_zero():
     rounds = {
         "1 connection: DBOS": [1, 1],
         "64 connections: dbgrains on Redis": [900, 1100],
         "64 connections: A & B": [19_000, 21_000],
     }
-    rows = [Row.of(name, Figure(values), "/s", Target()) for name, values in rounds.items()]
 
-    svg = ElementTree.fromstring(chart.draw(page.render({"workflows": rows}, {})))
+    texts, (theirs, ours) = panel("one-worker", "durable_http", rounds)
 
-    texts = [one.text for one in svg.findall(".//{*}text")]
-    ours, theirs = (float(one.get("width")) for one in svg.findall(".//{*}rect"))
-    assert texts == ["Workflows of three steps", "dbgrains on Redis", "1,000 /s", "A & B", "20 k/s"]
+    assert texts == ["A & B", "20.0 k/s", "dbgrains on Redis", "1,000 /s"]
     assert round(theirs / ours) == 20
 
 
-def test_chart_shows_delays():
-    scenario = "`outbox.publish`, 2 members, idle"
-    rows = [
-        Row.of(f"{scenario}: dbgrains on Redis", 2.0, "ms", Target(), floor=0.25, detail="p99 9 ms"),
-        Row.of(f"{scenario}: Redis pub/sub", 0.25, "ms", Target()),
-    ]
+def test_hot_key_is_shown_with_and_without_the_decorator():
+    rounds = {
+        "64 connections, hot key: dbgrains": [2, 2],
+        "64 connections, hot key: asyncpg": [3, 3],
+        "64 connections, hot key: DBOS": [1, 1],
+        "64 connections, hot key, shared commits: dbgrains": [4, 4],
+        "64 connections, hot key, shared commits: asyncpg": [5, 5],
+        "64 connections, hot key, shared commits: DBOS": [1, 1],
+    }
 
-    bars = chart.bars_in(page.render({"delays": rows}, {})["Delays"], scenario)
+    texts, _ = panel("hot-key", "durable_http", rounds)
 
-    assert [(bar.value, bar.label) for bar in bars] == [(0.002, "2 ms"), (0.00025, "0.25 ms")]
-
-
-def test_committed_chart_matches_the_page():
-    svg = chart.CHART.read_text("utf-8")
-
-    assert svg == chart.draw(page.read()), "run: python -m benchmarks.harness.chart"
-    assert svg.count("<g ") == len(chart.PANELS)
+    assert texts[::2] == ["asyncpg, batched by hand", "dbgrains, @group_commit", "asyncpg", "dbgrains", "DBOS"]
+    assert texts[1::2] == ["5 /s", "4 /s", "3 /s", "2 /s", "1 /s"]
 
 
-def test_grains_per_member_match_sizing_page():
-    readme = (page.ROOT / "README.md").read_text("utf-8")
-    [row] = [paragraph for paragraph in readme.split("\n\n") if "#grains-per-member)" in paragraph]
-    sizing = (page.ROOT / "docs" / "operations" / "sizing.md").read_text("utf-8")
+def test_system_that_is_off_the_scale_stays_first():
+    rounds = {"not stored: dbgrains": [10, 10], "not stored: redis-py, packed by hand": [900, 900]}
 
-    figures = re.findall(r"\d[\d,]*\d(?: MB)?", row)
+    texts, bars = panel("messages", "producer", rounds)
 
-    assert figures
-    assert [figure for figure in figures if figure not in sizing] == []
+    assert texts == ["redis-py, packed by hand", "900 /s", "dbgrains", "10 /s"]
+    assert bars == [160]

@@ -1,4 +1,4 @@
-"""The benchmark page is generated from the results, and a failing benchmark does not lose the others."""
+"""`--page` stores the results and generates the pages from them. A failing benchmark does not lose the others."""
 
 from __future__ import annotations
 
@@ -8,137 +8,132 @@ import re
 import pytest
 
 from benchmarks import __main__ as command
-from benchmarks.harness import page
+from benchmarks.harness import page, publish, results
 from benchmarks.harness.catalog import NAMES, describe
-from benchmarks.harness.report import Row, Target
+from benchmarks.harness.figure import Figure
+from benchmarks.harness.report import Extra, Row, Target
+from benchmarks.harness.tables import tables
 
-pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def temporary_pages(tmp_path, monkeypatch):
-    monkeypatch.setattr(page, "PAGE", tmp_path / "page.md")
-    monkeypatch.setattr(page, "DETAILS_PAGE", tmp_path / "details.md")
+CALLS = [Row.of("calls", Figure([4, 5, 6]), "/s", Target(), floor=Figure([8, 10, 12]), note="not published")]
 
 
-def published():
-    return page.PAGE.read_text("utf-8") + page.DETAILS_PAGE.read_text("utf-8")
+@pytest.fixture
+def root(tmp_path, monkeypatch):
+    monkeypatch.setattr(publish, "ROOT", tmp_path)
+    monkeypatch.setattr(results, "RESULTS", tmp_path / "results.json")
+    (tmp_path / publish.DETAILS_PAGE).parent.mkdir()
+    (tmp_path / publish.DETAILS_PAGE).write_text("# More\n\n## Gossip\n\nOld.\n\n## Sizing\n\nBy hand.\n", "utf-8")
+    return tmp_path
 
 
-def test_each_section_is_on_one_page():
-    rows = [Row.of("calls", 5, "/s", Target())]
-    sections = page.render({"memory": rows, "gateway": rows}, {"CPU": "Z80"})
+@pytest.fixture
+def measure(root, monkeypatch):
+    def measure(*arguments, rows=lambda _: CALLS, commit="a"):
+        monkeypatch.setattr(command, "environment", lambda *_: {"CPU": "Z80", "Commit": commit})
+        monkeypatch.setattr(command, "run_isolated", lambda name, *_: rows(name))
+        return command.main([*arguments, "--page"])
 
-    page.write(sections)
-
-    assert re.findall("## (.*)", page.PAGE.read_text("utf-8")) == ["Memory", "Environment"]
-    assert re.findall("## (.*)", page.DETAILS_PAGE.read_text("utf-8")) == ["HTTP gateway"]
-    assert page.read() == sections
-
-
-def test_new_results_keep_the_notes_on_sizing():
-    page.DETAILS_PAGE.write_text("# More\n\n## Gossip\n\nOld.\n\n## Sizing\n\nBy hand.\n", "utf-8")
-
-    page.write(page.render({"gateway": [Row.of("calls", 5, "/s", Target())]}, {}))
-
-    assert list(page.read()) == ["Environment", "HTTP gateway", "Sizing"]
-    assert page.read()["Sizing"] == "By hand."
+    return measure
 
 
-@pytest.mark.parametrize("name", NAMES)
-def test_benchmarks_have_title_summary_and_method(name):
-    about = describe(name)
-
-    assert len(about.title.split()) <= 5
-    assert about.summary.endswith(".")
-    assert about.method
+def sections(path):
+    parts = (part.partition("\n") for part in path.read_text("utf-8").split("\n## ")[1:])
+    return {title: body.strip() for title, _, body in parts}
 
 
-def test_page_shows_results_and_skipped_benchmarks():
-    page.write(page.render({"memory": [Row.of("a grain", 5, "B", Target())], "durable_http": []}, {"CPU": "Z80"}))
+def test_each_section_is_on_one_page(root, measure):
+    assert measure("memory", "gateway") == 0
 
-    text = published()
-    assert "| CPU | Z80 |" in text
-    assert "| Scenario | Result |\n|---|--:|\n| a grain | 5 B |\n" in text
-    assert "This benchmark was skipped" in text
-    assert "\n- **Restate:** " in text
-
-
-def test_comparison_has_a_column_for_each_system():
-    rows = [
-        Row.of("reads: dbgrains", 6, "/s", Target(), floor=3, detail="1 ms CPU"),
-        Row.of("reads: SQL", 3, "/s", Target()),
-        Row.of("writes: dbgrains", 1, "/s", Target(), floor=300),
-    ]
-
-    assert page.render({"workflows": rows}, {})["Workflows"].splitlines()[-4:] == [
-        "| Scenario | dbgrains | SQL |",
-        "|---|--:|--:|",
-        "| reads | 6 /s<br>1 ms CPU<br>ratio 2.00 | 3 /s |",
-        "| writes | 1 /s<br>ratio 0.0033 |  |",
-    ]
+    manual, details = sections(root / publish.MANUAL_PAGE), sections(root / publish.DETAILS_PAGE)
+    assert (list(manual), list(details)) == (["Memory", "Environment"], ["HTTP gateway", "Sizing"])
+    assert "| calls | 5 /s | 10 /s | 0.50 |" in manual["Memory"]
+    assert "| CPU | Z80 |" in manual["Environment"]
+    assert details["Sizing"] == "By hand."
 
 
-def test_rows_without_a_system_follow_the_comparison():
-    rows = [Row.of("reads: dbgrains", 6, "/s", Target()), Row.of("a grain", 5, "B", Target())]
+def test_results_keep_each_round(measure):
+    rows = [Row.of("calls", Figure([1 / 3, 5]), "/s", Target(), floor=7, extras={"CPU": Extra(Figure([1, 2]), "µs")})]
 
-    text = page.render({"workflows": rows}, {})["Workflows"]
+    measure("memory", rows=lambda _: rows)
 
-    assert text.endswith("| reads | 6 /s |\n\n| Scenario | Result |\n|---|--:|\n| a grain | 5 B |")
+    stored = {"name": "calls", "unit": "/s", "rounds": [0.33333, 5], "baseline": [7]}
+    stored["extras"] = {"CPU": {"unit": "µs", "rounds": [1, 2]}}
+    run = {"environment": {"CPU": "Z80", "Commit": "a"}, "benchmarks": {"memory": [stored]}}
+    assert json.loads(results.RESULTS.read_text("utf-8")) == {"runs": [run]}
 
 
-def test_failure_keeps_other_results(tmp_path, monkeypatch):
-    row = Row.of("calls", 5, "/s", Target())
-    monkeypatch.setattr(command, "run_isolated", lambda name, *_: None if name == "gateway" else [row])
+def test_later_run_replaces_only_what_it_has_measured(root, measure):
+    measure("memory", "failover", "scaling")
+    outcomes = {"memory": [Row.of("new", 2, "B", Target())], "failover": None, "scaling": []}
 
-    code = command.main(["memory", "gateway", "states", "--page", "--json", str(tmp_path / "out.json")])
+    code = measure(*outcomes, "--json", str(root / "out.json"), rows=outcomes.get, commit="b")
 
+    manual = sections(root / publish.MANUAL_PAGE)
     assert code == 1
-    assert [row["name"] for row in json.loads((tmp_path / "out.json").read_text())] == [
-        "memory: calls",
-        "states: calls",
-    ]
-    text = published()
-    assert text.count("| calls | 5 /s |") == 2
-    assert "## HTTP gateway" not in text
+    assert manual["Memory"].endswith("| new | 2 B |\n\nMeasured separately. Commit: b.")
+    assert [title for title, body in manual.items() if "| calls |" in body] == ["Failover", describe("scaling").title]
+    assert "| Commit | a |" in manual["Environment"]
+    assert [row["name"] for row in json.loads((root / "out.json").read_text())] == ["memory: new"]
 
 
-def test_update_replaces_only_sections_with_new_rows():
-    old, new = [Row.of("old", 1, "B", Target())], [Row.of("new", 2, "B", Target())]
-    before = page.render({"memory": old, "gateway": old, "states": None}, {"CPU": "Z80", "Commit": "a"})
+def test_run_that_loses_a_published_row_warns(measure, capsys):
+    measure("memory", rows=lambda _: [*CALLS, Row.of("calls: peer", 1, "/s", Target())])
+    assert "warning" not in capsys.readouterr().err
 
-    page.write(page.update(before, {"memory": new, "gateway": None, "gossip": new}, {"CPU": "Z80", "Commit": "b"}))
+    measure("memory")
 
-    after, changed = published(), dict(page.read().items() - before.items())
-    assert set(changed) == {"Memory", describe("gossip").title}
-    assert changed["Memory"].endswith("| new | 2 B |\n\nMeasured separately. Commit: b.")
-    assert (after.count("| old |"), after.count("This benchmark failed")) == (1, 1)
+    assert "warning: memory loses 1 published rows, such as 'calls: peer'" in capsys.readouterr().err
 
 
-def test_default_is_time_limited_overview(monkeypatch):
-    limits = {}
-    monkeypatch.setattr(command, "run_isolated", lambda name, _, limit_s: limits.update({name: limit_s}) or [])
+def test_published_results_serve_as_a_baseline(root, measure, capsys):
+    measure("memory")
 
-    assert command.main([]) == 0
-    assert tuple(limits) == command.OVERVIEW
-    assert max(limits.values()) <= command.OVERVIEW_S
+    measure("memory", "--baseline", str(results.RESULTS), rows=lambda _: [Row.of("calls", 10, "/s", Target())])
+
+    assert "+100%" in capsys.readouterr().out
+    with pytest.raises(SystemExit):
+        measure("memory", "--baseline", str(root / "missing.json"))
+    assert "--baseline needs a file that --json has written" in capsys.readouterr().err
 
 
-def test_page_retries_failed_benchmark(monkeypatch):
+def test_selection_retries_a_failed_benchmark(measure, monkeypatch):
+    monkeypatch.setattr(page, "SELECTION", ("memory", "gateway"))
     first = iter([None])
-    monkeypatch.setattr(command, "run_isolated", lambda *_: next(first, [Row.of("calls", 5, "/s", Target())]))
 
-    assert command.main(["--page"]) == 0
-    assert published().count("| calls | 5 /s |") == len(page.SELECTION)
+    assert measure(rows=lambda _: next(first, CALLS)) == 0
+    assert [set(run.rows) for run in results.read()] == [{"memory", "gateway"}]
 
 
-def test_page_stops_at_time_limit(monkeypatch):
-    results = iter([[Row.of("calls", 5, "/s", Target())], None])
-    monkeypatch.setattr(command, "run_isolated", lambda *_: next(results))
-    monkeypatch.setattr(page, "TOTAL_S", 0.0)
+def test_benchmarks_have_title_summary_and_method():
+    for about in map(describe, NAMES):
+        assert len(about.title.split()) <= 5
+        assert about.summary.endswith(".")
+        assert about.method
 
-    command.main(["--page"])
 
-    text = published()
-    assert "| calls | 5 /s |" in text
-    assert f"`{page.SELECTION[1]}`." not in text
+def test_comparison_has_a_column_for_each_system_and_a_table_for_each_figure():
+    rows = [
+        Row.of("reads: dbgrains", Figure([9, 11]), "/s", Target(), floor=3, extras={"CPU": Extra(1, "ms")}),
+        Row.of("reads: SQL", 3, "/s", Target(), extras={"CPU": Extra(2, "ms")}),
+        Row.of("writes: dbgrains", 1, "/s", Target()),
+        Row.of("a grain", 5, "B", Target()),
+    ]
+
+    assert re.sub(r"\|---.*\n", "", tables(rows)).split("\n\n") == [
+        "| Scenario | dbgrains | SQL |\n| reads | 10 /s | 3 /s |\n| writes | 1 /s |  |",
+        "CPU:",
+        "| Scenario | dbgrains | SQL |\n| reads | 1 ms | 2 ms |",
+        "Spread of the rounds:",
+        "| Scenario | dbgrains |\n| reads | ±10% |",
+        "| Scenario | Result |\n| a grain | 5 B |",
+    ]
+
+
+def test_cpu_time_of_a_single_system_has_its_own_table():
+    rows = [Row.of("reads", 6, "/s", Target(), extras={"CPU per read": Extra(1, "ms"), "p99": Extra(2, "ms")})]
+
+    assert re.sub(r"\|---.*\n", "", tables(rows)).split("\n\n") == [
+        "| Scenario | Result | p99 |\n| reads | 6 /s | 2 ms |",
+        "CPU time:",
+        "| Scenario | CPU per read |\n| reads | 1 ms |",
+    ]

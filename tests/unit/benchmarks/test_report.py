@@ -41,6 +41,7 @@ def test_target_reads_as_one_sentence():
     [
         (1234567, "/s", "1.23 M/s"),
         (120_400, "/s", "120 k/s"),
+        (12_345, "/s", "12.3 k/s"),
         (2104, "/s", "2,104 /s"),
         (0.873, "s", "0.87 s"),
         (5.0, "ms", "5 ms"),
@@ -103,3 +104,9 @@ def test_no_lead_is_shown_within_spread(baseline, ratio):
 
 def test_one_round_has_no_spread():
     assert quantity(Figure([5]), "s") == "5 s"
+
+
+def test_pooled_baseline_is_compared_by_its_median():
+    row = Row.of("calls", Figure([90, 110]), "/s", Target(), floor=Figure([40, 50, 50, 70]))
+
+    assert figure_columns([row])["Ratio"] == ["2.00"]
