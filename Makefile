@@ -21,11 +21,18 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .PHONY: help demo test test-gate test-nightly test-all test-mailbox coverage lint format docs api lock protos bench long release clean quick check compat site ci
 
-# Prints the targets of a makefile that have a ## comment, each after a prefix.
-list = grep -E '^[a-z-]+:.*\#\#' $(1) | sed -E 's/^([a-z-]+):.*\#\#[[:space:]]*/  $(2)\1\t/' | expand -t 21
+# Prints the targets of a makefile whose comment starts with $(3) hash signs, each after a prefix.
+list = grep -E '^[a-z-]+:.* \#{$(3)} ' $(1) | sed -E 's/^([a-z-]+):.* \#{2,3} /  $(2)\1\t/' | expand -t 21
 
+# A comment with two hash signs is for a target that a contributor needs first, and one with three for the others.
 help:
-	@$(call list,Makefile,make )
+	@$(call list,Makefile,make ,2)
+ifeq ($(ARGS),all)
+	@echo
+	@$(call list,Makefile,make ,3)
+else
+	@echo 'For the other targets: make help ARGS=all'
+endif
 
 demo: $(VENV)/.runtime  ## start a cluster of three processes, and kill one; ARGS="--members 5"
 	$(BIN)/python -m dbgrains demo $(ARGS)
@@ -36,20 +43,20 @@ quick: $(VENV)/.dev  ## run the quick tests of one path, in one process; ARGS=te
 test: $(VENV)/.dev  ## test every part, in about four minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) $(ARGS)
 
-test-gate: $(VENV)/.dev  ## run the thorough tests that guard every change: guarantees, upgrades and released programs
+test-gate: $(VENV)/.dev  ### run the thorough tests that guard every change: guarantees, upgrades and released programs
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --gate $(ARGS)
 
-test-nightly: $(VENV)/.dev  ## run the other thorough tests; ARGS=tests/simulation
+test-nightly: $(VENV)/.dev  ### run the other thorough tests; ARGS=tests/simulation
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --nightly $(ARGS)
 
 test-all: test  ## also run slow tests, real-time fault tests, other servers, upgrades and more seeds
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --thorough
 
-test-mailbox: $(VENV)/.dev  ## test the actors and the core without inline turns
+test-mailbox: $(VENV)/.dev  ### test the actors and the core without inline turns
 	@DBGRAINS_INLINE_TURNS=0 $(BIN)/python -m tests $(WORKERS:%=--workers %) -m "not thorough" --hypothesis-profile quick \
 		tests/unit/actor $(addprefix tests/unit/core/,activation grains messaging) tests/integration/core/activation
 
-coverage: $(VENV)/.dev  ## measure the branch coverage of `make test`; ARGS="--thorough --cov-append" then adds the other tests
+coverage: $(VENV)/.dev  ### measure the branch coverage of `make test`; ARGS="--thorough --cov-append" then adds the other tests
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --cov=$(COVER) --cov-report=term --cov-report=html $(ARGS)
 
 lint: $(VENV)/.dev $(VENV)/.node-tools  ## check style, prose, format, types and import contracts
@@ -82,12 +89,12 @@ docs: $(VENV)/.dev  ## regenerate the generated pages, run the examples in READM
 api: $(VENV)/.dev  ## record additions to the public API; fails if a recorded entry is gone or incompatible
 	$(BIN)/python -m tests.architecture.api_list
 
-lock: | $(BIN)/uv  ## update constraints.txt from pyproject.toml; ARGS=--upgrade, or ARGS="--upgrade-package ruff"
+lock: | $(BIN)/uv  ### update constraints.txt from pyproject.toml; ARGS=--upgrade, or ARGS="--upgrade-package ruff"
 	echo . | $(BIN)/uv pip compile - --quiet --python $(BIN)/python --universal --python-version 3.11 \
 	    --group dev --group install --no-emit-package dbgrains --no-annotate \
 	    --custom-compile-command "make lock" --output-file $(LOCK) $(ARGS)
 
-protos: $(VENV)/.dev  ## generate dbgrains/wire from protos/
+protos: $(VENV)/.dev  ### generate dbgrains/wire from protos/
 	$(BIN)/python protos/generate.py
 
 bench: $(VENV)/.dev  ## run the main benchmarks in a few minutes; ARGS="local_request --json out.json", or ARGS=--help
@@ -98,24 +105,24 @@ include tests/long.mk
 long: $(filter $(LONG_RUNS),$(NAME))  ## start a long run, such as NAME=chaos or NAME=mutants; without NAME, list them
 ifeq ($(filter $(LONG_RUNS),$(NAME)),)
 	@echo 'make long NAME=... [ARGS="..."], where NAME is one of:'
-	@$(call list,tests/long.mk,)
+	@$(call list,tests/long.mk,,2)
 	@test -z "$(NAME)"
 endif
 
-release: $(VENV)/.dev  ## build and check the packages of a new version in dist/; publishes nothing
+release: $(VENV)/.dev  ### build and check the packages of a new version in dist/; publishes nothing
 	$(BIN)/python -m tests.long.matrix.release
 
 clean:  ## remove the virtualenvs and caches
 	rm -rf $(VENV) .matrix .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
 
-check: lint  ## also run the architecture tests
+check: lint  ### also run the architecture tests
 	$(BIN)/python -m pytest -q tests/architecture --ignore-glob '*_documentation.py'
 
 # The test files that use an old release, and those that private-apis.md names as guards.
 COMPAT_TESTS = $(sort $(shell grep -rl --include='test_*.py' '^from tests.released' tests; \
     grep -oE 'tests/[a-z0-9_/]*test_[a-z0-9_]+\.py' docs/design/private-apis.md))
 
-compat: $(VENV)/.dev  ## test with old releases, and guard the private APIs of other projects; needs the git history
+compat: $(VENV)/.dev  ### test with old releases, and guard the private APIs of other projects; needs the git history
 	@$(BIN)/python -m tests.released.packages
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) $(COMPAT_TESTS) $(ARGS)
 
@@ -123,7 +130,7 @@ site: $(VENV)/.dev  ## build the website in build/site; its diagrams need npm
 	$(BIN)/python docs/hooks/diagrams.py
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
-ci:  ## run the gate (.ci/run), then test-nightly and the short rows of the version matrix
+ci:  ### run the gate (.ci/run), then test-nightly and the short rows of the version matrix
 	bash .ci/run
 	$(MAKE) test-nightly
 	bash .ci/matrix

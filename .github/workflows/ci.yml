@@ -1,4 +1,5 @@
-# The gate on the oldest supported Python, and the linters and the README's test command on the others.
+# The gate on the oldest supported Python, the linters and the README's test command on the others, and the short rows of
+# the version matrix.
 name: CI
 
 on:
@@ -51,3 +52,21 @@ jobs:
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends redis-server postgresql pgbouncer lua-check
       - run: make ${{ matrix.target }}
+
+  matrix:
+    name: Version matrix
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # old releases come from the history
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          # The last one becomes python3.
+          python-version: |
+            3.15
+            3.11
+      - run: .ci/install
+      - run: .ci/matrix

@@ -1,4 +1,4 @@
-# What `make ci` adds to the gate: the other thorough tests, and the short rows of the version matrix.
+# The thorough tests that the gate leaves out.
 name: Nightly
 
 on:
@@ -36,21 +36,3 @@ jobs:
         run: python3 -m tests.released.packages
       - run: .ci/install
       - run: make test-nightly ARGS="${{ matrix.paths }}"
-
-  matrix:
-    name: Version matrix
-    runs-on: ubuntu-24.04
-    timeout-minutes: 90
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0 # old releases come from the history
-          persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          # The last one becomes python3.
-          python-version: |
-            3.15
-            3.11
-      - run: .ci/install
-      - run: .ci/matrix
