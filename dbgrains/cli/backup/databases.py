@@ -280,7 +280,7 @@ class PostgresExportBackend:
             async with self.topics.reading():
                 if await self.topics.names():
                     return
-        raise self._no_data()
+        raise _no_data_in("PostgreSQL", self.states.cluster)
 
     async def _open_for_reading(self) -> None:
         """Change the database only if it lacks a table to read, as when it has nothing but topics."""
@@ -290,11 +290,8 @@ class PostgresExportBackend:
             if await has_tables(connection, tables):
                 return
             if not await has_tables(connection, STATE_TABLES) and not await has_tables(connection, TOPIC_TABLES):
-                raise self._no_data()
+                raise _no_data_in("PostgreSQL", self.states.cluster)
             await pool.schema.prepare(connection, tables)
-
-    def _no_data(self) -> ConfigError:
-        return _no_data_in("PostgreSQL", self.states.cluster)
 
     async def close(self) -> None:
         await self.reminders.stop()

@@ -474,11 +474,6 @@ class Execution:
         self._counts[purpose] += 1
         return self._hash(f"unique {purpose} {self._counts[purpose]}")
 
-    @property
-    def is_replaying(self) -> bool:
-        """True if the journal has the decision for the current input."""
-        return self._recorded is not None
-
     def patched(self, name: str) -> bool:
         if name not in self._patches:
             self._patches[name] = self._recorded is None or name in self._recorded.patches
