@@ -27,9 +27,9 @@ def main(arguments: list[str]) -> int:
     has_path = any(Path(argument.partition("::")[0]).exists() for argument in selection)
 
     if options.gate:
-        tier = ["-m", "gate", "--hypothesis-profile", "quick", *([] if has_path else gate.files())]
+        tier = ["-m", "in_gate", "--hypothesis-profile", "quick", *([] if has_path else gate.files())]
     elif options.nightly:
-        tier = ["-m", "(thorough and not gate) or hypothesis", f"--hypothesis-seed={seed}"]
+        tier = ["-m", "(thorough and not in_gate) or hypothesis", f"--hypothesis-seed={seed}"]
     elif options.thorough:
         tier = ["-m", "thorough or hypothesis", f"--hypothesis-seed={seed}"]
     else:
@@ -37,7 +37,7 @@ def main(arguments: list[str]) -> int:
     # Two workers per core, because tests also wait for timers and processes. With more, a member can wait so long for
     # a core that its lease of one second expires.
     workers = options.workers or str(min(2 * (os.cpu_count() or 2), 16))
-    return run("-n", workers, "--dist", "worksteal", *tier, *selection)
+    return run("-n", workers, "--dist", "worksteal", "--durations", "5", "--durations-min", "1", *tier, *selection)
 
 
 def run(*arguments: str) -> int:

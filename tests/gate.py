@@ -1,7 +1,7 @@
-"""The thorough tests that guard every change. `tests.tiers` marks them `gate`, and `make test-gate` runs them.
+"""The thorough tests that guard every change. `tests.tiers` marks them `in_gate`, and `make test-gate` runs them.
 
-The gate has all of `ALWAYS`, and one case per variant of each test that `architecture/promises.toml` names. It has
-nothing that `make test` runs.
+The gate has the tests that are marked `gate`, all of `ALWAYS`, and one case per variant of each test that
+`architecture/promises.toml` names. It has nothing that `make test` runs.
 """
 
 from __future__ import annotations
@@ -54,19 +54,20 @@ def files() -> list[str]:
     promised = promised_tests()
     whole = ("tests/conformance/", *(prefix.partition("::")[0] for prefix in ALWAYS))  # conformance tests are inherited
     paths = sorted(str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py"))
-    return [
-        path
-        for path in paths
-        if path.startswith(whole) or promised & set(re.findall(r"def (test_\w+)", (ROOT / path).read_text("utf-8")))
-    ]
+    return [path for path in paths if path.startswith(whole) or _has_gate_test(path, promised)]
+
+
+def _has_gate_test(path: str, promised: set[str]) -> bool:
+    source = (ROOT / path).read_text(encoding="utf-8")
+    return "pytest.mark.gate" in source or not promised.isdisjoint(re.findall(r"def (test_\w+)", source))
 
 
 def select(items: Sequence[pytest.Item]) -> Iterator[pytest.Item]:
     """The gate's tests among `items`. A variant gets its first case, unless it already has one."""
     promised = promised_tests()
     covered = set()
-    # Quick tests come first. The sort is stable, so the cases of a test keep their order.
-    for item in sorted(items, key=_is_thorough):
+    # The cases that run anyway come first. The sort is stable, so the cases of a test keep their order.
+    for item in sorted(items, key=lambda item: _is_thorough(item) and not _is_marked(item)):
         name = item.name.partition("[")[0]
         is_first = False
         if name in promised:
@@ -77,12 +78,18 @@ def select(items: Sequence[pytest.Item]) -> Iterator[pytest.Item]:
             )  # per file, so that the choice ignores what else is collected
             is_first = variant not in covered
             covered.add(variant)
-        if _is_thorough(item) and (is_first or item.nodeid.startswith(ALWAYS)):
+        if _is_thorough(item) and (is_first or _is_marked(item) or item.nodeid.startswith(ALWAYS)):
             yield item
 
 
 def _is_thorough(item: pytest.Item) -> bool:
     return item.get_closest_marker("thorough") is not None
+
+
+def _is_marked(item: pytest.Item) -> bool:
+    """True if `gate` is the only reason why `make test` omits a case. Its `slow` or `thorough` siblings run nightly."""
+    marks = {mark.name for mark in item.iter_markers()}
+    return {"gate", "only_slow"} <= marks and "slow" not in marks
 
 
 def _variant_of(item: pytest.Item) -> tuple[bool, ...]:

@@ -14,7 +14,9 @@ from tests import gate
 THOROUGH_FOLDERS = ("examples/", "tests/long/chaos/", "tests/multiprocess/")
 """Tests in these folders are thorough unless they are marked `smoke`."""
 
-THOROUGH_MODULE = re.compile(r"^pytestmark = [^#\n]*pytest\.mark\.(thorough|slow)\b", re.MULTILINE)
+THOROUGH_MODULE = re.compile(
+    r"^pytestmark = (\[\n(    .*\n)*?)?[^#\n]*pytest\.mark\.(thorough|slow|gate|redis_server)\b", re.MULTILINE
+)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
@@ -35,12 +37,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if marks & {"thorough", "redis_server"} or (item.nodeid.startswith(THOROUGH_FOLDERS) and "smoke" not in marks):
             item.add_marker(pytest.mark.thorough)
             item.add_marker(pytest.mark.short_lease)
-        elif "slow" in marks:
+        elif marks & {"slow", "gate"}:
             item.add_marker(pytest.mark.thorough)
             item.add_marker(pytest.mark.only_slow)
-    if "gate" in config.getoption("markexpr"):
+    if "in_gate" in config.getoption("markexpr"):
         for item in gate.select(items):
-            item.add_marker(pytest.mark.gate)
+            item.add_marker(pytest.mark.in_gate)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

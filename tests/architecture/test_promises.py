@@ -49,7 +49,7 @@ def test_each_named_test_exists_once():
 @pytest.mark.slow
 def test_gate_has_the_tests_of_every_guarantee():
     """Ask pytest what `make test` and `make test-gate` run, so that a test that it does not collect is missed too."""
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "gate or not thorough", *gate.files()]
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "in_gate or not thorough", *gate.files()]
     listed = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True).stdout
     names = set(re.findall(r"::(test_\w+)", listed))
 

@@ -76,6 +76,33 @@ def test_other(): pass
     assert nightly == ["has_quick_case[0]", "promised[redis-pause]", "promised[postgres-pause]", "other"]
 
 
+def test_mark_moves_only_the_quick_cases_to_the_gate(tmp_path: Path):
+    tests = """
+import pytest
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    "seed", [pytest.param(0, marks=pytest.mark.slow), pytest.param(1, marks=pytest.mark.thorough), 2, 3]
+)
+def test_{name}(seed): pass
+"""
+    files = {
+        **{f"tests/test_{name}.py": tests.format(name=name) for name in ("other", "promised")},
+        PROMISES: '[Calls]\n"In order" = ["test_promised"]',
+    }
+
+    quick, gate, nightly, matrix, short_lease = (
+        re.findall(r"::test_(.+)", run(tmp_path, files, "--collect-only", *tier)[1])
+        for tier in ([], ["--gate"], ["--nightly"], ["-m", "only_slow", "-k", "other"], ["-m", "short_lease"])
+    )
+
+    assert quick == []
+    assert gate == ["other[2]", "other[3]", "promised[2]", "promised[3]"]
+    assert nightly == ["other[0]", "other[1]", "promised[0]", "promised[1]"]
+    assert matrix == ["other[0]", "other[2]", "other[3]"]
+    assert short_lease == ["other[1]", "promised[1]"]
+
+
 def test_ctrl_c_waits_for_teardown_and_reports_failures(tmp_path: Path):
     tests = """
 import os, signal, time
@@ -127,9 +154,10 @@ def test_only_the_thorough_tier_imports_thorough_files(tmp_path: Path):
         "test_quick.py": "import pytest\ndef test_it(): pass\n@pytest.mark.slow\ndef test_slow(): pass",
         "test_slow.py": f"import pytest\npytestmark = pytest.mark.slow\n{test}",
         "test_marked.py": f"import pytest\npytestmark = pytest.mark.thorough\n{test}",
+        "test_listed.py": f"import pytest\npytestmark = [\n    pytest.mark.smoke,\n    pytest.mark.gate,\n]\n{test}",
         "tests/long/chaos/test_unmarked.py": test,
     }
 
     assert "1 passed" in run(tmp_path, files, "-x")[1]
     assert not (tmp_path / "imported").exists()
-    assert "4 passed" in run(tmp_path, files, "--thorough")[1]
+    assert "5 passed" in run(tmp_path, files, "--thorough")[1]
