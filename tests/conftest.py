@@ -1,4 +1,4 @@
-"""Setup for every test: the event loop, the random seed, and the check for leaked tasks."""
+"""Setup for every test: the event loop, the random seed, the usual servers, and the check for leaked tasks."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import fcntl
 import gc
 import os
 import random
-from collections.abc import AsyncIterator, Callable, Generator, Mapping
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
 from dataclasses import replace
 
 import pytest
@@ -17,7 +17,10 @@ from hypothesis import HealthCheck, settings
 
 from dbgrains import ClusterConfig, LeaseConfig
 from dbgrains.testing import cluster_fixture
+from dbgrains.testing.postgres_server import PostgresServer
+from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.support.event_loop import LOOP, new_event_loop
+from tests.support.postgres_servers import new_postgres
 
 # Enable assertion rewriting for the shipped suites. It is done here because several directories import them.
 pytest.register_assert_rewrite("dbgrains.testing.conformance")
@@ -78,6 +81,25 @@ def pytest_asyncio_loop_factories() -> Mapping[str, Callable[[], asyncio.Abstrac
 def seed() -> int:
     """The run's seed, for tests that draw random numbers."""
     return _SEED
+
+
+@pytest.fixture
+def redis_url() -> Iterator[str]:
+    """A new server, as with `dbgrains run --dev`. A quarantine would use up most of the first call's timeout."""
+    with EmbeddedRedis(skip_quarantine=True) as server:
+        yield server.url
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[PostgresServer]:
+    """A server that the tests of one file share."""
+    with new_postgres() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def postgres_url(postgres: PostgresServer) -> str:
+    return postgres.dsn
 
 
 @pytest.fixture(scope="module", autouse=True)

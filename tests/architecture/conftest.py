@@ -1,4 +1,4 @@
-"""Real servers for the pages that show Redis and PostgreSQL."""
+"""The logs and the PostgreSQL server of the pages' examples."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import pytest
 import structlog
 
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from dbgrains.testing.redis_server import EmbeddedRedis
 
 
 @pytest.fixture
@@ -21,13 +20,6 @@ def no_logs() -> Iterator[None]:
     for name in logging.root.manager.loggerDict:  # a page shows how to choose levels
         if name.startswith("dbgrains"):
             logging.getLogger(name).setLevel(logging.NOTSET)
-
-
-@pytest.fixture
-def redis_url() -> Iterator[str]:
-    """A new server, as with `dbgrains run --dev`. A quarantine would use up most of the first call's timeout."""
-    with EmbeddedRedis(skip_quarantine=True) as server:
-        yield server.url
 
 
 @pytest.fixture(scope="session")

@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Mapping
 
 import pytest
 
-from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from tests.support.redis_servers import REDIS_SERVERS
@@ -39,11 +38,3 @@ def cluster_servers() -> Iterator[ClusterServers]:
     """The nodes of a Redis Cluster."""
     with ClusterServers() as servers:
         yield servers
-
-
-@pytest.fixture(scope="module")
-def postgres() -> Iterator[PostgresServer]:
-    if binaries() is None:
-        pytest.skip("PostgreSQL is not installed")
-    with PostgresServer() as server:
-        yield server

@@ -1,5 +1,17 @@
-"""Imported before the tests: grpc reads its log verbosity on import, and the package lowers it."""
+"""Setup for the integration tests."""
 
 from __future__ import annotations
 
-import dbgrains.grpc_server  # noqa: F401
+from collections.abc import AsyncIterator
+
+import pytest
+
+import dbgrains.grpc_server  # noqa: F401  grpc reads its log verbosity on import, and this package lowers it
+from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
+
+
+@pytest.fixture
+async def server() -> AsyncIterator[RedisServer]:
+    """A new Redis, whose quarantine is not skipped."""
+    async with EmbeddedRedis() as server:
+        yield server

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-
 import pytest
 
 from dbgrains import (
@@ -20,7 +18,7 @@ from dbgrains import (
     TopicsConfig,
 )
 from dbgrains.backends.memory.membership import InMemoryProvider
-from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
+from dbgrains.testing.redis_server import RedisServer
 from tests.support.waiting import until
 
 
@@ -35,12 +33,6 @@ class Counter(Grain):
 
     async def place(self) -> str:
         return self.context.system.id
-
-
-@pytest.fixture
-async def server() -> AsyncIterator[RedisServer]:
-    async with EmbeddedRedis() as server:
-        yield server
 
 
 async def test_minimal_cluster_is_local_with_topics():

@@ -6,10 +6,10 @@ import trustme
 
 from dbgrains import AccessPolicy, Cluster, ClusterConfig, Grain, RemoteConfig, State, StateMap
 from dbgrains.asgi import dashboard
-from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.support.certificates import tls, write
 from tests.support.parameters import thorough_after_first
+from tests.support.postgres_servers import new_postgres
 from tests.support.waiting import until
 
 
@@ -38,10 +38,8 @@ def database(request):
     elif request.param == "redis":
         with EmbeddedRedis(skip_quarantine=True) as redis:
             yield {"redis": redis.url}
-    elif binaries() is None:
-        pytest.skip("PostgreSQL is not installed")
     else:
-        with PostgresServer() as postgres:
+        with new_postgres() as postgres:
             yield {"postgres": postgres.dsn}
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Any
 
 import httpx
@@ -36,12 +36,6 @@ READY = {"joined": "ok", "draining": "ok", "members": "ok", "storage": "ok"}
 class Basket(Grain):
     async def add(self) -> int:
         return 1
-
-
-@pytest.fixture
-async def server() -> AsyncIterator[RedisServer]:
-    async with EmbeddedRedis() as server:
-        yield server
 
 
 def cluster_on(server: RedisServer, **options: Any) -> Cluster:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
@@ -12,18 +11,12 @@ from dbgrains import Cluster, Grain, PartitionIdentityLookup, RedisProvider, Rem
 from dbgrains.cli.doctor.members import examine_members
 from dbgrains.cli.observer import Address
 from dbgrains.core.cluster.internals import internals
-from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
+from dbgrains.testing.redis_server import RedisServer
 
 
 class Basket(Grain):
     async def add(self) -> int:
         return 1
-
-
-@pytest.fixture
-async def server() -> AsyncIterator[RedisServer]:
-    async with EmbeddedRedis() as server:
-        yield server
 
 
 def member_on(server: RedisServer, **remote: Any) -> Cluster:

@@ -29,7 +29,8 @@ from dbgrains import (
 from dbgrains.backends.postgres.reminders import MOVED_MAX
 from dbgrains.backends.postgres.search_path import configured_path, first_schema
 from dbgrains.reminders import queue_activator
-from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.postgres_server import binaries
+from tests.support.postgres_servers import new_postgres
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
@@ -83,7 +84,7 @@ def new_database(server):
 
 @pytest.fixture(scope="module")
 def server():
-    with PostgresServer() as server:
+    with new_postgres() as server:
         yield server
 
 

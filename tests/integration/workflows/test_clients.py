@@ -17,7 +17,6 @@ from dbgrains import (
     SyncCluster,
     workflow,
 )
-from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.workflows.operations.history import read_history
 from tests.support import orders_workflow
 from tests.support.certificates import tls, write
@@ -44,12 +43,6 @@ class Order(Grain):
     @workflow
     async def choose(self, audits: list[Audit]) -> Audit:
         return audits[-1]
-
-
-@pytest.fixture
-def redis_url():
-    with EmbeddedRedis(skip_quarantine=True) as redis:
-        yield redis.url
 
 
 def test_sync_client_controls_run_after_rejoin(redis_url):

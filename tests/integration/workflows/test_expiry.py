@@ -15,7 +15,7 @@ from dbgrains.interfaces.past_activation import PastActivation
 from dbgrains.interfaces.state_store import SaveCode
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.state.store_selection import declared_state_store
-from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.postgres_server import binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.workflows.runs.retention import Retention
 from tests.support.backup import exported, imported, postgres_place, redis_place
@@ -138,14 +138,6 @@ class Site:
                 return not await self.leftovers()
 
         await until(is_empty, 40)
-
-
-@pytest.fixture(scope="module")
-def postgres_url():
-    if binaries() is None:
-        pytest.skip("PostgreSQL is not installed")
-    with PostgresServer() as server:
-        yield server.dsn
 
 
 @pytest.fixture(params=[pytest.param(one, marks=pytest.mark.thorough) for one in ("redis", "postgres")])

@@ -6,19 +6,10 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Cluster, Grain, PostgresStateStore, Reminders, workflow
-from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.integration.workflows.exported_runs import FILE, Batch, export_runs
 from tests.support.backup import exported, imported, postgres_place, redis_place
 from tests.support.waiting import until
-
-
-@pytest.fixture(scope="module")
-def postgres_url():
-    if binaries() is None:
-        pytest.skip("PostgreSQL is not installed")
-    with PostgresServer() as server:
-        yield server.dsn
 
 
 def in_postgres(name, dsn, kind):

@@ -18,7 +18,6 @@ from dbgrains import (
 )
 from dbgrains.asgi import http_status
 from dbgrains.core.cluster.internals import internals
-from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.workflows.operations.history import read_history
 from tests.support.waiting import until
 
@@ -44,12 +43,6 @@ class Order(Grain):
 class Subscription(Grain, kind="billing.subscription"):
     async def cancel(self) -> bool:
         return True
-
-
-@pytest.fixture
-async def redis_url():
-    async with EmbeddedRedis(skip_quarantine=True) as redis:
-        yield redis.url
 
 
 @pytest.mark.parametrize(

@@ -23,8 +23,9 @@ from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, SaveCode, S
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.reminders.rules import Plan, StoredCall
 from dbgrains.reminders.store import Place, ReminderChange
-from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.postgres_server import binaries
 from tests.released.packages import PREVIOUS, environment_of, unpack
+from tests.support.postgres_servers import new_postgres
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
@@ -43,7 +44,7 @@ removals = pytest.mark.parametrize("removal", [REMOVE, FORGET], ids=["remove", "
 
 @pytest.fixture(scope="module")
 def server():
-    with PostgresServer(settings=["autovacuum=off"]) as server:
+    with new_postgres(settings=["autovacuum=off"]) as server:
         yield server
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import uuid
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from types import SimpleNamespace
@@ -44,12 +44,6 @@ from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.conformance.support.activation import IDENTITY, Activation
 
 pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[PostgresServer]:
-    with PostgresServer() as server:
-        yield server
 
 
 class TestPostgres(StateStoreSuite, IndexedStoreSuite):

@@ -33,7 +33,7 @@ from dbgrains import (
 from dbgrains.config import TopicsConfig
 from dbgrains.core.cluster.internals import internals
 from dbgrains.lookups.process_lock import LockOwner, ProcessLock
-from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.postgres_server import binaries
 from dbgrains.testing.redis_server import EmbeddedRedis, free_port
 from dbgrains.testing.waiting import until
 
@@ -93,12 +93,6 @@ async def execute(url, statement):
         await connection.execute(statement)
     finally:
         await connection.close()
-
-
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer() as server:
-        yield server
 
 
 @pytest.fixture

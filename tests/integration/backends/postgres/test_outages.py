@@ -29,7 +29,7 @@ from dbgrains import (
 from dbgrains.asgi.grains import http_status
 from dbgrains.pubsub.messages import describe
 from dbgrains.remote.failure import decode_failure, encode_failure
-from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.postgres_server import binaries
 from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.support.waiting import until
 
@@ -83,12 +83,6 @@ class Ledger(Grain):
     @workflow
     async def post(self, mailer: Mailer | None = None) -> int:
         return await self.add(mailer)
-
-
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer() as server:
-        yield server
 
 
 @pytest.fixture

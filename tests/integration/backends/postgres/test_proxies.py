@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, DbgrainsError, Grain, SingleNodeIdentityLookup, State, StorageConfigError, transaction
-from dbgrains.testing.postgres_server import PostgresServer, binaries
+from dbgrains.testing.postgres_server import binaries
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed"), pytest.mark.thorough]
@@ -28,12 +28,6 @@ class Credits(Grain):
     async def add(self, amount: int) -> int:
         self.balance.value += amount
         return self.balance.value
-
-
-@pytest.fixture(scope="module")
-def server():
-    with PostgresServer() as server:
-        yield server
 
 
 @pytest.fixture
