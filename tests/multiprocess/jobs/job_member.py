@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 import dbgrains
 from dbgrains import Cluster, ClusterConfig, Grain, LeaseConfig, State, run
-from dbgrains.testing.member_process import announce, parent_gone
+from tests.multiprocess.support.announce import announce_and_stay
 
 RELEASE = "new" if hasattr(dbgrains, "NonRetryableError") else "old"
 
@@ -50,11 +50,6 @@ async def store(redis_url: str) -> None:
         await HAS_FAILED.wait()
 
 
-async def serve(cluster: Cluster) -> None:
-    announce(member_id=cluster.system.id)
-    await parent_gone()
-
-
 if __name__ == "__main__":
     command, url = sys.argv[1:]
-    sys.exit(asyncio.run(store(url)) if command == "store" else run(parcels(url), until=serve))
+    sys.exit(asyncio.run(store(url)) if command == "store" else run(parcels(url), until=announce_and_stay))

@@ -37,12 +37,13 @@ from dbgrains import (
     run,
     transaction,
 )
-from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
+from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
+from tests.multiprocess.support.announce import announce_and_stay
 
 STORES: Final = ("redis", "cluster", "postgres", "memory")
 AT_FIRST: Final = 1_000_000
@@ -242,11 +243,6 @@ async def experiment(count: int, accounts: int, store: str, *, seed: int = 1) ->
         return await pay(found.url, "" if postgres is None else postgres.dsn, stand_still, count, accounts, seed)
 
 
-async def _until(cluster: Cluster) -> None:
-    announce(member_id=cluster.system.id)
-    await parent_gone()
-
-
 def main() -> int:
     """The command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -258,7 +254,7 @@ def main() -> int:
     options = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
     if options.member:
-        return run(bank(options.member, options.postgres), until=_until)
+        return run(bank(options.member, options.postgres), until=announce_and_stay)
     began = time.monotonic()
     if options.store == "memory":
         wrong = pay_in_memory(options.count, options.accounts, seed=1)

@@ -6,7 +6,7 @@ python -m tests.multiprocess.jobs.receipts POSTGRES_URL
 import sys
 
 from dbgrains import Cluster, ClusterConfig, Grain, LeaseConfig, State, run, transaction
-from dbgrains.testing.member_process import announce, parent_gone
+from tests.multiprocess.support.announce import announce_and_stay
 
 
 class Till(Grain):
@@ -19,11 +19,6 @@ class Till(Grain):
             await (await tx.connection()).execute("INSERT INTO receipts VALUES ($1)", order)
 
 
-async def serve(cluster: Cluster) -> None:
-    announce(member_id=cluster.system.id)
-    await parent_gone()
-
-
 if __name__ == "__main__":
     config = ClusterConfig(lease=LeaseConfig.fast())
-    sys.exit(run(Cluster("shop", kinds=[Till], postgres=sys.argv[1], config=config), until=serve))
+    sys.exit(run(Cluster("shop", kinds=[Till], postgres=sys.argv[1], config=config), until=announce_and_stay))

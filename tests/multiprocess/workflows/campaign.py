@@ -30,10 +30,11 @@ from dbgrains import (
     Reminders,
     run,
 )
-from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
+from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.jobs.job_orders import Customers, Order, Shop
+from tests.multiprocess.support.announce import announce_and_stay
 from tests.multiprocess.workflows.order_load import Load
 from tests.multiprocess.workflows.workflow_orders import Account, Sale, Sales
 
@@ -145,11 +146,6 @@ async def report_idle_cost(load: type[Load], counts: Iterable[int], store: str) 
             sys.stdout.write(f"{count:,} waiting workflows: {', '.join(costs)}\n")
 
 
-async def _serve(cluster: Cluster) -> None:
-    announce(member_id=cluster.system.id)
-    await parent_gone()
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--count", type=int, default=10_000)
@@ -161,7 +157,7 @@ def main() -> int:
     options = parser.parse_args()
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(50))
     if options.member:
-        return run(shop(options.member, options.postgres), until=_serve)
+        return run(shop(options.member, options.postgres), until=announce_and_stay)
     if options.idle:
         asyncio.run(report_idle_cost(options.load, [100, options.count], options.store))
         return 0

@@ -13,8 +13,9 @@ from collections import Counter, defaultdict
 from contextlib import AsyncExitStack
 
 from dbgrains import Cluster, Grain, State, run
-from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
+from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
+from tests.multiprocess.support.announce import announce_and_stay
 from tests.support.progress import say
 
 MEMBERS = 3
@@ -32,12 +33,6 @@ class Player(Grain):
 
     async def place(self) -> int:
         return os.getpid()
-
-
-async def tell_and_stay(cluster: Cluster) -> None:
-    """Notify the parent process of the join, and run until the parent exits."""
-    announce(member_id=cluster.member_id)
-    await parent_gone()
 
 
 async def start_member(url: str) -> MemberProcess:
@@ -104,7 +99,7 @@ def main() -> int:
     made.add_argument("--member", help=argparse.SUPPRESS)
     options = made.parse_args()
     if options.member:
-        return run(Cluster("shares", redis=options.member, kinds=[Player]), until=tell_and_stay)
+        return run(Cluster("shares", redis=options.member, kinds=[Player]), until=announce_and_stay)
     return 0 if asyncio.run(watch(options.grains)) else 1
 
 

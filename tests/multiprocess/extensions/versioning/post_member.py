@@ -6,7 +6,7 @@ import asyncio
 import sys
 
 from dbgrains import Cluster, ClusterConfig, Grain, LeaseConfig, oneway, run
-from dbgrains.testing.member_process import announce, parent_gone
+from tests.multiprocess.support.announce import announce_and_stay
 
 
 class Sorter(Grain):
@@ -34,11 +34,6 @@ class Carrier(Grain):
 def post(redis: str, kind: str) -> Cluster:
     config = ClusterConfig(lease=LeaseConfig.fast(), mailbox_count_max=5)
     return Cluster("post", kinds=[{"sorter": Sorter, "carrier": Carrier}[kind]], redis=redis, config=config)
-
-
-async def announce_and_stay(cluster: Cluster) -> None:
-    announce(member_id=cluster.system.id)
-    await parent_gone()
 
 
 if __name__ == "__main__":
