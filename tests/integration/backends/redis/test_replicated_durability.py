@@ -257,7 +257,7 @@ def test_ineffective_durability_is_rejected(options, message):
 
 async def test_job_is_not_due_until_replicated():
     """A failover can still undo its transaction, whose retry stores another job."""
-    async with SentinelServers(sentinels=1, down_after_s=30) as servers:
+    async with SentinelServers(sentinels=1, down_after_s=30, options={"repl-diskless-sync-delay": 0}) as servers:
         reminders = Reminders(store := RedisReminderStore(servers.url, durability="replicated"))
         async with Cluster("bank", kinds=[Sleeper], extensions=[reminders]) as cluster:
             await asyncio.to_thread(servers.cut_replication)

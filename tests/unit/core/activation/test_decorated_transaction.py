@@ -9,6 +9,7 @@ from functools import wraps
 import pytest
 
 from dbgrains import Cluster, Grain, GrainError, State, StorageUnavailableError, oneway, reentrant, transaction
+from dbgrains.core.activation import short_outage
 from dbgrains.core.activation.idempotency import deduplication
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from tests.unit.state.lost_writes import lose_next_write
@@ -129,7 +130,9 @@ async def test_cached_reply_is_dropped_if_store_lacks_key(shop, pay, cents):
     assert [await pay(cents) for _ in range(2)] == [[f"left {70 - cents}", "receipt 2"]] * 2
 
 
-async def test_cached_reply_outlasts_an_outage(site, pay):
+async def test_cached_reply_outlasts_an_outage(site, pay, monkeypatch):
+    monkeypatch.setattr(short_outage, "STORE_LIMIT_S", 0.3)
+
     async def fail(verb):
         if verb == "read":
             raise StorageUnavailableError("down")
