@@ -105,7 +105,3 @@ def encode_changes(changes: Mapping[Any, bytes | None]) -> list[Any]:
     kept = [part for pair in changes.items() if pair[1] is not None for part in pair]
     removed = [name for name, value in changes.items() if value is None]
     return [len(kept) // 2, *kept, len(removed), *removed]
-
-
-def microseconds(seconds: float) -> int:
-    return round(seconds * 1_000_000)

@@ -10,12 +10,12 @@ import socket
 from collections.abc import Sequence
 from typing import Any, Final
 
-from dbgrains.backends.redis.client.client import as_text
+from dbgrains.backends.redis.client.client import as_text, microseconds
 from dbgrains.backends.redis.client.errors import slot_moves
 from dbgrains.backends.redis.client.url import (
     is_loopback,
 )
-from dbgrains.backends.redis.identity_base import PAGE, RedisStorageBase, microseconds
+from dbgrains.backends.redis.identity_base import PAGE, RedisStorageBase
 from dbgrains.backends.redis.identity_keys import layout_key
 from dbgrains.backends.redis.identity_replies import (
     claim_reply,

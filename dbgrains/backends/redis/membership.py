@@ -36,7 +36,7 @@ import msgspec
 
 from dbgrains.backends.discovery.kv_rules import UNREAD_TTLS, MemberData, Standing, describe, standing, used_twice
 from dbgrains.backends.discovery.refresh_loop import RefreshLoop, log_fields
-from dbgrains.backends.redis.client.client import ScriptClient
+from dbgrains.backends.redis.client.client import ScriptClient, microseconds
 from dbgrains.backends.redis.client.command_queue import ClientFactory
 from dbgrains.backends.redis.client.opening import RedisAccess
 from dbgrains.backends.redis.client.script import packaged_scripts
@@ -226,7 +226,7 @@ class RedisProvider:
     async def _read_list(self, services: ClusterServices, client: ScriptClient, *, strict: bool) -> Any:
         """Read the list without renewing. `strict` skips expired rows even if no member is left to renew."""
         lease = services.config.lease
-        return await self._run(client, "list", (_microseconds(lease.ttl_s), _microseconds(lease.gap_s), int(strict)))
+        return await self._run(client, "list", (microseconds(lease.ttl_s), microseconds(lease.gap_s), int(strict)))
 
     async def _send_heartbeat(self, services: ClusterServices, client: ScriptClient) -> Any:
         """Register or renew this member's row in the member list. `beat.lua` describes the arguments and the reply.
@@ -235,7 +235,7 @@ class RedisProvider:
         removed. And each member votes against the peers that it has declared dead: a majority stops their renewals.
         """
         lease, member = services.config.lease, services.member
-        ttl_us, gap_us = _microseconds(lease.ttl_s), _microseconds(lease.gap_s)
+        ttl_us, gap_us = microseconds(lease.ttl_s), microseconds(lease.gap_s)
         data = bytes(describe(member, withdrawn=self._has_withdrawn)).decode()
         uses_views = int(services.uses_views)
         block_votes = "\n".join(sorted(services.blocked & (self._reported or {}).keys())) if uses_views else ""
@@ -245,7 +245,7 @@ class RedisProvider:
             member.address, data,
             self._yields_to,  # the member that has taken our address, if any: we must not displace it in turn
             uses_views, block_votes,
-            gap_us, _microseconds(lease.quarantine_s),  # for detecting and surviving data loss
+            gap_us, microseconds(lease.quarantine_s),  # for detecting and surviving data loss
             self._view,  # the highest list number that we have seen
             int(is_loopback(self.deployment)), database_of(self.deployment),  # how we reach this database
         )  # fmt: skip
@@ -395,10 +395,6 @@ def _member(id: str, data: bytes) -> Member:
     if not host or not port.isdigit():
         raise ValueError(f"address {row.address!r:.80} is not host:port")
     return Member(id, row.address, frozenset(row.kinds), MappingProxyType(row.labels))
-
-
-def _microseconds(seconds: float) -> int:
-    return round(seconds * 1_000_000)
 
 
 def _invalid_reply(reply: object) -> StorageConfigError:

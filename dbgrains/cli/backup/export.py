@@ -13,9 +13,8 @@ import hashlib
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from itertools import islice
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -44,6 +43,7 @@ from dbgrains.reminders.store import ReminderChange, StoredReminder
 from dbgrains.state.reader import StateReader
 from dbgrains.state.receipts.stored_keys import KEYS
 from dbgrains.state.session import IMPORTED, check_complete, is_partial
+from dbgrains.util.batches import batched
 
 BATCH_SIZE: Final = 100
 """Grains that are read or written concurrently."""
@@ -55,8 +55,6 @@ REMINDERS_PER_PART: Final = 500
 
 ATTEMPTS: Final = 5
 """Attempts to read a grain that keeps changing."""
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -90,7 +88,7 @@ async def export_grains(
         async for names in backend.grains(kind):
             wanted = (name for name in dict.fromkeys(names) if from_key_form(name).identity.startswith(prefix))
             new = [name for name in wanted if not writer.has(name)]
-            for batch in _batches(new, BATCH_SIZE):
+            for batch in batched(new, BATCH_SIZE):
                 for name, grain in zip(batch, await throttled(_read_batch(backend, batch)), strict=True):
                     if isinstance(grain, ExportedGrain):
                         writer.write(readable.add_to(grain))
@@ -191,7 +189,7 @@ async def _parts(backend: ExportBackend, name: str, skipped: Collection[str] = (
 
     part = new_part(values=values, reminders=found[:REMINDERS_PER_PART])
     size = sum(map(len, values.values()))
-    for more in _batches(found[REMINDERS_PER_PART:], REMINDERS_PER_PART):
+    for more in batched(found[REMINDERS_PER_PART:], REMINDERS_PER_PART):
         yield msgspec.structs.replace(part, more=True)
         part, size = new_part(reminders=more), 0
     maps = await backend.maps_of(name) if stored.version else ()
@@ -394,12 +392,3 @@ async def _restore_finished(backend: ExportBackend, reminders: Iterable[StoredRe
             at_us = None if progress.failed else NEVER_US
             change = ReminderChange(stored, msgspec.structs.replace(stored, due_us=one.due_us), at_us)
             await backend.reminders.change(shard_of(one.grain, backend.reminders.queues), [change])
-
-
-# --- helpers ------------------------------------------------------------------------------------------------
-
-
-def _batches(items: Sequence[T], count: int) -> Iterator[list[T]]:
-    rest = iter(items)
-    while batch := list(islice(rest, count)):
-        yield batch

@@ -24,7 +24,7 @@ from typing import Any, BinaryIO, Final, Self, TypeVar
 import msgspec
 
 from dbgrains.errors import ConfigError
-from dbgrains.model.identity import check_topic, key_form
+from dbgrains.model.identity import check_topic, key_form, name_digest
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscription import TopicSubscription, subscription_of
 
@@ -164,13 +164,13 @@ class ExportWriter:
 
     def has(self, grain: str) -> bool:
         """True if the file contains this grain. The name is in `key_form`."""
-        return _name_digest(grain) in self._names
+        return name_digest(grain) in self._names
 
     def write(self, grain: ExportedGrain) -> None:
         """Write a grain, or a part of one."""
         self._write(grain)
         if not grain.more:
-            self._names.add(_name_digest(key_form(grain.kind, grain.identity)))
+            self._names.add(name_digest(key_form(grain.kind, grain.identity)))
 
     def write_topic(self, part: ExportedTopic) -> None:
         """Write a part of a topic. Topics follow all grains."""
@@ -238,7 +238,7 @@ class ExportWriter:
                 raise ConfigError(f"{self._path}: this export is complete; expected another file name")
             self._digest.update(_normalized(line))
             if keeps_grains and not part.more:  # a large grain has several lines, and this is its last
-                self._names.add(_name_digest(key_form(part.kind, part.identity)))
+                self._names.add(name_digest(key_form(part.kind, part.identity)))
                 resume_point = self.checkpoint()
         self.roll_back_to(resume_point)  # truncates the file, and restores the digest
         if found != head:  # an earlier release has started this file in its own format, so start over
@@ -357,7 +357,3 @@ def _described(head: Head) -> str:
     kind = f", kind {head.kind!r}" if head.kind else ""
     kind += f", prefix {head.prefix!r}" if head.prefix else ""
     return f"cluster {head.cluster!r}{kind}" + (f", read from {head.source:.40}" if head.source else "")
-
-
-def _name_digest(grain: str) -> bytes:
-    return hashlib.blake2b(grain.encode(), digest_size=12).digest()

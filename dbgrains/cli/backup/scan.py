@@ -8,13 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from hashlib import blake2b
 from typing import Final, TypeAlias
 
 from dbgrains.cli.backup.databases import ExportBackend
 from dbgrains.cli.backup.throttle import throttled
 from dbgrains.interfaces.state_store import KeyRange, StoredValues, is_last_page
-from dbgrains.model.identity import ClusterIdentity, from_key_form
+from dbgrains.model.identity import ClusterIdentity, from_key_form, name_digest
 from dbgrains.state.reader import StateReader
 
 BATCH_SIZE: Final = 200
@@ -55,11 +54,6 @@ class ScannedGrain:
                 return
             rest, size = KeyRange(page[-1][0] + b"\x00"), PAGE_SIZE
             page = await throttled(self.reader.store.scan(self.reader, name, rest, size))
-
-
-def name_digest(name: str) -> bytes:
-    """Stands for a grain's name in a set of all grains, in less memory."""
-    return blake2b(name.encode(), digest_size=12).digest()
 
 
 async def scan_grains(

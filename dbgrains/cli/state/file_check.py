@@ -8,7 +8,7 @@ from typing import Final
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.cli.backup.databases import ExportBackend
-from dbgrains.cli.backup.scan import BATCH_SIZE, ScannedGrain, name_digest, read_grains
+from dbgrains.cli.backup.scan import BATCH_SIZE, ScannedGrain, read_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
 from dbgrains.cli.state.get import class_of
 from dbgrains.cli.state.json_file import Item
@@ -18,7 +18,7 @@ from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.migration.json_state.mistakes import InvalidJsonError
 from dbgrains.migration.json_state.states import StateJson, states_of
-from dbgrains.model.identity import key_form
+from dbgrains.model.identity import key_form, name_digest
 from dbgrains.state.session import check_complete
 
 MISTAKES_MAX: Final = 1000
