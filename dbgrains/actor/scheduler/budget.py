@@ -45,11 +45,6 @@ class TimeBudget:
         """
 
     @property
-    def has_time(self) -> bool:
-        """True if a piece is running and may do more work."""
-        return self._is_running and self._stopwatch() < self._ends_at
-
-    @property
     def is_over(self) -> bool:
         """True if the running piece should return."""
         return self._stopwatch() >= self._ends_at
@@ -161,10 +156,6 @@ class Slices:
 
         self.add(piece)
         return ended
-
-    @property
-    def has_time(self) -> bool:
-        return self._budget.has_time
 
     @property
     def is_over(self) -> bool:

@@ -34,9 +34,9 @@ class Inspector:
         """The live members, sorted by ID."""
         return self.cluster.member_list.members
 
-    async def ask(self, member: Member, message: object, reply: type[T], *, timeout_s: float | None = None) -> T:
+    async def ask(self, member: Member, message: object, reply: type[T]) -> T:
         async with self._concurrency:
-            return await ask_member(self.cluster, member, message, reply, timeout_s or self.timeout_s)
+            return await ask_member(self.cluster, member, message, reply, self.timeout_s)
 
     async def ask_all(
         self, members: Iterable[Member], message: object, reply: type[T]
