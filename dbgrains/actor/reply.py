@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Keeper, ReplyTo, Sender, has_changed_nothing, passed_on
@@ -14,6 +14,7 @@ from dbgrains.serialization.message_copy import copied
 from dbgrains.util.failure_text import summary_of, text_of
 
 if TYPE_CHECKING:
+    from dbgrains.actor.cells.cell import Cell
     from dbgrains.actor.system import ActorSystem
 
 
@@ -45,16 +46,6 @@ class Continuation:
     """False if nothing is lost when the actor stops before the callback runs."""
     request: SharedRequest | None = None
     """None if the message has no sender."""
-
-
-class FencedCell(Protocol):
-    """The part of a cell that `FencedReply` needs."""
-
-    @property
-    def may_act(self) -> bool:
-        """True if the actor may send messages and replies now."""
-
-    def _fenced_error(self) -> DbgrainsError: ...
 
 
 class _WrappedReply(ReplyTo):
@@ -103,7 +94,7 @@ class FencedReply(_WrappedReply):
 
     __slots__ = ("_cell",)
 
-    def __init__(self, cell: FencedCell, sender: ReplyTo) -> None:
+    def __init__(self, cell: Cell, sender: ReplyTo) -> None:
         self._cell = cell
         self.sender = sender
 

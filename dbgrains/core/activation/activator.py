@@ -137,7 +137,7 @@ class Activator:
         self._job_receivers: dict[asyncio.Task[None], Callable[[], Iterable[ClusterIdentity]]] = {}
         self._background = ActivationTasks(system.id)
         """Endless loops, such as the deactivation of idle grains. A leaving member cancels them."""
-        self.starting = ActivationStarter(self, lookup)
+        self.starting: ActivationStarter = ActivationStarter(self, lookup)
         self.stopping: ActivationStopper = ActivationStopper(self, lookup)
 
     def start(self) -> None:
