@@ -25,7 +25,7 @@ from dbgrains.remote.transport.grpcio.listening import listen
 from dbgrains.remote.transport.grpcio.process import GRPC_PROCESS
 from dbgrains.remote.transport.grpcio.tls_server import TlsServer
 from dbgrains.remote.transport.health import SERVING, Health
-from dbgrains.util.tasks import new_task
+from dbgrains.util.tasks import cancel_and_wait, new_task
 
 GRACE_SHARE: Final = 0.7
 """Fraction of the stop timeout during which running calls may finish normally."""
@@ -142,9 +142,7 @@ class GrpcServer:
 
     async def stop(self) -> None:
         """Reject new calls and wait for running calls. Calls that exceed the grace period fail with ABORTED."""
-        if self._watching is not None:
-            self._watching.cancel()
-            await asyncio.gather(self._watching, return_exceptions=True)
+        await cancel_and_wait(self._watching)
         self._health.close()
         if self._server is not None and self._calls is not None:
             ending = asyncio.get_running_loop().call_later(self._time_to_stop_s * GRACE_SHARE, self._calls.end)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from dbgrains.util.tasks import new_task
+from dbgrains.util.tasks import cancel_and_wait, new_task
 
 
 class PeriodicTask:
@@ -34,9 +34,7 @@ class PeriodicTask:
     async def stop(self) -> None:
         """Cancel the loop, even while the function is running. Does nothing before `start`."""
         task, self._task = self._task, None
-        if task is not None:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+        await cancel_and_wait(task)
 
 
 class StopSignal(asyncio.Event):

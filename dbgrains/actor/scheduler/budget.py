@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.util.tasks import settle
 from dbgrains.util.time_slice import SLICE_S
 
 if TYPE_CHECKING:
@@ -184,7 +185,7 @@ class Slices:
     def wait_for_capacity(self) -> asyncio.Future[None]:
         """Return a future that is done when the caller may start."""
         turn: asyncio.Future[None] = self._system.loop.create_future()
-        self.let_in(partial(_end_wait, turn))
+        self.let_in(partial(settle, turn))
         return turn
 
     async def wait_in_order(self) -> None:
@@ -218,8 +219,3 @@ class Slices:
         for _ in range(min(len(self._delayed_callers), release_max)):
             self._count_caller()
             self._delayed_callers.popleft()()
-
-
-def _end_wait(turn: asyncio.Future[None]) -> None:
-    if not turn.done():
-        turn.set_result(None)

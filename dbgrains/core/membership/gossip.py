@@ -25,6 +25,7 @@ from dbgrains.logger import get_logger
 from dbgrains.model.identity import check_name
 from dbgrains.remote.serializer import Serializers
 from dbgrains.util.failure_text import failure_fields
+from dbgrains.util.tasks import settle
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
@@ -261,8 +262,7 @@ class ConsensusCheck:
         if self.agreement != before:
             waiting, self._waiting = self._waiting, set()
             for future in waiting:
-                if not future.done():
-                    future.set_result(None)
+                settle(future)
 
     def _agreement(self, state: State, members: Collection[str]) -> Agreement | None:
         """Return the decoded values on which all `members` agree, or None if there is no consensus."""

@@ -41,7 +41,7 @@ from dbgrains.logger import get_logger
 from dbgrains.remote.handshake import Lane
 from dbgrains.remote.link import LinkReply
 from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.tasks import new_task
+from dbgrains.util.tasks import cancel_and_wait, new_task
 from dbgrains.wire import gossip_pb2 as wire
 
 if TYPE_CHECKING:
@@ -134,9 +134,7 @@ class Gossiper(Process):
         if not self.is_client:
             self._system.registry.remove(GOSSIP_ID)
         task, self._task = self._task, None
-        if task is not None:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+        await cancel_and_wait(task)
 
     def _on_task_done(self, _: object) -> None:
         if not self._stopped:  # cancelled externally, for example by `asyncio.run` on exit

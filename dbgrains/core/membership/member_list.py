@@ -14,6 +14,7 @@ from difflib import get_close_matches
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.placement import MemberFilter
 from dbgrains.model.topology import Member, Topology, delta
+from dbgrains.util.tasks import settle
 
 SUSPICION_S = 3.0
 """Time that placement avoids a member after its connection breaks, unless it reconnects sooner."""
@@ -101,8 +102,7 @@ class MemberList:
             self._suspected.pop(member.id, None)
         waiting, self._waiting = self._waiting, set()
         for future in waiting:
-            if not future.done():
-                future.set_result(None)
+            settle(future)
         self._publish(TopologyChanged(new, change.joined, change.left, blocked))
 
     def suspect(self, member_id: str, for_s: float = SUSPICION_S) -> None:

@@ -44,7 +44,7 @@ from dbgrains.errors import DbgrainsError, RequestCancelledError, RequestError
 from dbgrains.logger import get_logger
 from dbgrains.model.headers import IN_LINE_HEADER, ONEWAY_CALLER_HEADER, PROBE_HEADER, RESENT_HEADER
 from dbgrains.util.failure_text import summary_of
-from dbgrains.util.tasks import TaskSet
+from dbgrains.util.tasks import TaskSet, settle
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
@@ -194,7 +194,7 @@ class StoreAndForward:
         waiting: asyncio.Future[None] = loop.create_future()
         self._waiting[waiting] = oneway
         waiting.add_done_callback(self._waiting.pop)
-        task.add_done_callback(partial(_wake, waiting))
+        task.add_done_callback(lambda _: settle(waiting))
         if not self._is_check_scheduled:
             self._is_check_scheduled = True
             loop.call_later(CHECK_INTERVAL_S, self._check_waiting)
@@ -207,7 +207,7 @@ class StoreAndForward:
         for waiting, oneway in list(self._waiting.items()):
             waited_s = now - oneway.made_at
             if self._should_buffer(oneway, waited_s):
-                _wake(waiting)  # `send` then buffers the call
+                settle(waiting)  # `send` then buffers the call
             elif waited_s >= PROBE_INTERVAL_S:
                 self._slow_receivers.add(oneway.receiver)  # the probes continue while it is in this set
                 self._start_probing(oneway.receiver)
@@ -345,11 +345,6 @@ def _size_of(message: object) -> tuple[int, int]:
             return 1, len(message.method.payload_of(message))
     room: tuple[int, int] = getattr(message, "__dbgrains_room__", (1, held_bytes(message)))
     return room
-
-
-def _wake(waiting: asyncio.Future[None], _: object = None) -> None:
-    if not waiting.done():
-        waiting.set_result(None)
 
 
 async def _outcome_of(call: Coroutine[object, None, object]) -> _Outcome:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from dbgrains.errors import ClusterStateError, DbgrainsError
 from dbgrains.management.member.operator import ask_member
+from dbgrains.util.tasks import cancel_and_wait
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
@@ -67,6 +68,4 @@ class Inspector:
             assert error is not None
             raise error
         finally:
-            for task in asked:
-                task.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
+            await cancel_and_wait(*asked)

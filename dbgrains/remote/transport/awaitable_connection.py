@@ -6,6 +6,7 @@ import asyncio
 
 from dbgrains.errors import ConnectionLostError
 from dbgrains.remote.transport import Connection
+from dbgrains.util.tasks import settle
 
 
 class AwaitableConnection:
@@ -62,18 +63,13 @@ class AwaitableConnection:
     def frame_received(self, frame: bytes) -> None:
         self.connection.pause()
         self._frame = frame
-        _wake(self._arrival)
+        settle(self._arrival)
 
     def on_capacity(self) -> None:
-        _wake(self._capacity)
+        settle(self._capacity)
 
     def stream_ended(self, error: str | None) -> None:
         self._has_ended = True
         self._error = error
-        _wake(self._arrival)
-        _wake(self._capacity)
-
-
-def _wake(waiting: asyncio.Future[None] | None) -> None:
-    if waiting is not None and not waiting.done():
-        waiting.set_result(None)
+        settle(self._arrival)
+        settle(self._capacity)

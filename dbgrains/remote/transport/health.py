@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from dbgrains.util.tasks import settle
+
 SERVING: Final = 1
 
 NOT_SERVING: Final = 2
@@ -50,6 +52,5 @@ class Health:
         return self.status(service)
 
     def _wake(self) -> None:
-        changed, self._changed = self._changed, None
-        if changed is not None and not changed.done():
-            changed.set_result(None)
+        settle(self._changed)
+        self._changed = None

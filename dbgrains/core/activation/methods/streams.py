@@ -19,7 +19,7 @@ from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.streams import READER_TIMEOUT_S, StreamCancel, StreamItems, StreamNext, StreamOpened
 from dbgrains.errors import DbgrainsError, Outcome, OverloadedError, SerializationError, StateError, StreamLostError
-from dbgrains.util.tasks import new_task
+from dbgrains.util.tasks import new_task, settle
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.typed_cell import TypedCell
@@ -73,7 +73,7 @@ class StreamSource:
             self._idle_timeout = None
         self._pending_fetch = reader
         if not self._buffer:
-            self._resume_generator()
+            settle(self._may_produce)
         self._end_fetch_if_ready()
         if self._pending_fetch is not None:
             self._fetch_timeout = self._context.system.loop.call_later(wait_s, self._end_fetch, [])
@@ -153,7 +153,7 @@ class StreamSource:
             taken.append(self._buffer.popleft())
             size_bytes += len(taken[-1])
         self._buffer_bytes -= size_bytes
-        self._resume_generator()
+        settle(self._may_produce)
         if not taken and self._final_error is not None:  # the reader gets the error only after all earlier items
             reader = self._take_pending_fetch()
             if reader is not None:
@@ -161,10 +161,6 @@ class StreamSource:
             self._remove()
         else:
             self._end_fetch(taken)
-
-    def _resume_generator(self) -> None:
-        if not self._may_produce.done():
-            self._may_produce.set_result(None)
 
     def _end_fetch(self, payloads: list[bytes]) -> None:
         reader = self._take_pending_fetch()

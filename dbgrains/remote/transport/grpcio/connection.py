@@ -12,7 +12,7 @@ from dbgrains.errors import ConnectionLostError, UnreachableError
 from dbgrains.remote.transport import Arrivals
 from dbgrains.remote.transport.grpcio.listening import names_of_peer
 from dbgrains.remote.transport.link_service import CLOSE_GRACE_S, METHOD, SERVICE
-from dbgrains.util.tasks import new_task
+from dbgrains.util.tasks import cancel_and_wait, new_task
 
 _EOF: Final[Any] = vars(aio)["EOF"]  # missing from the type stubs
 
@@ -131,10 +131,7 @@ class _StreamEnd(Arrivals):
             await asyncio.wait({self._writer}, timeout=CLOSE_GRACE_S)
 
     async def _cancel_tasks(self) -> None:
-        tasks = [task for task in (self._reader, self._writer) if task is not None]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(self._reader, self._writer)
 
 
 class ClientConnection(_StreamEnd):

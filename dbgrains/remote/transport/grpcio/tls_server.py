@@ -25,7 +25,7 @@ import grpc.aio as aio
 
 from dbgrains.logger import get_logger
 from dbgrains.remote.transport.certificates import POLL_INTERVAL_S, CertificateFiles, Certificates
-from dbgrains.util.tasks import TaskSet, new_task
+from dbgrains.util.tasks import TaskSet, cancel_and_wait, new_task
 
 OVERLAP_S: Final = 2.0
 """Duration of the overlap in which the old and the new server both listen."""
@@ -71,9 +71,7 @@ class TlsServer:
 
     async def stop(self, grace_s: float | None) -> None:
         """Stop listening, and abort the streams that are still open after `grace_s`."""
-        if self._renewing is not None:
-            self._renewing.cancel()
-            await asyncio.gather(self._renewing, return_exceptions=True)
+        await cancel_and_wait(self._renewing)
         await asyncio.gather(*(server.stop(grace_s) for server in self._servers))
         await self._replaced.idle()
 

@@ -13,6 +13,7 @@ from dbgrains.remote.transport.http2.connection import NO_ERROR, HeaderList, Htt
 from dbgrains.remote.transport.http2.keepalive import Keepalive, KeepaliveStep, acknowledges
 from dbgrains.remote.transport.link_service import CLOSE_GRACE_S, largest_frame
 from dbgrains.remote.transport.peer_names import names_in
+from dbgrains.util.tasks import settle
 
 WRITE_BYTES_MAX: Final = 256 * 1024
 """The high-water mark of the socket's write buffer."""
@@ -166,12 +167,6 @@ class Http2Protocol(asyncio.Protocol):
         self.connection.output = _not_connected
         settle(self.greeted)
         settle(self.used)
-
-
-def settle(future: asyncio.Future[None]) -> None:
-    """Resolve a future unless it is done."""
-    if not future.done():
-        future.set_result(None)
 
 
 def _not_connected(data: object) -> None:
