@@ -31,7 +31,7 @@ BEGUN_MIN: Final = 10
 class TimeBudget:
     """Runs the queued pieces of one actor system, for one time slice per event-loop iteration."""
 
-    __slots__ = ("_ends_at", "_is_running", "_is_scheduled", "_stopwatch", "_system", "_waiting")
+    __slots__ = ("_ends_at", "_is_scheduled", "_stopwatch", "_system", "_waiting")
 
     def __init__(self, system: ActorSystem) -> None:
         self._system = system
@@ -39,7 +39,6 @@ class TimeBudget:
         self._waiting: deque[Slices] = deque()
         """The queues that have work, each at most once."""
         self._is_scheduled = False
-        self._is_running = False
         self._ends_at = 0.0
         """The end of the current slice, in wall time. CPU time would be fairer, but costs as much to read as a
         delivery.
@@ -63,13 +62,12 @@ class TimeBudget:
             slices.pieces.clear()
             slices.is_waiting = False
         self._waiting.clear()
-        self._is_scheduled = self._is_running = False
+        self._is_scheduled = False
 
     def _run(self) -> None:
         """Run one piece from each queue in rotation, until all are empty or the time slice is used up."""
         waiting = self._waiting
         self._ends_at = self._stopwatch() + SLICE_S
-        self._is_running = True
         try:
             while waiting:
                 slices = waiting.popleft()
@@ -87,7 +85,6 @@ class TimeBudget:
                 if self._stopwatch() >= self._ends_at:
                     break
         finally:
-            self._is_running = False
             self._is_scheduled = bool(waiting)
             if waiting:
                 self._system.loop.call_soon(self._run)

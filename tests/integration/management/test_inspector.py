@@ -125,10 +125,10 @@ async def test_slow_member_blocks_no_others(fixture: ClusterFixture):
     may_answer = asyncio.Event()
 
     class LateMember(Inspector):
-        async def ask(self, member, message, reply, *, timeout_s=None):
+        async def ask(self, member, message, reply):
             if member.id == late:
                 await may_answer.wait()
-            return await super().ask(member, message, reply, timeout_s=timeout_s)
+            return await super().ask(member, message, reply)
 
     survey = Survey(LateMember(fixture.client, timeout_s=60.0))
 
@@ -149,10 +149,10 @@ async def test_abandoned_response_is_discarded(fixture: ClusterFixture, monkeypa
     asked: list[str] = []
 
     class LateMembers(Inspector):
-        async def ask(self, member, message, reply, *, timeout_s=None):
+        async def ask(self, member, message, reply):
             asked.append(member.id)
             await may_answer.wait()
-            return await super().ask(member, message, reply, timeout_s=timeout_s)
+            return await super().ask(member, message, reply)
 
     survey = Survey(LateMembers(fixture.client, timeout_s=60.0))
     await survey.look()
