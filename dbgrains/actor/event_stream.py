@@ -69,9 +69,6 @@ class Subscription(Generic[E]):
         if self._callback is not None:
             self._callback.forget_waiting()
 
-    def _takes(self, event: object) -> bool:
-        return isinstance(event, self._events)
-
     def _publish(self, event: E) -> None:
         try:
             if self._where is not None and not self._where(event):
@@ -151,7 +148,7 @@ class EventStream:
         kind = type(event)
         takers = self._by_type.get(kind)
         if takers is None:
-            takers = self._by_type[kind] = tuple(s for s in self._subscriptions if s._takes(event))
+            takers = self._by_type[kind] = tuple(s for s in self._subscriptions if isinstance(event, s._events))
         for subscription in takers:
             if subscription in self._subscriptions:  # an earlier handler may have unsubscribed it
                 subscription._publish(event)

@@ -65,17 +65,12 @@ def report_activity(
         events=events.after(asked.events_after),
         members=len(node.members.members),
         unreachable=sorted(node.members.unreachable)[:UNREACHABLE_MAX],
-        storage=storage_trouble(cluster),
+        storage=trouble_of(cluster.lookup),
         storage_latency_s=renewal_latency_of(cluster.lookup, cluster.provider),
         figures=_figures(cluster),
         topics=_topics(cluster),
         outdated_kinds=node.plugin(Versioning).contracts.outdated_kinds()[:KINDS_MAX],
     )
-
-
-def storage_trouble(cluster: CoreCluster) -> str:
-    """The reason why this member cannot activate grains now. Empty if it can."""
-    return trouble_of(cluster.lookup)
 
 
 def longest_turns(system: ActorSystem) -> list[TurnRow]:
