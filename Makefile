@@ -53,7 +53,8 @@ test-all: test  ## also run slow tests, real-time fault tests, other servers, up
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --thorough
 
 test-mailbox: $(VENV)/.dev  ### test the actors and the core without inline turns
-	@DBGRAINS_INLINE_TURNS=0 $(BIN)/python -m tests $(WORKERS:%=--workers %) -m "not thorough" --hypothesis-profile quick \
+	@DBGRAINS_INLINE_TURNS=0 $(BIN)/python -m tests $(WORKERS:%=--workers %) --hypothesis-profile quick \
+		-m "not thorough or (gate and only_slow and not slow)" \
 		tests/unit/actor $(addprefix tests/unit/core/,activation grains messaging) tests/integration/core/activation
 
 coverage: $(VENV)/.dev  ### measure the branch coverage of `make test`; ARGS="--thorough --cov-append" then adds the other tests

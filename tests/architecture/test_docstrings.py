@@ -5,6 +5,8 @@ from __future__ import annotations
 import ast
 import re
 
+import pytest
+
 import dbgrains
 from tests.architecture.source import PACKAGE, ROOT, listed, sources
 
@@ -13,6 +15,7 @@ FILE = re.compile(r"`([a-z_]+(?:/[a-z_0-9]+)+(?:\.[a-z]+)?)[`:]")
 """A file in backticks, such as `messaging/retry`, with or without its ending."""
 
 
+@pytest.mark.gate
 def test_modules_are_documented():
     bare = [source.name for source in sources(PACKAGE, ROOT / "benchmarks") if not ast.get_docstring(source.tree)]
 

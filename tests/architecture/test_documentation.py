@@ -143,6 +143,7 @@ def test_exception_tree_matches_bases():
     assert shown == {each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)}
 
 
+@pytest.mark.gate
 def test_documented_log_events_exist():
     page = (ROOT / "docs" / "reference" / "log-events.md").read_text(encoding="utf-8")
     events = re.findall(r"^[|-] `([^`]+)`", page, flags=re.MULTILINE)

@@ -6,6 +6,8 @@ import ast
 import re
 from collections.abc import Iterator
 
+import pytest
+
 from tests.architecture.source import PACKAGE, ROOT, Source, listed, sources
 
 FORBIDDEN_CALLS = {
@@ -30,6 +32,7 @@ OLD_IMPORTS = {  # released packages run these modules too, so they use their pa
 } | {("tests/simulation/workflows/cancellation.py", "dbgrains.jobs.step_failure")}
 
 
+@pytest.mark.gate
 def test_imported_modules_exist():
     """Most programs behind `make` are imported by no test."""
     missing = [
@@ -43,6 +46,7 @@ def test_imported_modules_exist():
     assert not missing, listed("import these from where they are now:", missing)
 
 
+@pytest.mark.gate
 def test_nothing_forbidden_is_used():
     used = [
         f"{source.name}:{line} {name}: {why}"
@@ -72,6 +76,7 @@ def test_annotations_are_lazy():
     assert not evaluated, listed("add `from __future__ import annotations`:", evaluated)
 
 
+@pytest.mark.gate
 def test_every_task_has_owner():
     """An unreferenced task may be garbage-collected while it runs, and its exception is lost."""
     lost = [
@@ -88,6 +93,7 @@ def test_every_task_has_owner():
     assert not lost, listed("keep the task in an object until it has ended:", lost)
 
 
+@pytest.mark.gate
 def test_tasks_ignore_task_factory():
     """An eager factory runs a task, perhaps to its end, before its owner has stored it."""
     made = [
@@ -102,6 +108,7 @@ def test_tasks_ignore_task_factory():
     assert not made, listed("use util.tasks.new_task:", made)
 
 
+@pytest.mark.gate
 def test_loggers_render_no_exceptions():
     """A renderer that shows local variables keeps the loop for seconds."""
     handed = [
@@ -119,6 +126,7 @@ def test_loggers_render_no_exceptions():
     assert not handed, listed("use actor.failure_text.failure_fields:", handed)
 
 
+@pytest.mark.gate
 def test_members_avoid_default_executor():
     """Applications keep its threads busy."""
     waits = [

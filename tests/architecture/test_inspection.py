@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "dbgrains"
 
@@ -50,6 +52,7 @@ INSPECTION = re.compile(
 )
 
 
+@pytest.mark.gate
 def test_inspecting_modules_are_listed():
     inspecting = {
         path.relative_to(PACKAGE).with_suffix("").as_posix()

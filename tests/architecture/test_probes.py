@@ -6,6 +6,8 @@ A probe is a `hasattr`, or a `getattr` with a default. A typo in one silently tu
 import ast
 import re
 
+import pytest
+
 from dbgrains.core.grains.kind import GrainOptions
 from tests.architecture.source import PACKAGE, Source, listed, sources
 
@@ -57,10 +59,12 @@ def backend_probes():
     ]
 
 
+@pytest.mark.gate
 def test_backends_are_probed_only_where_listed():
     assert sorted(backend_probes()) == sorted(ALLOWED), "declare it in interfaces/capabilities.py"
 
 
+@pytest.mark.gate
 def test_kind_options_are_not_probed():
     options = {*GrainOptions.__annotations__, "class_with_states"}
 

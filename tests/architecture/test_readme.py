@@ -75,6 +75,7 @@ async def test_grain_of_the_first_screen_can_be_called():
         await page.add_tea(cluster)
 
 
+@pytest.mark.gate
 def test_first_example_needs_no_server(tmp_path):
     _, output = first_program()
 

@@ -230,6 +230,7 @@ async def test_rejoin_backs_off_then_exits(rejoin, starts, code):
     assert all(pause > 0.05 * 2**losses for losses, pause in enumerate(pauses)), "half of it is drawn by chance"
 
 
+@pytest.mark.gate
 async def test_evictions_under_debugger_are_not_limited(monkeypatch):
     monkeypatch.setattr(debuggers.was_used, "is_set", lambda: True)
     lookup = Doomed()

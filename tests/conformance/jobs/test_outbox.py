@@ -61,6 +61,7 @@ class OutboxSuite:
 
         assert await bob.noted() == list(range(60))
 
+    @pytest.mark.gate
     async def test_retried_external_call_skips_finished_steps(self, cluster: Cluster) -> None:
         CHARGED.clear()
         ada = cluster.grain(Account, "ada")

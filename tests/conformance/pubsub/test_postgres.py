@@ -38,6 +38,7 @@ class TestSubscribers(SubscriberStoreSuite): ...
 class TestMessages(MessageLogSuite): ...
 
 
+@pytest.mark.gate
 async def test_unacknowledged_write_may_be_applied(postgres: PostgresServer):
     store = PostgresSubscriberStore(postgres.dsn, timeout_s=0.5)
     await store.start("unsure")

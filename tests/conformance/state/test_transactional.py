@@ -154,6 +154,7 @@ def new_cluster(request):
     return Cluster(name, lookup=SingleNodeIdentityLookup(), kinds=kinds, extensions=extensions)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("program_count", thorough_after_first([40, 400]))
 async def test_random_programs_agree_with_plain_python(new_cluster, program_count, seed, monkeypatch, caplog):
     monkeypatch.setattr("dbgrains.state.commit.tracked_objects.EVICTION_BYTES", 1_000)

@@ -158,6 +158,7 @@ class TransportConformance:
         assert await far.receive() == large
         await sending
 
+    @pytest.mark.gate
     async def test_stalled_receiver_applies_backpressure(self, wire: Wire) -> None:
         near, far = await wire.pair()
         sent = 0
@@ -216,6 +217,7 @@ class TransportConformance:
         await near.close()
         assert await _end_of(near_receiving)
 
+    @pytest.mark.gate
     async def test_send_after_close_raises(self, wire: Wire) -> None:
         near, _ = await wire.pair()
 

@@ -50,6 +50,7 @@ async def test_minimal_cluster_is_local_with_topics():
     assert heard == ["open"]
 
 
+@pytest.mark.gate
 async def test_unhosted_kind_is_explained(server: RedisServer):
     class Cart(Grain):
         async def add(self) -> int:

@@ -292,6 +292,7 @@ async def test_deadline_and_cancellation_propagate(served, kitchen):
     assert served.log == ["begun", "begun"]
 
 
+@pytest.mark.gate
 async def test_stream_follows_its_reader(served, kitchen):
     everything = served.caller.call("Slices", kitchen.Cake(count=200))
     assert [cake.count async for cake in everything] == list(range(200))

@@ -166,6 +166,7 @@ async def test_each_execution_stores_job_in_order(url):
         assert await lines_after_jobs(cluster) == lines * 2
 
 
+@pytest.mark.gate
 async def test_key_deduplicates(url):
     async with member(url) as cluster:
         stored, new, add = cluster.outbox.options(key="stored"), cluster.outbox.options(key="new"), ada(cluster).add
@@ -221,6 +222,7 @@ async def test_client_starts_workflow(url, monkeypatch):
         assert await ada(cluster).shout.options(key="greeting").run.result() == "HELLO"
 
 
+@pytest.mark.gate
 async def test_restricted_roles_and_unstarted_client(url):
     execute(url, "CREATE SCHEMA grains")
     in_schema = f"{url}&options=-csearch_path%3Dgrains"

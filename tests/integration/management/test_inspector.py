@@ -94,6 +94,7 @@ async def test_stuck_grain_shows_its_blocker(fixture: ClusterFixture):
     assert await asyncio.gather(*calls) == ["taken"] * 3
 
 
+@pytest.mark.gate
 async def test_calls_are_measured_only_on_demand(fixture: ClusterFixture):
     client, member = fixture.client, fixture.members[0]
     order = client.grain(Order, "1")
@@ -144,6 +145,7 @@ async def test_slow_member_blocks_no_others(fixture: ClusterFixture):
             pass
 
 
+@pytest.mark.gate
 async def test_abandoned_response_is_discarded(fixture: ClusterFixture, monkeypatch: pytest.MonkeyPatch):
     may_answer = asyncio.Event()
     asked: list[str] = []

@@ -77,6 +77,7 @@ async def test_function_follows_moving_topics(unsubscribes):
 TOPICS = [f"t{number}" for number in range(8)]
 
 
+@pytest.mark.gate
 async def test_actors_resubscribe_after_topic_moves():
     config, stores = TopicsConfig(refresh_interval_s=0.2), [MemorySubscriberStore() for _ in range(3)]
     for _ in range(50):

@@ -77,6 +77,7 @@ async def accepted(client: Any, number: int) -> None:
             return
 
 
+@pytest.mark.gate
 @pytest.mark.timeout(60)
 @pytest.mark.short_lease
 async def test_crashes_lose_no_accepted_message():
@@ -98,6 +99,7 @@ async def test_crashes_lose_no_accepted_message():
         assert await ledger.numbers() == list(range(200))
 
 
+@pytest.mark.gate
 @pytest.mark.timeout(60)
 @pytest.mark.short_lease
 async def test_unacknowledged_batch_is_stored_once(monkeypatch: pytest.MonkeyPatch):
@@ -262,6 +264,7 @@ async def test_derived_messages_are_all_applied():
         assert await member.grain(Ledger, "all").numbers() == list(range(1, 11))
 
 
+@pytest.mark.gate
 @pytest.mark.short_lease
 async def test_crashed_actor_is_unsubscribed_on_delivery():
     async with members(MemorySubscriberStore()) as cluster:
@@ -338,6 +341,7 @@ class AwayStore(MemorySubscriberStore):
         self.log.append = losing  # type: ignore[method-assign]
 
 
+@pytest.mark.gate
 async def test_publishers_wait_out_log_outage():
     store = AwayStore()
     async with members(store, 1) as cluster:
@@ -452,8 +456,8 @@ async def test_shutdown_with_uncertain_append_stores_once(
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_expiry_reports_lagging_subscriber(valkey_url: str, is_killed: bool):
-    store = RedisSubscriberStore(valkey_url)
+async def test_expiry_reports_lagging_subscriber(redis_url: str, is_killed: bool):
+    store = RedisSubscriberStore(redis_url)
     ada = TopicSubscription(ClusterIdentity("user", "ada"), AT_LEAST_ONCE)
     name = f"expired-{is_killed:d}"
     await store.start(name)
@@ -468,7 +472,7 @@ async def test_expiry_reports_lagging_subscriber(valkey_url: str, is_killed: boo
             await asyncio.sleep(0)
     finally:
         await store.stop()
-    topics = Topics(RedisSubscriberStore(valkey_url), QUICK, keep=KEEP)
+    topics = Topics(RedisSubscriberStore(redis_url), QUICK, keep=KEEP)
 
     async with Cluster(
         name,
@@ -482,8 +486,8 @@ async def test_expiry_reports_lagging_subscriber(valkey_url: str, is_killed: boo
         assert (result.sequence, result.failed, cluster.pubsub.statistics().failed) == (8, 0, 5)
 
 
-async def test_expired_unused_log_leaves_nothing(valkey_url: str):
-    store = RedisSubscriberStore(valkey_url)
+async def test_expired_unused_log_leaves_nothing(redis_url: str):
+    store = RedisSubscriberStore(redis_url)
     await store.start("expired")
     try:
         epoch = (await store.open("kept")).epoch
@@ -500,9 +504,9 @@ async def test_expired_unused_log_leaves_nothing(valkey_url: str):
 
 
 @pytest.mark.parametrize(("earlier", "later"), [(1, 3), (3, 1)])
-async def test_longer_retention_applies_without_publish(valkey_url: str, earlier: int, later: int):
+async def test_longer_retention_applies_without_publish(redis_url: str, earlier: int, later: int):
     def keeping(hours: int) -> Cluster:
-        topics = Topics(RedisSubscriberStore(valkey_url), keep={"kept": timedelta(hours=hours)})
+        topics = Topics(RedisSubscriberStore(redis_url), keep={"kept": timedelta(hours=hours)})
         remote = RemoteConfig.bind_to_localhost()
         return Cluster("longer", lookup=SingleNodeIdentityLookup(), remote=remote, extensions=[topics])
 
@@ -511,14 +515,14 @@ async def test_longer_retention_applies_without_publish(valkey_url: str, earlier
     async with keeping(later) as cluster:
         await anext(cluster.messages("kept", start="first"))
 
-    async with Redis.from_url(valkey_url) as client:
+    async with Redis.from_url(redis_url) as client:
         for key in ("{dg:longer:T:kept}:M", "{dg:longer:T:kept}:P"):
             assert 2 * 3600 < await client.ttl(key) <= 3 * 3600
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_expired_start_position_is_reported(valkey_url: str, is_killed: bool):
-    store, name, got = RedisSubscriberStore(valkey_url), f"start-{is_killed:d}", []
+async def test_expired_start_position_is_reported(redis_url: str, is_killed: bool):
+    store, name, got = RedisSubscriberStore(redis_url), f"start-{is_killed:d}", []
     await store.start(name)
     try:
         epoch = (await store.open("kept")).epoch
@@ -533,7 +537,7 @@ async def test_expired_start_position_is_reported(valkey_url: str, is_killed: bo
     async def note(context) -> None:
         got.append(context.message)
 
-    topics = Topics(RedisSubscriberStore(valkey_url), QUICK, keep=KEEP)
+    topics = Topics(RedisSubscriberStore(redis_url), QUICK, keep=KEEP)
     async with Cluster(name, remote=RemoteConfig.bind_to_localhost(), extensions=[topics]) as cluster:
         with capture_logs() as logs:
             await cluster.subscribe("kept", note, guarantee="at_least_once", start=f"{epoch}-2")

@@ -242,6 +242,7 @@ async def test_unknown_type_passes_through():
         assert (failure.error_type, failure.count) == ("UnknownMessageTypeError", 1)
 
 
+@pytest.mark.gate
 @pytest.mark.short_lease
 async def test_subscriptions_survive_topic_crash():
     inbox: dict[str, list[Any]] = {}
@@ -272,6 +273,7 @@ async def test_subscriptions_survive_topic_crash():
         await until(only_the_living_are_left, timeout=15)
 
 
+@pytest.mark.gate
 async def test_moved_subscriber_still_receives():
     inbox: dict[str, list[Any]] = {}
     async with several(3, kinds=(user_kind(inbox),), client=True) as cluster:
@@ -335,6 +337,7 @@ async def test_graceful_move_leaves_no_gap():
         assert gaps == []
 
 
+@pytest.mark.gate
 @pytest.mark.short_lease
 async def test_crash_shows_gap_of_unknown_size(
     monkeypatch: pytest.MonkeyPatch,
@@ -429,6 +432,7 @@ async def test_leaving_client_unsubscribes_actors():
         assert (await publisher.publish("news", Chat("y"), wait_for="delivered")).subscribers == 0
 
 
+@pytest.mark.gate
 @pytest.mark.short_lease
 async def test_vanished_client_is_unsubscribed():
     async with several(1) as cluster:
@@ -447,6 +451,7 @@ async def test_vanished_client_is_unsubscribed():
         await until(gone, timeout=15)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 async def test_topic_restores_flushed_subscriptions(guarantee: Guarantee):
     store = MemorySubscriberStore()
@@ -588,6 +593,7 @@ async def test_resubscribe_during_probe_is_preserved(monkeypatch: pytest.MonkeyP
         assert (await member.publisher().publish("news", Number(1), wait_for="delivered")).subscribers == 1
 
 
+@pytest.mark.gate
 async def test_lost_subscription_is_rewritten():
     store = MemorySubscriberStore()
     async with several(1, config=TopicsConfig(refresh_interval_s=0.05), store=store) as cluster:
@@ -708,6 +714,7 @@ async def test_backpressure_reaches_remote_producer():
         assert sum(member.pubsub.statistics().refused for member in cluster.members) == 0, "its batches waited for room"
 
 
+@pytest.mark.gate
 @pytest.mark.short_lease
 async def test_topic_crash_fails_waiting_publisher():
     async with several(2, client=True) as cluster:

@@ -42,6 +42,7 @@ async def test_abandoned_call_stops_reading_topic():
         assert await cluster.grain(Inbox, "ada").wait_for_mail() == "hello"
 
 
+@pytest.mark.gate
 async def test_background_reader_outlives_caller():
     got, may_end = [], asyncio.Event()
 

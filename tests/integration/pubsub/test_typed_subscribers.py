@@ -91,6 +91,7 @@ async def test_awaiting_handlers_receive_in_order():
         assert inbox == {str(number): [(Number(n), n + 1) for n in range(300)] for number in range(6)}
 
 
+@pytest.mark.gate
 async def test_handler_error_follows_guarantee():
     inbox: Inbox = {}
     async with several(1, kinds=(kind_of(Reader, inbox),), client=True) as cluster:

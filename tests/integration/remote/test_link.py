@@ -174,6 +174,7 @@ async def test_reconnects_to_restarted_server(peers: Peers):
     assert caught.value.outcome is Outcome.NOT_STARTED
 
 
+@pytest.mark.gate
 async def test_server_crash_fails_requests_fast(peers: Peers):
     a, b = await peers.start("a", **QUICK, unreachable_after_s=0.5), await peers.start("b")
     kept: list[object] = []

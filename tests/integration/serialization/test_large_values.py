@@ -84,6 +84,7 @@ async def test_collections_round_trip():
     assert content == LINES
 
 
+@pytest.mark.gate
 async def test_collection_in_object_round_trips():
     delivery = Delivery(7, LINES, {line.sku: line.count for line in LINES})
     report = Report(tuple(LINES))

@@ -115,6 +115,7 @@ OPERATE = VIEW | {"values", "signal", "result", "cancel", "terminate", "retry", 
 USE = OPERATE | {"start", "start by a job"}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("name", "expected"),
     [

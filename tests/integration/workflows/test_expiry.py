@@ -174,6 +174,7 @@ async def has_state(run, state):
         return (await run.status()).state == state
 
 
+@pytest.mark.gate
 @on("redis")
 async def test_expired_run_is_deleted_without_an_activation(site):
     await site.parcel.send.start("a")

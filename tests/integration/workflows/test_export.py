@@ -25,6 +25,7 @@ async def finish(cluster):
     assert await batch.notes() == ["asked", "closed", "timed out"]
 
 
+@pytest.mark.gate
 async def test_python_3_11_run_and_child_resume():
     async with EmbeddedRedis(skip_quarantine=True) as redis:
         await imported(redis_place("batches", redis.url), FILE)

@@ -101,6 +101,7 @@ async def test_result_waits_for_a_host(redis_url):
             assert await result == "shipped"
 
 
+@pytest.mark.gate
 async def test_only_result_outlasts_the_timeout_and_ends_with_its_cluster(redis_url):
     async with Cluster("shop", client=True, redis=redis_url, config=IMPATIENT) as client:
         run = client.workflow("order.fulfil/17/a")

@@ -130,6 +130,7 @@ def test_crashes_count_without_await(kind):
     simulate(scenario, [kind], members=1)
 
 
+@pytest.mark.gate
 def test_finished_steps_reset_crash_count():
     async def scenario(sim, client):
         ada = client.cluster.grain(Worker, "ada")
@@ -199,6 +200,7 @@ def test_client_waits_for_member_until_timeout():
     assert SEEN == ["in time"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_successor_in_transaction", [True, False])
 def test_forgetting_job_with_successor_commits_once(is_successor_in_transaction):
     class Lease(Grain):

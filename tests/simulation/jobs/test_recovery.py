@@ -12,6 +12,7 @@ from dbgrains.reminders.queue import LANE_MAX
 from tests.simulation.jobs.cluster import entries, simulate
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("downtime_s", "expected"), [(12, 0), (60, LANE_MAX)])
 def test_only_the_head_of_an_old_backlog_commits_alone(seed, downtime_s, expected):
     tracked = []

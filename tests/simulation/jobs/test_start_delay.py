@@ -88,6 +88,7 @@ def test_job_that_stores_itself_continues_immediately(cls, key):
     simulate(scenario, [Sender, Worker])
 
 
+@pytest.mark.gate
 def test_backlog_of_one_receiver_does_not_wait_for_polls():
     async def scenario(sim, client):
         async def send():
@@ -114,6 +115,7 @@ def test_later_job_wakes_nothing():
     simulate(scenario, [Sender, Worker], members=1)
 
 
+@pytest.mark.gate
 def test_busy_queues_read_in_batches():
     async def scenario(sim, client):
         async def send(name):
@@ -131,6 +133,7 @@ def test_busy_queues_read_in_batches():
     simulate(scenario, [Sender, Worker], members=1)
 
 
+@pytest.mark.gate
 def test_steady_load_does_not_lengthen_the_delay():
     async def scenario(sim, client):
         async def store_steadily():

@@ -22,6 +22,7 @@ def test_recordless_lookups_survive_storm(first: int):
     assert answered > 20 * BLOCK
 
 
+@pytest.mark.gate
 def test_tiny_ttl_does_not_stall_time():
     seed = 38_540
 

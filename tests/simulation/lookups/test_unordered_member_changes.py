@@ -151,6 +151,7 @@ async def split(sim: Simulation, one: str, other: str, newcomers: str, for_s: fl
     return {member.name for member in sim.members if member.id == ids[member.name]}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("seed", "one", "other", "newcomers", "staying"),
     [(2, "a", "b", "c", "bc"), pytest.param(3, "ab", "cd", "e", "cde", marks=pytest.mark.thorough)],
@@ -243,6 +244,7 @@ def test_indirectly_reachable_leaver_is_awaited(monkeypatch, fault: str):
     assert not list(one_at_a_time(sim.history))
 
 
+@pytest.mark.gate
 def test_blocked_leaver_drops_grains(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         a, b, c = [await sim.add_member(name) for name in "abc"]
@@ -258,6 +260,7 @@ def test_blocked_leaver_drops_grains(monkeypatch):
     assert not list(one_at_a_time(sim.history))
 
 
+@pytest.mark.gate
 def test_slow_leaver_keeps_connections(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         a = sim.make_member("a", config=ClusterConfig(shutdown_timeout_s=2))

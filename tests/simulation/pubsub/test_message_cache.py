@@ -4,6 +4,8 @@ import asyncio
 from contextlib import aclosing
 from unittest.mock import patch
 
+import pytest
+
 from dbgrains import Topics
 from dbgrains.testing import Simulation, Stage
 from tests.support.census import census
@@ -19,6 +21,7 @@ def run(main):
     Simulation(Stage(messages=(Number,), extensions=lambda _: [Topics(keep={"orders": 3600})])).run(scenario)
 
 
+@pytest.mark.gate
 def test_delivered_messages_leave_memory_and_stay_readable():
     async def receive(context): ...
 

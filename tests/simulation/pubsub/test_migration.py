@@ -217,6 +217,7 @@ def test_loss_during_move_is_counted_once(seed: int, is_kept: bool):
     assert moving.failed == 1
 
 
+@pytest.mark.gate
 def test_lagging_subscriber_sees_no_gap(seed: int):
     moving, numbers = MovingTopic(is_kept=False), list[int]()
     moving.stage = replace(moving.stage, config=ClusterConfig())  # a stopping topic gets its full timeout

@@ -83,6 +83,7 @@ def test_resuming_grain_needs_no_notice(monkeypatch: pytest.MonkeyPatch):
     assert got == list(range(10))
 
 
+@pytest.mark.gate
 def test_activation_waits_for_silent_store_once():
     class Silent(MemorySubscriberStore):
         async def find_missing(self, *arguments: Any) -> Any:

@@ -21,6 +21,7 @@ def jobs(sim):
     return sim.primary.reminders("simulated").entries
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", thorough_after_first(range(6)))
 def test_commits_publish_once_under_faults(seed):
     async def scenario(sim):

@@ -231,6 +231,7 @@ def test_new_members_share_late_reminders():
     simulation.run(scenario)
 
 
+@pytest.mark.gate
 def test_clock_jumps_neither_drop_nor_flood():
     simulation, log = alarm_simulation(seed=1)
 

@@ -310,6 +310,7 @@ def runs_of(name):
     return [count for (key, _), count in RUNS.items() if key == name]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", thorough_after_first(range(30)))
 def test_no_writing_method_runs_twice_in_one_activation(seed):
     """Every call is safe to repeat, and no outage exceeds five seconds. So none fails, and each is stored."""
@@ -384,6 +385,7 @@ def work_of(cluster, caller, **options):
 CALLERS = ["idempotent", "reentrant", "keyed", "stateless"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("outage", [stall, refuse])
 @pytest.mark.parametrize(
     ("caller", "step"),

@@ -84,6 +84,7 @@ async def change(cluster, count, within, cls=Sensor):
     await asyncio.gather(*(cluster.grain(cls, str(number)).record(within) for number in range(count)))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("write_s", "is_behind"), [(0.002, False), (0.02, True)])
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_callers_are_slowed_down_only_to_keep_the_deadline(write_s, is_behind, is_nested):
@@ -120,6 +121,7 @@ def test_saves_start_early_if_they_would_be_late():
     on_memory_database(scenario, Sensor)
 
 
+@pytest.mark.gate
 def test_nested_call_releases_the_held_calls_ahead_of_it():
     async def scenario(cluster, database):
         Disk(database, 0.02)
@@ -134,6 +136,7 @@ def test_nested_call_releases_the_held_calls_ahead_of_it():
     on_memory_database(scenario, Sensor, Hub)
 
 
+@pytest.mark.gate
 def test_read_waits_only_behind_a_call_to_its_own_grain():
     async def scenario(cluster, database):
         Disk(database, 0.02)
@@ -149,6 +152,7 @@ def test_read_waits_only_behind_a_call_to_its_own_grain():
     on_memory_database(scenario, Sensor)
 
 
+@pytest.mark.gate
 def test_polling_does_not_defeat_the_deadline():
     async def scenario(cluster, database):
         Disk(database, 0.02)
@@ -167,6 +171,7 @@ def test_polling_does_not_defeat_the_deadline():
     on_memory_database(scenario, Sensor)
 
 
+@pytest.mark.gate
 def test_held_calls_that_keep_timing_out_are_shed():
     async def scenario(cluster, database):
         Disk(database, 0.02)
@@ -238,6 +243,7 @@ def test_saves_start_with_the_request_to_stop():
     on_memory_database(scenario, Sensor)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("fails_after_s", [None, 0, 5])
 def test_saves_and_hooks_do_not_wait_for_each_other_in_a_shutdown(fails_after_s):
     hooks = []

@@ -196,6 +196,7 @@ def test_outage_delays_the_save(stage, is_deactivated):
     assert with_diary(scenario) == []
 
 
+@pytest.mark.gate
 def test_outage_limits_the_attempts():
     async def scenario(cluster, database):
         writes = Writes(database)

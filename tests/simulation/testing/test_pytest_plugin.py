@@ -87,6 +87,7 @@ def test_zero_seeds_are_rejected(suite: pytest.Pytester):
     result.stderr.fnmatch_lines(["*got -1; expected 1 or more*"])
 
 
+@pytest.mark.gate
 def test_violation_fails_test_with_report(suite: pytest.Pytester):
     suite.makepyfile(
         GRAINS

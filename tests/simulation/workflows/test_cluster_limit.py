@@ -88,6 +88,7 @@ async def crash_members(sim, carrier):
         await asyncio.shield(sim.add_member(member.name))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("runs", [30, pytest.param(MANY_RUNS, marks=pytest.mark.slow)])
 @pytest.mark.timeout(120 + MANY_RUNS)
 def test_limit_holds_through_faults(seed, runs):
@@ -123,6 +124,7 @@ def test_limit_holds_through_faults(seed, runs):
     simulate(scenario, seed, seconds_max=10, concurrency=20, per_second=5)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("per_second", thorough_after_first([5, 2.5, 0.5]))
 def test_rate_spaces_runs_evenly(seed, per_second):
     async def scenario(sim, client, carrier):

@@ -167,6 +167,7 @@ def test_a_committed_job_stays_stored():
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("how", ["stays", "leaves"])
 def test_a_rolling_upgrade_runs_each_job_once(how):
     async def scenario(sim, old, _):

@@ -11,6 +11,7 @@ from dbgrains.workflows.operations.history import read_history
 from tests.released.programs._mail import Newsletter, Order, mail_services, sent, start
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_busy_at_return", [False, True])
 def test_unhosted_runs_are_passed_over_and_keep_their_place(is_busy_at_return, monkeypatch):
     async def scenario():
@@ -73,6 +74,7 @@ class Receipt(Grain):
 class Offer(Receipt): ...
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("concurrency", "count", "window_s"), [pytest.param(None, 1, 30, marks=pytest.mark.slow), (20, 2, 1)]
 )

@@ -153,6 +153,7 @@ async def test_actor_subscribes_by_pid(system: ActorSystem) -> None:
     await until(lambda: heard == [Event(1)])
 
 
+@pytest.mark.gate
 async def test_nothing_runs_after_shutdown() -> None:
     system = ActorSystem()
     cancelled: list[bool] = []
@@ -225,6 +226,7 @@ async def test_failed_task_group_loses_no_later_event(system: ActorSystem) -> No
     await until(lambda: heard == [0, 1, 2, 3])
 
 
+@pytest.mark.gate
 async def test_shutdown_drains_events_and_warns_if_stuck() -> None:
     heard = []
 

@@ -86,6 +86,7 @@ async def test_deadlines_need_no_timer_or_idle_sweep(system: ActorSystem) -> Non
     assert system.pending.buckets == {}
 
 
+@pytest.mark.gate
 async def test_mass_expiry_runs_in_slices(system: ActorSystem) -> None:
     futures = [Future(system, timeout=0.06) for _ in range(5 * EXPIRED_PER_STEP)]
     ended_before = [0]

@@ -317,6 +317,7 @@ async def test_invalid_producer_is_rejected_early() -> None:
         Props.from_producer(None)  # type: ignore[arg-type]
 
 
+@pytest.mark.gate
 async def test_producer_without_actor_stops_after_retries(system: ActorSystem) -> None:
     pid = system.root.spawn(Props.from_producer(object))
     with pytest.raises(NotHereError):

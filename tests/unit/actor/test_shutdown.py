@@ -77,6 +77,7 @@ async def test_stuck_turn_is_cancelled_and_request_fails() -> None:
     assert seen == ["Started", "cancelled", "Stopping", "Stopped"]
 
 
+@pytest.mark.gate
 async def test_uncancellable_turn_does_not_block() -> None:
     release = asyncio.Event()
 

@@ -55,6 +55,7 @@ async def test_edited_url_is_client_error(path):
     assert response.is_client_error, response.text
 
 
+@pytest.mark.gate
 async def test_latest_runs_are_listed_first():
     async with Cluster("shop", kinds=[Order]) as cluster, browser(cluster) as api:
         for number in range(51):

@@ -223,6 +223,7 @@ class TestLameDuck:
         yield heard
         signal.signal(signal.SIGTERM, before)
 
+    @pytest.mark.gate
     async def test_health_checks_fail_before_server_gets_signal(self, heard: list[int]):
         cluster = new_cluster()
         async with running(application(cluster, lame_duck_s=0.3)) as client:
@@ -261,6 +262,7 @@ class TestLameDuck:
         os.kill(os.getpid(), signal.SIGTERM)
         await until(lambda: heard == [signal.SIGTERM])
 
+    @pytest.mark.gate
     async def test_loop_signal_handlers_are_delayed_too(self, heard: list[int]):
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, heard.append, 1)
         cluster = new_cluster()

@@ -381,6 +381,7 @@ async def test_disconnect_ends_call():
         assert answer.json() == "x"
 
 
+@pytest.mark.gate
 async def test_endpoint_cancels_call_on_disconnect():
     asked, gone = asyncio.Event(), asyncio.Event()
     app = FastAPI()
@@ -482,6 +483,7 @@ async def test_receive_error_counts_as_disconnect():
         await while_connected(Request({"type": "http"}, receive), asyncio.Event().wait())
 
 
+@pytest.mark.gate
 async def test_disconnect_raises_nothing_in_middleware(caplog: pytest.LogCaptureFixture):
     Shop.is_slow = asyncio.Event()
     statuses: list[int] = []

@@ -121,6 +121,7 @@ async def test_reconnect_before_first_message_misses_none():
         assert [text for _, text in await events(f"{url}/topics/room/7", 1, last=position)] == ["meanwhile"]
 
 
+@pytest.mark.gate
 async def test_slow_topic_loses_no_message(monkeypatch):
     is_published = asyncio.Event()
     at_once = replay.replay

@@ -85,6 +85,7 @@ def test_run_that_loses_a_published_row_warns(measure, capsys):
     assert "warning: memory loses 1 published rows, such as 'calls: peer'" in capsys.readouterr().err
 
 
+@pytest.mark.gate
 def test_published_results_serve_as_a_baseline(root, measure, capsys):
     measure("memory")
 

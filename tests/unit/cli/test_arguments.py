@@ -212,6 +212,7 @@ def test_conflicting_database_options_are_rejected(tmp_path, monkeypatch, option
     assert text in " ".join(result.stderr.replace("│", " ").split())
 
 
+@pytest.mark.gate
 def test_matching_redis_option_is_accepted(tmp_path, monkeypatch):
     url = NOBODY.replace("//", "//operator:secret@") + "/0"
 
@@ -242,6 +243,7 @@ def shop_program(directory, monkeypatch, more="") -> str:
     return "options_shop:cluster"
 
 
+@pytest.mark.gate
 def test_app_overrides_redis_env_except_for_data_commands(tmp_path, monkeypatch):
     program, other = shop_program(tmp_path, monkeypatch), f"{NOBODY}/1"
 
@@ -263,6 +265,7 @@ def test_dev_port_needs_dev():
     assert "add --dev" in result.stderr
 
 
+@pytest.mark.gate
 def test_help_describes_the_commands_without_importing_them():
     listing = subprocess.run([sys.executable, "-v", "-m", "dbgrains", "--help"], capture_output=True, check=True)
 

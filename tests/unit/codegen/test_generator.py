@@ -345,6 +345,7 @@ def test_symlinked_proto_uses_link_name(cart: Path, tmp_path: Path):
     assert (tmp_path / "out" / "basket_grain.py").exists()
 
 
+@pytest.mark.gate
 def test_check_accepts_other_protobuf_version(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     call = [str(cart), "--proto-path", str(cart.parent), "--out", str(tmp_path)]
     module, stub = tmp_path / "cart_pb2.py", tmp_path / "cart_pb2.pyi"
@@ -360,6 +361,7 @@ def test_check_accepts_other_protobuf_version(cart: Path, tmp_path: Path, capsys
     assert re.search(r"cart_pb2.pyi: protobuf 4\S* wrote it, and this is \d", capsys.readouterr().err)
 
 
+@pytest.mark.gate
 def test_command_errors_suggest_fix(cart: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     assert main([str(tmp_path / "none.proto"), "--proto-path", str(cart.parent)]) == 1
     assert "there is no such file" in capsys.readouterr().err

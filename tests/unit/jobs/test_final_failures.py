@@ -11,6 +11,7 @@ from dbgrains.testing import cluster_of
 HOUR = timedelta(hours=1)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("other", "expected"), [(NonRetryableError, 1), (GrainError, 2), (ConnectionError, 2)])
 async def test_group_is_retried_unless_all_errors_are_final(other, expected):
     attempts = []

@@ -129,6 +129,7 @@ def test_started_jobs_are_no_backlog():
     virtual_clock.run(scenario())
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("identities", "jobs_max"), [("aaa", None), ("abc", 1)], ids=["mailbox", "slot"])
 def test_backlog_age_is_oldest_queued_job(identities, jobs_max):
     async def scenario():
@@ -160,6 +161,7 @@ def test_runs_beyond_limit_are_backlog():
     virtual_clock.run(scenario())
 
 
+@pytest.mark.gate
 def test_scrape_reads_bounded_pages():
     class CountingStore(MemoryReminderStore):
         pages = 0

@@ -67,6 +67,7 @@ async def test_only_blocking_steps_use_thread(driver):
     assert [name for name, thread in threads.items() if thread is threading.current_thread()] == ["awaitable"]
 
 
+@pytest.mark.gate
 async def test_blocking_step_past_timeout_runs_once(driver):
     may_end = threading.Event()
 

@@ -99,6 +99,7 @@ def findings_in(check, cls, payloads):
     return check.report.findings
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("first_seed", range(0, 240, 60))
 def test_random_edits(first_seed):
     outcomes = set()
@@ -201,6 +202,7 @@ def findings_after(old, values, new):
     return sorted(finding.name.rpartition(".")[2] for finding in check.report.findings)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("first_seed", [0, 50])
 def test_random_moves(first_seed):
     for seed in range(first_seed, first_seed + 50):
@@ -214,6 +216,7 @@ def test_random_moves(first_seed):
         assert findings == [name for name in before if before[name] != after[name]], f"seed {seed}"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("first_seed", [0, 50])
 def test_random_upgrade_functions(first_seed):
     for seed in range(first_seed, first_seed + 50):

@@ -180,6 +180,7 @@ def types_and_values(draw, depth=3):
     return cls, st.builds(cls.model_construct, one_field=values, label=keys)
 
 
+@pytest.mark.gate
 @given(st.data())
 def test_json_of_any_value_converts_back(data):
     annotation, values = data.draw(types_and_values())

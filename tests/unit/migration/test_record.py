@@ -72,6 +72,7 @@ def test_renamed_class_of_a_field_is_no_deployment():
     assert start(entries, release("New")) == (entries, [])
 
 
+@pytest.mark.gate
 def test_hundred_deployments_keep_the_record_small_and_forget_nothing():
     entries, _ = start({}, data_with(amount=0))
     fields = {"cents": 0}

@@ -142,6 +142,7 @@ async def test_backpressure_timeout_names_cause():
         assert slow.messages == [*range(10), 11]
 
 
+@pytest.mark.gate
 async def test_one_lagging_subscriber_does_not_block():
     config = TopicsConfig(subscriber_timeout_s=5.0, backlog_count_max=10)
     async with alone(config) as cluster:

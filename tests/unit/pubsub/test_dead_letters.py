@@ -25,6 +25,7 @@ def members(kinds=()):
     return cluster_of(2, kinds=kinds, client=True, extensions=lambda: [Topics(store, TWO_ATTEMPTS, keep=KEEP)])
 
 
+@pytest.mark.gate
 async def test_busy_subscriber_uses_no_attempts():
     received, busy, go = list[str](), asyncio.Event(), asyncio.Event()
 
@@ -52,6 +53,7 @@ async def test_busy_subscriber_uses_no_attempts():
         await compacting
 
 
+@pytest.mark.gate
 async def test_only_stuck_message_is_dead_lettered():
     received, go = list[str](), asyncio.Event()
 
@@ -132,6 +134,7 @@ async def test_transaction_applies_letter_once():
         assert await revenue.read() == 112
 
 
+@pytest.mark.gate
 async def test_transaction_applies_letter_older_than_dedup():
     broken, hanging = set(range(3, 50, 2)), {1}
 

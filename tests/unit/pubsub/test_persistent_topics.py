@@ -92,6 +92,7 @@ async def test_slow_replay_blocks_no_other_subscriber():
             one.go.set()
 
 
+@pytest.mark.gate
 async def test_failure_is_retried_then_dead_lettered():
     async with keeping() as cluster:
         thrower, letters = ThrowingCollector(lambda message: message == Number(1)), Collector()

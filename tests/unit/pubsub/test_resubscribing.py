@@ -106,6 +106,7 @@ def delivery_goes_on(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyP
     return bool(request.param)
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("delivery_goes_on")
 async def test_grain_replay_survives_pending_delivery():
     got, go = list[int](), asyncio.Event()
@@ -132,6 +133,7 @@ async def test_grain_replay_survives_pending_delivery():
         assert got[-3:] == [0, 1, 2]
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("delivery_goes_on")
 async def test_actor_replay_survives_pending_delivery():
     got, go = list[int](), asyncio.Event()
@@ -158,6 +160,7 @@ async def test_actor_replay_survives_pending_delivery():
         assert got[-3:] == [0, 1, 2]
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("delivery_goes_on")
 async def test_replay_survives_full_mailbox():
     got, go = list[int](), asyncio.Event()

@@ -95,6 +95,7 @@ async def test_shutdown_publish_is_not_lost_silently():
     assert got or "kept only in memory" in str(logs)
 
 
+@pytest.mark.gate
 async def test_drain_is_not_logged_as_slow_on_stopping():
     class Stuck(Grain):
         async def on_receive(self, number: int) -> None:

@@ -24,6 +24,7 @@ from tests.support.topics import (
 from tests.support.waiting import until
 
 
+@pytest.mark.gate
 async def test_slow_subscriber_delays_no_others():
     failing: list[SubscriberFailing] = []
     async with alone(TopicsConfig(subscriber_timeout_s=0.2)) as cluster:
@@ -106,6 +107,7 @@ async def test_submillisecond_timeout_expires():
         assert failure.text.endswith("handled 0 of 1 messages of 'news', and then timed out")
 
 
+@pytest.mark.gate
 async def test_skipped_subscriber_sees_gap():
     gaps: list[TopicGap] = []
     async with alone(TopicsConfig(subscriber_timeout_s=0.2, subscriber_queue_max=1)) as cluster:
@@ -124,6 +126,7 @@ async def test_skipped_subscriber_sees_gap():
         assert cluster.pubsub.statistics().gaps == 1
 
 
+@pytest.mark.gate
 async def test_freeze_resets_subscriber_timeouts(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(delivery, "PAUSED_AFTER_S", 0.1)
     async with alone(TopicsConfig(subscriber_timeout_s=0.2)) as cluster:

@@ -1368,6 +1368,7 @@ async def test_client_keeps_stream_for_inbound_sends(peers: Peers):
     await until(lambda: got == ["under way"])
 
 
+@pytest.mark.gate
 async def test_confirmed_sends_do_not_warn(peers: Peers):
     a, b = await peers.start("a", drain_timeout_s=0.5), await peers.start("b")
     far, _ = b.recorder()

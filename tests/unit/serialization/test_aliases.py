@@ -26,6 +26,7 @@ from tests.support.parameters import thorough_after_first
 from tests.unit.serialization import aliased_models
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("examples", thorough_after_first([25, 2000]))
 def test_model_that_gains_aliases_loads_its_stored_values(examples, seed):
     for example in map(aliased_models.example_of, range(seed, seed + examples)):
@@ -189,6 +190,7 @@ def loaded(annotation, data):
     return state(annotation).decode(state(dict).encode(data))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("sku_key", ["skuCode", "sku_code"])
 @pytest.mark.parametrize(
     "order", [ConvertingOrder, ConstructedOrder, FieldOrder, annotated_order(Line), annotated_order(PlainLine)]

@@ -110,6 +110,7 @@ def random_model(rng, depth):
     return cls, make
 
 
+@pytest.mark.gate
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("first_seed", range(0, 240, 60))
 def test_check_agrees_with_the_trial(first_seed):

@@ -227,6 +227,7 @@ async def outcome_of(call):
         return "changed a list item" if "append-only" in str(error) else str(error)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("batch", thorough_after_first(range(BATCHES)))
 @pytest.mark.parametrize(("row", "is_transactional"), [*((row, True) for row in ROW_CLASSES), (Row, False)])
 async def test_active_grain_answers_like_one_that_is_reloaded(row, is_transactional, batch, seed):

@@ -129,6 +129,7 @@ async def test_redis_is_measured_by_operation():
     assert 0 < found["dbgrains_storage_operation_seconds_total/claim"] < 60
 
 
+@pytest.mark.gate
 async def test_member_serves_dedicated_port():
     server = MetricsServer(port=0)
     async with Cluster("shop", kinds=[Cart], extensions=[server]), httpx.AsyncClient() as client:

@@ -109,6 +109,7 @@ async def test_early_exit_raises_with_output(module):
         await MemberProcess.start(module("import sys; print('the port is taken', file=sys.stderr); sys.exit(3)"))
 
 
+@pytest.mark.gate
 async def test_unready_child_is_killed(module):
     slow = "import os, time; print('my pid', os.getpid(), flush=True); time.sleep(600)"
 

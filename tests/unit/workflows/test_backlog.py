@@ -195,6 +195,7 @@ async def test_steps_can_await_sibling_runs(method, peak):
     assert (len(effects), max(effects)) == (20, peak)
 
 
+@pytest.mark.gate
 @in_cluster
 async def test_called_grains_can_await_sibling_runs():
     async def waiter(self):
@@ -256,6 +257,7 @@ async def test_stall_admits_one_more_batch(method, peak):
     assert max(effects) == peak
 
 
+@pytest.mark.gate
 @in_cluster
 async def test_woken_run_is_freed_without_gc():
     await start_many(1, sleeper)

@@ -119,6 +119,7 @@ async def test_reordered_loop_swaps_no_results(cluster: Cluster) -> None:
     assert (await run.status()).state == "cancelled"
 
 
+@pytest.mark.gate
 async def test_crash_looping_run_pauses(cluster: Cluster) -> None:
     async def kill() -> None:
         effects.append("kill")

@@ -145,6 +145,7 @@ async def test_release_overtakes_requests(cluster, monkeypatch):
     assert "holders" in paused.writes[1].maps
 
 
+@pytest.mark.gate
 async def test_request_during_deletion_is_retried(cluster, monkeypatch):
     (holder,) = await start_all(cluster, [0])
     await reaches(holder, "waiting")

@@ -120,6 +120,7 @@ def test_only_short_journal_replays_per_wait(steps, executions):
     assert effects.count("execution") == executions
 
 
+@pytest.mark.gate
 async def test_multi_batch_journal_replays(cluster):
     async def script(_):
         pages = await asyncio.gather(*(workflow.step("page", note, page) for page in range(450)))

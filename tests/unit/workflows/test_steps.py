@@ -110,6 +110,7 @@ async def lose_the_reply_of_a_debit(cluster):
     return run
 
 
+@pytest.mark.gate
 async def test_late_resend_applies_once(cluster):
     run = await lose_the_reply_of_a_debit(cluster)
     await cluster.reminders.pass_time(5 * DAY)
@@ -120,6 +121,7 @@ async def test_late_resend_applies_once(cluster):
     assert await cluster.grain(Account, "ada").get() == 500
 
 
+@pytest.mark.gate
 async def test_no_resend_after_key_expiry(cluster):
     run = await lose_the_reply_of_a_debit(cluster)
     await cluster.reminders.pass_time(10 * DAY)

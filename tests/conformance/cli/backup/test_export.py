@@ -390,6 +390,7 @@ async def test_first_version_data_is_exported_and_preserved(tmp_path: Path, valk
     assert await imported(redis_place(name, valkey.url), path) == Imported(others=["cart/old"])
 
 
+@pytest.mark.gate
 async def test_redis_reminders_with_postgres_state(
     tmp_path: Path,
     valkey: RedisServer,
@@ -613,6 +614,7 @@ async def test_interrupted_export_and_import_resume(tmp_path: Path, valkey: Redi
         assert await seen_in(cluster, [MANY]) == [(MANY, MANY, [f"{MANY} lines"], 1, 2)]
 
 
+@pytest.mark.gate
 async def test_reimport_revives_no_finished_calls(tmp_path, valkey):
     name, path = f"parts-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:

@@ -13,6 +13,7 @@ from dbgrains.testing.waiting import until
 from tests.conformance.support.provider_factories import MemoryProviderFactory, ServerProviderFactory, row_key
 
 
+@pytest.mark.gate
 class TestInMemory(OrderedProviderConformance):
     @pytest.fixture
     def provider_factory(self) -> MemoryProviderFactory:

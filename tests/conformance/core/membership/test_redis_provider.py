@@ -16,6 +16,7 @@ class TestFakeRedis(ClusterProviderConformance):
         return FakeProviderFactory()
 
 
+@pytest.mark.gate
 class TestValkey(ClusterProviderConformance):
     @pytest.fixture
     def provider_factory(self, valkey: RedisServer) -> ServerProviderFactory:

@@ -76,6 +76,7 @@ def agree(*clusters: Cluster, members: int) -> bool:
     return all(len(cluster.member_list.members) == members for cluster in clusters)
 
 
+@pytest.mark.gate
 async def test_members_meet_through_one_seed(machines: Machines):
     one = await machines.start(0, 0)
     two, three = await asyncio.gather(machines.start(1, 0), machines.start(2, 0))
@@ -137,6 +138,7 @@ async def test_hostname_resolves_to_all_seeds(machines: Machines, monkeypatch: p
         await until(lambda: agree(one, other, members=2))
 
 
+@pytest.mark.gate
 async def test_lone_member_reports_seed_errors(machines: Machines, monkeypatch: pytest.MonkeyPatch):
     async def resolve(host: str, port: int, *, timeout_s: float) -> list[Address]:
         if host == "members.shop":

@@ -158,6 +158,7 @@ async def test_postgres_cannot_be_added_while_members_run(redis, postgres):
         assert await deposit(cluster) == 1
 
 
+@pytest.mark.gate
 async def test_mismatched_members_are_rejected(redis, postgres, server):
     async with member(redis=redis, postgres=postgres) as cluster:
         await deposit(cluster)
@@ -326,6 +327,7 @@ async def test_mixed_memory_and_persistent_stores_warn(postgres, store, caplog):
     assert caplog.text.count("are in memory") == 1
 
 
+@pytest.mark.gate
 async def test_only_provably_dead_member_is_removed_early(postgres, tmp_path):
     async with member(postgres=postgres, config=ClusterConfig(process_lock_folder=str(tmp_path))) as cluster:
         registry = cluster.provider.registry
@@ -363,6 +365,7 @@ class Closed:
     ticket: int
 
 
+@pytest.mark.gate
 async def test_single_node_persists_topics_without_connections(postgres):
     def desk():
         topics = Topics(keep={"events": 3600, "dead-letters": 3600}, config=TopicsConfig(deliveries_max=1))

@@ -160,6 +160,7 @@ async def test_noop_retry_is_unconfirmed_after_reconnect(server):
         assert replica.reply_to("EXISTS", "{dg:shop:0}:S:k/a", "{dg:shop:0}:W") == 0
 
 
+@pytest.mark.gate
 async def test_writes_share_wait_and_renewals_bypass_it():
     async with (
         replicated() as (primary, replica),
@@ -255,6 +256,7 @@ def test_ineffective_durability_is_rejected(options, message):
         Cluster("bank", **{"redis": URL, "durability": "replicated"} | options)
 
 
+@pytest.mark.gate
 async def test_job_is_not_due_until_replicated():
     """A failover can still undo its transaction, whose retry stores another job."""
     async with SentinelServers(sentinels=1, down_after_s=30, options={"repl-diskless-sync-delay": 0}) as servers:

@@ -53,6 +53,7 @@ async def start_on(url: str, **options: Any) -> None:
         await storage.stop()
 
 
+@pytest.mark.gate
 async def test_unreachable_error_hides_password():
     with pytest.raises(StorageUnavailableError) as raised:
         await start_on("redis://user:s3cret@127.0.0.1:1")
@@ -65,6 +66,7 @@ async def test_unreachable_error_hides_password():
     assert raised.value.retryable
 
 
+@pytest.mark.gate
 async def test_dead_socket_path_is_unreachable(tmp_path: Path):
     with pytest.raises(StorageUnavailableError, match=r"nobody\.sock"):
         await start_on(f"unix://{tmp_path}/nobody.sock")

@@ -114,6 +114,7 @@ async def test_array_in_one_line_writes_every_grain(site, cluster):
     assert [(await state_of(site, name))["cents"] for name in "bcd"] == [1, 2, 3]
 
 
+@pytest.mark.gate
 async def test_original_file_undoes_a_repair_only_with_force(site, cluster):
     [line] = await site.get(Account)
     await site.put(Account, edited(line, city="Rome"))
@@ -139,6 +140,7 @@ async def test_conflict_writes_nothing_of_its_grain(site, cluster, on_change):
     assert (await state_of(site))["profile"]["city"] == "Rom"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("name", "given", "meanwhile", "is_conflict"),
     [
@@ -240,6 +242,7 @@ async def store_towns(site):
     return cls
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("edit", ["new field after get", "upgrade that generates an id"])
 @with_and_without_merge
 async def test_other_json_of_the_same_bytes_is_no_conflict(site, edit, on_change):
@@ -257,6 +260,7 @@ async def test_other_json_of_the_same_bytes_is_no_conflict(site, edit, on_change
     assert (state["profile"]["city"], state["visited"]["first"]["city"]) == ("Rome", "Bern")
 
 
+@pytest.mark.gate
 async def test_owner_checks_the_version_if_no_digest_vouches_for_a_state(site, monkeypatch):
     await store_towns(site)
     cls, send = towns_of(TownWithId, upgrade=with_id), EditSender.send
@@ -303,6 +307,7 @@ async def test_converted_state_is_not_overwritten(site, on_change):
     assert (await state_of(site, cls=upgraded))["cents"] == 500
 
 
+@pytest.mark.gate
 async def test_digest_does_not_depend_on_a_masked_secret(site, cluster):
     [before], [exact] = await site.get(Account), await site.get(Account, masks=False)
     await inside(cluster, Account, "a", lambda grain: setattr(grain.profile.value, "pin", SecretStr("4711")))

@@ -68,6 +68,7 @@ async def read(site, cls, action, identity="a"):
         return await inside(cluster, cls, identity, action)
 
 
+@pytest.mark.gate
 async def test_new_default_warns_until_it_is_accepted(site):
     await store(site, account(100), lambda grain: grain.owner.save("Ada"), "ab")
 
@@ -83,6 +84,7 @@ async def test_new_default_warns_until_it_is_accepted(site):
     assert [await site.warnings_of(account(n)) for n in (0, 100)] == [[], ["account.credits"]]
 
 
+@pytest.mark.gate
 async def test_stored_default_outlasts_its_edit(site):
     await store(site, account(100), lambda grain: grain.owner.save("Ada"))
     async with site.running(account(100)):
@@ -92,6 +94,7 @@ async def test_stored_default_outlasts_its_edit(site):
     assert (await read(site, account(0), lambda grain: grain.credits.value), site.warnings) == (100, [])
 
 
+@pytest.mark.gate
 async def test_default_from_a_setting_may_keep_changing(site):
     await store(site, account(1), lambda grain: grain.owner.save("Ada"))
     async with site.running(account(2)):
@@ -102,6 +105,7 @@ async def test_default_from_a_setting_may_keep_changing(site):
     assert (await read(site, account(4), lambda grain: grain.credits.value), site.warnings) == (4, [])
 
 
+@pytest.mark.gate
 async def test_upgrade_function_can_go_after_a_migration(site):
     hooks = []
 
@@ -136,6 +140,7 @@ async def test_upgrade_function_can_go_after_a_migration(site):
     assert site.warnings == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("transactional", [True, False])
 async def test_generated_ids_stay_as_an_active_grain_has_shown_them(site, transactional):
     def release(cls, **more):
@@ -163,6 +168,7 @@ async def test_generated_ids_stay_as_an_active_grain_has_shown_them(site, transa
     assert (await read(site, new, ids), site.warnings, site.questions) == (after, [], [])
 
 
+@pytest.mark.gate
 async def test_renamed_field_is_neither_rewritten_nor_erased(site):
     await store(site, grain_with(last=State(Dollars)), lambda grain: grain.last.save(Dollars(amount=500)))
     renamed, aliased = grain_with(last=State(Cents)), grain_with(last=State(AliasedCents))
@@ -178,6 +184,7 @@ async def test_renamed_field_is_neither_rewritten_nor_erased(site):
     assert (await read(site, renamed, lambda grain: grain.last.value.cents), site.warnings) == (500, [])
 
 
+@pytest.mark.gate
 async def test_erasure_removes_fields_and_states(site):
     old = grain_with(note=State(NoteWithId), phone=State(str), calls=StateMap(int, str))
     new, secret = grain_with(note=State(Note)), uuid4()
@@ -217,6 +224,7 @@ async def test_stricter_validator_is_found_without_quoting_a_secret(site):
     assert finding.consequence.endswith("*** is too short")
 
 
+@pytest.mark.gate
 async def test_renamed_field_of_stored_work(site):
     def release(cls):
         async def credit(self, credit: cls) -> None: ...
@@ -245,6 +253,7 @@ async def test_renamed_field_of_stored_work(site):
     assert await site.warnings_of(new) == list(counts), "no job calls `quote`"
 
 
+@pytest.mark.gate
 async def test_renamed_class_and_state_and_new_key_type(site):
     await store(site, grain_with(paid=StateMap(str, int)), lambda grain: grain.paid.put("7", 1))
 
@@ -255,6 +264,7 @@ async def test_renamed_class_and_state_and_new_key_type(site):
     assert found(await site.check(grain_with(bills=StateMap(str, int, name="paid")))) == []
 
 
+@pytest.mark.gate
 async def test_migration_beside_write_behind_loses_nothing(site):
     def release(**options):
         return grain_with(options={"transactional": False}, total=State(int, default=0, **options))
@@ -276,6 +286,7 @@ async def test_migration_beside_write_behind_loses_nothing(site):
     assert await read(site, release(version=2), lambda grain: grain.total.value) == 500 + calls
 
 
+@pytest.mark.gate
 async def test_doctor_repeats_the_warning(site):
     async def warned(cls):
         return [one.found.split(":")[0] for one in await examine(site.address(cls)) if one.check == "stored data"]
@@ -316,6 +327,7 @@ async def test_references_load(site):
     assert found(await site.check(cls)) == []
 
 
+@pytest.mark.gate
 async def test_advice_works_after_a_rollback(site):
     await store(site, account(100), lambda grain: grain.owner.save("Ada"))
     await site.warnings_of(account(0))
@@ -326,6 +338,7 @@ async def test_advice_works_after_a_rollback(site):
     assert (found(result), result.writes) == ([], 1)
 
 
+@pytest.mark.gate
 async def test_data_that_is_older_than_the_record(site):
     async def fill(grain):
         grain.total.value, grain.name.value = 5, "Ada"
@@ -389,6 +402,7 @@ async def test_renamed_field_of_a_step_result(site):
     assert found(await site.check(release(Cents))) == [("account.refund", "renamed", 1)]
 
 
+@pytest.mark.gate
 async def test_upgrade_function_for_a_migrated_version_is_reported(site):
     def release(**options):
         return grain_with(total=State(int, default=0, **options))

@@ -63,6 +63,7 @@ async def seen(grain):
     return grain.data.value.title, token and token.get_secret_value(), grain.status.value, notes, list(grain.log)
 
 
+@pytest.mark.gate
 async def test_get_shows_complete_state_of_one_tenant_and_activates_nothing(site):
     async with site.running(Ticket) as cluster:
         for identity, count in {"acme:1": 1, "acme:*": 450, "other:1": 1}.items():
@@ -83,6 +84,7 @@ async def test_get_shows_complete_state_of_one_tenant_and_activates_nothing(site
     assert (await site.get(Ticket, prefix="acme:"), HOOKS) == ([large, small], [])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_active", [True, False])
 async def test_put_is_one_write_that_the_next_call_and_search_see(site, is_active):
     async with site.running(Ticket) as cluster:
@@ -110,6 +112,7 @@ async def test_put_is_one_write_that_the_next_call_and_search_see(site, is_activ
     assert (await site.get(Ticket))[0]["state"]["log"] == expected[-1]
 
 
+@pytest.mark.gate
 async def test_grain_that_differs_from_its_version_is_skipped_unless_forced(site):
     async with site.running(Ticket) as cluster:
         for identity in ("changed", "exists", "deleted"):
@@ -140,6 +143,7 @@ async def test_grain_that_differs_from_its_version_is_skipped_unless_forced(site
         assert await cluster.find(Ticket, Ticket.status == "new").count() == 1
 
 
+@pytest.mark.gate
 async def test_file_with_mistakes_writes_nothing_and_names_each(site):
     lines = [
         {"grain": "ticket/1", "state": {"status": "open"}},
@@ -183,6 +187,7 @@ def upper(old: Data) -> Data:
     return Data(title=old.title.upper())
 
 
+@pytest.mark.gate
 async def test_put_and_migrate_maintain_an_index_on_fields(site):
     async def titles(cluster, cls):
         found = cluster.find(cls, cls.by_title.where())
@@ -228,6 +233,7 @@ class Session(Grain, transactional=True):
         return self.user.value
 
 
+@pytest.mark.gate
 async def test_new_grain_expires(site):
     kind = Session.kind(idle_timeout_s=60, forget_after=timedelta(seconds=1))
     async with site.running(kind):
@@ -258,6 +264,7 @@ class Meter(Grain):
         return self.readings.value
 
 
+@pytest.mark.gate
 async def test_pending_save_is_stored_before_the_versions_are_compared(site):
     async with site.running(Meter) as cluster:
         meter = cluster.grain(Meter, "a", timeout=30)

@@ -127,6 +127,7 @@ async def test_old_and_new_members_work_together(site, names):
     assert warnings_in(logs) == []
 
 
+@pytest.mark.gate
 async def test_run_continues_without_repeating_its_steps(site, names):
     first = release(site, names[0])
     async with site.running(first.Till) as cluster:
@@ -150,6 +151,7 @@ async def test_run_continues_without_repeating_its_steps(site, names):
     assert second.steps == []
 
 
+@pytest.mark.gate
 async def test_unknown_field_is_preserved(site):
     newest = release(site, "cents", ("note", str, ""))
     async with site.running(newest.Till) as cluster:

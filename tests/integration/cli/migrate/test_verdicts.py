@@ -29,6 +29,7 @@ def asked(result):
     return [(one.name, one.count) for one in result.questions]
 
 
+@pytest.mark.gate
 async def test_gathered_states_are_a_finding_until_each_is_accepted(site):
     await store(site, grain_with(tenant=State(str), status=State(str)), tenant="acme", status="paid")
     gathered = grain_with(data=State(data_with(tenant="", status="open")))
@@ -72,6 +73,7 @@ async def test_upgrade_that_carries_a_field_is_no_finding(site):
     assert (found(result), asked(result)) == ([], [])
 
 
+@pytest.mark.gate
 async def test_unrelated_removal_is_a_question_until_it_is_accepted_or_erased(site):
     old = data_with(fax="", pager=0)
     new = grain_with(data=State(data_with(born=date.min)))
@@ -92,6 +94,7 @@ async def test_unrelated_removal_is_a_question_until_it_is_accepted_or_erased(si
     assert (asked(result), result.removed) == ([], {})
 
 
+@pytest.mark.gate
 async def test_name_of_a_finding_accepts_no_other(site):
     old = data_with(seats=0)
     await store(site, grain_with(owner=State(str), plan=State(old)), plan=old(5))
@@ -114,6 +117,7 @@ async def test_state_without_a_finding_of_its_own_accepts_those_inside_it_with_a
     assert [note.split()[0] for note in result.notes] == ["account.plan.seats"]
 
 
+@pytest.mark.gate
 async def test_renamed_class_is_a_finding_until_it_is_accepted(site):
     await store(site, grain_with("wallet", balance=State(int)), balance=500)
     purse = grain_with("purse", balance=State(int))
@@ -175,6 +179,7 @@ def mentions_notes(old: Order) -> Order:
     return Order(old.lines, old.notes)
 
 
+@pytest.mark.gate
 async def test_upgrade_that_resets_a_field_is_not_stored(site):
     await store(site, grain_with(order=State(Order)), order=Order([Line(5, 1)], ["ring twice"]))
 
@@ -226,6 +231,7 @@ async def test_classes_that_share_only_an_id_are_a_question(site):
     assert (found(result), asked(result)) == ([], [("account.coupon", 1)])
 
 
+@pytest.mark.gate
 async def test_replaced_upgrade_function_needs_acceptance(site):
     await store(site, grain_with(order=State(Order, upgrade=keeps_all)), order=Order([]))
     replaced = grain_with(order=State(Order, upgrade=mentions_notes))
@@ -253,6 +259,7 @@ async def test_upgrade_of_an_indexed_field_names_its_index(site):
     assert ("index cheapest" in note, "new name" in note, result.has_problem) == (True, True, False)
 
 
+@pytest.mark.gate
 async def test_member_is_silent_about_a_kind_without_data(site):
     def release(*names):
         return grain_with(data=State(make_dataclass("Data", [(name, str) for name in names])), count=State(int))

@@ -170,6 +170,7 @@ async def test_calls_during_drain_run_on_next_member(lookup: Any):
         await leaving
 
 
+@pytest.mark.gate
 async def test_call_needed_by_pending_response_runs():
     async with cluster_of(2, kinds=KINDS, client=True, config=CONFIG) as cluster:
         owed = asyncio.create_task(cluster.client.request("1", "clerk", "reenter"))
@@ -182,6 +183,7 @@ async def test_call_needed_by_pending_response_runs():
         await leaving
 
 
+@pytest.mark.gate
 async def test_missing_responses_leave_time_to_stop(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(drain, "STOPPING_MAX", 2)
     async with cluster_of(1, kinds=KINDS, client=True, config=replace(CONFIG, shutdown_timeout_s=2.0)) as cluster:

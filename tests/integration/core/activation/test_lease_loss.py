@@ -182,6 +182,7 @@ async def test_keyed_one_way_call_runs_once_in_doubt(lookup: Leased):
         assert Basket.log.count("noted") == 1
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("extensions", [[], [RequestContext()], [Tracing(TracerProvider(shutdown_on_exit=False))]])
 async def test_expiry_during_lookup_drops_one_way_call(
     extensions: list[Extension],
@@ -342,6 +343,7 @@ async def test_idle_grain_stays_until_it_can_save(lookup: Leased):
         await until(lambda: Basket.log[2:] == ["saved, may_act=True", "closed, may_act=True"])
 
 
+@pytest.mark.gate
 async def test_available_grain_keeps_its_children(lookup: Leased):
     async with member(lookup, kinds=[Basket.kind(guarantee="available")]) as cluster:
         await cluster.grain(Basket, "ada").put("tea")

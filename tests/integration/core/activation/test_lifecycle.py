@@ -269,6 +269,7 @@ async def test_pending_response_prevents_idling(way: str):
         await until(lambda: cluster.members[0].activation_count == 0)
 
 
+@pytest.mark.gate
 async def test_pending_response_prevents_eviction():
     kind = ClusterKind("later", Props.from_producer(AnswersLater), max_active=2)
     async with cluster_of(1, kinds=[kind]) as cluster:

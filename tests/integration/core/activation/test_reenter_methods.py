@@ -200,6 +200,7 @@ async def test_unfinished_one_way_method_warns(desks, desk_type, caplog):
         await until(lambda: "one-way call cancelled while it ran" in caplog.text)
 
 
+@pytest.mark.gate
 async def test_timer_calls_do_not_prevent_idling(desks, desk_type):
     steps = []
 

@@ -169,6 +169,7 @@ async def test_empty_start_error_fails_fast(place: str, function: Callable[..., 
             await cluster.grain(Session, "ada", timeout=5).visit()
 
 
+@pytest.mark.gate
 async def test_backoff_grows_and_resets():
     is_broken = True
     starts: list[float] = []

@@ -116,6 +116,7 @@ async def shop(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pyte
         yield Shop(stack, tmp_path)
 
 
+@pytest.mark.gate
 async def test_policy_applies_per_certificate_name(shop: Shop):
     first, second = await shop.start("a.members.shop"), await shop.start("b.members.shop")
     await until(lambda: len(first.member_list.members) == len(second.member_list.members) == 2)
@@ -162,6 +163,7 @@ async def test_non_member_certificate_cannot_join(shop: Shop):
     await until(lambda: [one.id for one in member.member_list.members] == [member.member_id])
 
 
+@pytest.mark.gate
 async def test_unauthorized_member_gets_no_calls(shop: Shop):
     """The other process is older and has no policy: nothing makes it leave."""
     stranger = await shop.start("web.shop", access=None)
@@ -199,6 +201,7 @@ async def test_search_cannot_leave_its_index(shop: Shop, first, until):
         await find_entries(web, FindGrains("cart", "total", "", first, until, count=10))
 
 
+@pytest.mark.gate
 async def test_relay_does_not_bypass_policy(shop: Shop):
     first, second = await shop.start("a.members.shop"), await shop.start("b.members.shop")
     await until(lambda: len(first.member_list.members) == len(second.member_list.members) == 2)

@@ -59,6 +59,7 @@ def denials(logs):
     return sum(line["event"] == "access denied" for line in logs)
 
 
+@pytest.mark.gate
 async def test_failure_handler_needs_permission(shop):
     await shop.member()
     web = await shop.client("cart")
@@ -186,6 +187,7 @@ async def test_control_message_cannot_be_published(message):
             await cluster.outbox.publish("news", message)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 async def test_stored_control_messages_are_skipped(shop, guarantee):
     """The publisher does not check them, like one of 0.5.0."""
@@ -207,6 +209,7 @@ async def test_stored_control_messages_are_skipped(shop, guarantee):
     assert (paid, [one for one in heard if not one.startswith("TopicGap")]) == (1, ["up"])
 
 
+@pytest.mark.gate
 async def test_operator_redelivers_a_dead_letter(shop):
     member = await shop.member()
     operator, viewer = await shop.client("operator"), await shop.client("viewer")
@@ -230,6 +233,7 @@ async def test_operator_redelivers_a_dead_letter(shop):
     assert (heard, await letters()) == (["up"], [])
 
 
+@pytest.mark.gate
 async def test_operator_switches_bind_python_clients(shop):
     member = await shop.member(ClusterConfig(access=POLICY, operator_states=False, operator_drain=False))
     operator, caller = await shop.client("operator"), await shop.client("fulfil")
@@ -250,6 +254,7 @@ async def test_operator_switches_bind_python_clients(shop):
     assert await caller.workflow(run_id).result() == await member.workflow(run_id).result() == 5
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("access", [None, replace(POLICY, enforced=False)])
 async def test_operator_switches_need_an_enforced_policy(shop, access):
     member = await shop.member(ClusterConfig(access=access, operator_states=False, operator_drain=False))
@@ -260,6 +265,7 @@ async def test_operator_switches_need_an_enforced_policy(shop, access):
     assert await run.result() == 5
 
 
+@pytest.mark.gate
 async def test_command_of_an_operator_is_logged(shop):
     member = await shop.member()
     operator, caller = await shop.client("operator"), await shop.client("order")

@@ -370,6 +370,7 @@ class TestMembers:
             assert [line["activations"] for line in logged if line["event"] == "lost"] == [len(grains)]
             assert 1 <= sum(line["event"] == "activation dropped" for line in logged) <= 10
 
+    @pytest.mark.gate
     async def test_health_status_follows_membership(self, diary):
         agent = InMemoryAgent()
         told = []
@@ -452,6 +453,7 @@ class TestMembers:
             await fixture.agreed()
             assert await fixture.members[0].request("1", "slow", Say("a")) == ["a"]
 
+    @pytest.mark.gate
     @pytest.mark.parametrize("lookup", [PartitionIdentityLookup, None], ids=["partition", "database"])
     @pytest.mark.short_lease
     async def test_unreachable_process_cannot_join(self, diary, lookup, monkeypatch):
@@ -595,6 +597,7 @@ class TestLeaving:
             assert info.value.outcome is Outcome.MAY_HAVE_RUN
             assert "stopped" in diary.of("1")
 
+    @pytest.mark.gate
     async def test_uncancellable_turn_blocks_no_others(self, diary):
         async def stubborn(context) -> None:
             while not diary.door.is_set():

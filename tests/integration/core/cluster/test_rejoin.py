@@ -116,6 +116,7 @@ async def test_queued_calls_run_once_in_order():
         assert lost.value.outcome is Outcome.MAY_HAVE_RUN
 
 
+@pytest.mark.gate
 async def test_wait_respects_caller_deadline():
     async with cluster_of(2, kinds=[Room], config=replace(CONFIG, rejoin_pause_s=1.0)) as cluster:
         web = cluster.members[0]
@@ -150,6 +151,7 @@ async def test_calls_fail_without_rejoin():
             await web.joined_again()
 
 
+@pytest.mark.gate
 async def test_long_outage_fails_calls_then_rejoins(
     monkeypatch: pytest.MonkeyPatch,
 ):

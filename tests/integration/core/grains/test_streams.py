@@ -158,6 +158,7 @@ async def test_concurrent_readers_split_items(caller: Cluster):
     assert sorted(first + second) == list(range(300))
 
 
+@pytest.mark.gate
 async def test_slow_item_processing_is_allowed(monkeypatch: pytest.MonkeyPatch, watcher: Watcher):
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.1)
     monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.1)
@@ -170,6 +171,7 @@ async def test_slow_item_processing_is_allowed(monkeypatch: pytest.MonkeyPatch, 
     assert read == list(range(100))
 
 
+@pytest.mark.gate
 async def test_reader_may_pause_after_timed_read(monkeypatch: pytest.MonkeyPatch, watcher: Watcher):
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.1)
     monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.1)
@@ -272,6 +274,7 @@ async def test_chain_reentrancy_allows_calling_reader():
             assert await fixture.members[0].grain(Page, "1").read() == ["page"] * 3
 
 
+@pytest.mark.gate
 async def test_silent_reader_expires(caller: Cluster, watcher: Watcher, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.5)
     monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.5)

@@ -83,6 +83,7 @@ async def test_missing_response_is_reported_immediately(caller, kind):
     assert await caller.request_or_none("1", kind, Silent(), timeout=30.0) is None
 
 
+@pytest.mark.gate
 async def test_timed_out_request_may_have_run(caller, diary):
     with pytest.raises(RequestTimeoutError, match=r"Wait to slow/1 got no response.*may have run") as info:
         await caller.request("1", "slow", Wait(), timeout=0.2)
@@ -93,6 +94,7 @@ async def test_timed_out_request_may_have_run(caller, diary):
     assert await caller.request("1", "slow", Say("still there")) == ["still there"]
 
 
+@pytest.mark.gate
 async def test_expired_request_is_not_started(caller, diary):
     first = asyncio.create_task(caller.request("1", "slow", Wait()))
     await until(lambda: diary.waiting)

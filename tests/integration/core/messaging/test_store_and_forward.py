@@ -72,6 +72,7 @@ async def _auction_on(member: Cluster, cluster: ClusterFixture) -> Auction:
     raise AssertionError("no auction was placed there")
 
 
+@pytest.mark.gate
 @pytest.mark.short_lease
 async def test_receiver_failover_blocks_no_turn():
     async with cluster_of(2, kinds=[Auction, Bidder]) as cluster:
@@ -92,6 +93,7 @@ async def test_receiver_failover_blocks_no_turn():
         assert (told_at_once, Bidder.amounts) == ([], [1, 2, 3])
 
 
+@pytest.mark.gate
 @pytest.mark.short_lease
 async def test_topic_failover_blocks_no_publisher():
     got: list[int] = []
@@ -267,6 +269,7 @@ async def test_accepted_calls_survive_can_spawn_error(error: Exception):
         await until(lambda: notes == [1, 2])
 
 
+@pytest.mark.gate
 async def test_cancelled_on_stopping_is_logged():
     class Stuck(Grain):
         async def open(self) -> None: ...

@@ -42,6 +42,7 @@ class New(Grain, kind="cart"):
     async def drop(self, sku: str) -> None: ...
 
 
+@pytest.mark.gate
 async def test_newer_caller_calls_older_grain():
     async with caller_in("client", [Old]) as caller:
         cart = caller.grain(New, "c")
@@ -59,6 +60,7 @@ async def test_older_caller_calls_newer_grain():
         assert await caller.grain(Old, "c").add("tea", 2) == 2
 
 
+@pytest.mark.gate
 async def test_unknown_method_is_rejected():
     async with caller_in("client", [Old]) as caller:
         with pytest.raises(UnknownMessageTypeError, match=r"'cart/drop'.*its grain has no such method") as caught:

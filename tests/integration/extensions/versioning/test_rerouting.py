@@ -155,6 +155,7 @@ async def test_call_awaiting_new_member_blocks_no_others():
         assert await clear == "new"
 
 
+@pytest.mark.gate
 async def test_timeout_names_outdated_members():
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         older = cluster.members[0].member_id
@@ -234,6 +235,7 @@ class Broken(New, kind="cart"):
         raise RuntimeError("a column is missing")
 
 
+@pytest.mark.gate
 async def test_grains_stay_if_new_version_fails_to_start():
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         assert await carts(cluster, Old, "add", "tea") == {"old"}
@@ -257,6 +259,7 @@ async def test_invalid_arguments_move_no_grain():
         assert await cluster.client.grain(Old, "ada").add("tea") == "old"
 
 
+@pytest.mark.gate
 async def test_operators_see_mixed_versions():
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         survey, older = Survey(Inspector(cluster.client, timeout_s=10)), cluster.members[0]

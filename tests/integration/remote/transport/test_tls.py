@@ -113,6 +113,7 @@ async def echo(connection: Connection) -> None:
         await stream.send(frame)
 
 
+@pytest.mark.gate
 async def test_renewal_fails_no_connection(
     tmp_path: Path, authority: trustme.CA, monkeypatch: pytest.MonkeyPatch, transport: str
 ):
@@ -216,6 +217,7 @@ async def test_client_certificate_needs_trust_only_if_mutual(peers: Peers, tmp_p
     assert await a.ask(b.echo(), "q").answer() == "q"
 
 
+@pytest.mark.gate
 def test_unusable_files_are_named(tmp_path: Path, authority: trustme.CA):
     good, other = tls(tmp_path, authority, "good"), tls(tmp_path, authority, "other")
     junk = tmp_path / "junk.pem"

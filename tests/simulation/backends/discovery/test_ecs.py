@@ -18,6 +18,7 @@ from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_members
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("lookup", thorough_after_first([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
 @pytest.mark.parametrize("delays_s", thorough_after_first([[1, 1], [7, 7, 7], [0, 3], [0, 4, 7, 2]]), ids=str)
 @pytest.mark.parametrize("apart_s", thorough_after_first([0, 0.5]))
@@ -40,6 +41,7 @@ def test_concurrent_start_duplicates_no_grain(monkeypatch, lookup, delays_s, apa
     assert not list(one_at_a_time(sim.history))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("lookup", thorough_after_first([PartitionIdentityLookup, ConsistentHashIdentityLookup]))
 @pytest.mark.parametrize("delay_s", thorough_after_first([3, 7]))
 @pytest.mark.parametrize("crashes", thorough_after_first([False, True]), ids=["has left", "was killed"])
@@ -193,6 +195,7 @@ def test_only_peer_keeps_grains_while_stopping(monkeypatch, lookup, deletes_tags
     assert not list(one_at_a_time(sim.history))
 
 
+@pytest.mark.gate
 def test_task_waits_for_untagged_late_poller(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         await call_some(await sim.add_member("former"))
@@ -212,6 +215,7 @@ def test_task_waits_for_untagged_late_poller(monkeypatch):
     assert not list(one_at_a_time(sim.history))
 
 
+@pytest.mark.gate
 def test_silent_task_does_not_delay_replacement(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         former = await sim.add_member("former")
@@ -227,6 +231,7 @@ def test_silent_task_does_not_delay_replacement(monkeypatch):
         simulation(monkeypatch, [1] * 2, PartitionIdentityLookup).run(scenario)
 
 
+@pytest.mark.gate
 def test_starts_despite_unreadable_stopped_tasks(monkeypatch):
     def refused(task: Task) -> None:
         raise StorageUnavailableError("ecs: too many calls")
@@ -285,6 +290,7 @@ def test_stale_list_revives_no_member(monkeypatch):
         simulation(monkeypatch, [2] * 4, PartitionIdentityLookup).run(scenario)
 
 
+@pytest.mark.gate
 def test_fast_poller_survives_tag_delay(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         await sim.open_database()
@@ -300,6 +306,7 @@ def test_fast_poller_survives_tag_delay(monkeypatch):
         simulation(monkeypatch, [0, *[4] * 6]).run(scenario)
 
 
+@pytest.mark.gate
 def test_finding_member_skips_tag_wait(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         await sim.add_member("a")
@@ -335,6 +342,7 @@ def test_concurrent_starters_skip_tag_wait_on_contact(monkeypatch, lookup):
     assert not list(one_at_a_time(sim.history))
 
 
+@pytest.mark.gate
 def test_contact_ends_startup_wait(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         await sim.add_member("a")
@@ -351,6 +359,7 @@ def test_contact_ends_startup_wait(monkeypatch):
         simulation(monkeypatch, [0, 0], PartitionIdentityLookup).run(scenario)
 
 
+@pytest.mark.gate
 def test_database_skips_startup_wait(monkeypatch):
     async def scenario(sim: Simulation) -> None:
         await sim.open_database()

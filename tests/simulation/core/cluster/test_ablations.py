@@ -64,6 +64,7 @@ def test_scenario_passes_with_defence(defence: Defence):
         assert violations == [], f"seed {seed}"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("defence", thorough_after_first(DEFENCES, 4), ids=NAMES)
 def test_scenario_fails_without_defence(defence: Defence):
     found = []

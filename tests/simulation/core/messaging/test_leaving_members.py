@@ -120,6 +120,7 @@ def test_awaited_call_is_not_overtaken(seed, next_call):
     assert got == [0, 1, 2]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("way", thorough_after_first(["to the member", "from the member", "both"]))
 @pytest.mark.parametrize("stop_s", thorough_after_first([0, 0.3, 2]))
 @pytest.mark.parametrize("is_goodbye_first", thorough_after_first([False, True]))

@@ -111,6 +111,7 @@ def after_a_second_member_came(
         return Simulation(stage).run(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", thorough_after_first([Plain, Saving]))
 def test_new_member_gets_active_grains(kind: type[Plain]):
     left, moved = after_a_second_member_came(kind)
@@ -137,6 +138,7 @@ class Working(Plain):
             await asyncio.sleep(1.0)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("streams", thorough_after_first([False, True]), ids=["a turn", "a stream"])
 def test_busy_grains_stay_and_are_reported(streams: bool):
     async def scenario(sim: Simulation) -> None:
@@ -269,10 +271,12 @@ def test_busy_outbox_receivers_move(options: dict[str, Any]):
     assert after_a_second_member_came(Account, **options)[1] > GRAINS / 4
 
 
+@pytest.mark.gate
 def test_in_memory_kind_can_opt_in():
     assert after_a_second_member_came(Cart, stays=False)[1] > GRAINS / 4
 
 
+@pytest.mark.gate
 def test_opt_in_overrides_timers_from_on_started():
     assert after_a_second_member_came(Ticking, stays=False)[1] > GRAINS / 4
 

@@ -151,6 +151,7 @@ def move_during_a_poll(*, poll_s: float, save_s: float) -> tuple[float, BaseExce
     return Simulation(stage, seed=1).run(scenario)
 
 
+@pytest.mark.gate
 def test_long_poll_delays_move_only_until_timeout():
     took_s, error, _ = move_during_a_poll(poll_s=60, save_s=0)
 

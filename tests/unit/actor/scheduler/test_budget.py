@@ -124,6 +124,7 @@ def test_queue_resumes_in_next_event_loop():
     assert done == ["done"]
 
 
+@pytest.mark.gate
 async def test_burst_of_callers_is_spread_in_order(slices: Slices):
     begun: list[int] = []
     begun_before: list[int] = []

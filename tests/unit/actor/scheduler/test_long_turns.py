@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 
+import pytest
+
 from dbgrains import ActorSystem, Props
 
 
+@pytest.mark.gate
 async def test_cpu_bound_turns_yield_to_event_loop():
     system = ActorSystem()
     rounds = 0

@@ -338,6 +338,7 @@ def test_member_survives_predecessor_in_restored_backup():
         virtual_clock.run(scenario())
 
 
+@pytest.mark.gate
 def test_joiner_removes_no_member_after_write_outage():
     async def scenario(for_s: float) -> None:
         server = MemoryRegistry(Judge())

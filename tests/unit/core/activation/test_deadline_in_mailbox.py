@@ -61,6 +61,7 @@ async def test_call_expired_in_queue_did_not_start(cluster: Cluster, first: str)
     assert begun == [first, "pay"]
 
 
+@pytest.mark.gate
 async def test_call_cancelled_behind_reader_never_starts(cluster: Cluster) -> None:
     """One of these calls exhausts the inline budget, and is cancelled while it yields to the event loop."""
     account = cluster.grain(Account, "x")

@@ -139,6 +139,7 @@ def thorough(*values):
     return pytest.param(*values, marks=pytest.mark.slow)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("method", "users", "latency_s", "factor"),
     [

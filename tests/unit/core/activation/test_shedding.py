@@ -161,6 +161,7 @@ async def test_overloaded_member_serves_its_capacity(is_local):
         assert await burst(lambda name: caller.grain(Till, name, timeout=2).add(), 90) == {"ok": 90}
 
 
+@pytest.mark.gate
 @in_virtual_time
 async def test_brief_outage_does_not_shed_burst():
     async with a_shop() as shop:
@@ -222,6 +223,7 @@ async def test_other_grains_still_get_their_bursts(cause):
         assert set(await load) != {"ok"}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("kind", "is_shed"), [pytest.param(Pricer, True, marks=pytest.mark.inline_turns), (StatefulPricer, False)]
 )
@@ -269,6 +271,7 @@ async def test_accepted_work_is_not_shed(way):
             assert sum(label.startswith("burst") for label in started) == 3
 
 
+@pytest.mark.gate
 @in_virtual_time
 async def test_shed_resend_may_have_run():
     async with an_overloaded_shop() as shop:

@@ -171,6 +171,7 @@ async def test_forked_child_has_pythons_thresholds():
         assert (await asyncio.to_thread(os.waitpid, child, 0))[1] == 0
 
 
+@pytest.mark.gate
 async def test_stall_by_a_collection_blames_no_grain(caplog):
     stalls = []
     config = ClusterConfig(failure_detection=FailureDetectionConfig(stalled_after_s=0.3))

@@ -56,6 +56,7 @@ async def test_block_is_logged_live_and_reported_once():
     assert (first.kind, first.identity) == ("", ""), "no grain's turn is on the stack"
 
 
+@pytest.mark.gate
 async def test_thread_survives_unreadable_stack(monkeypatch, caplog):
     def fail(frame):
         raise RecursionError
@@ -78,6 +79,7 @@ async def test_thread_survives_unreadable_stack(monkeypatch, caplog):
         watchdog.stop()
 
 
+@pytest.mark.gate
 async def test_lazy_objects_on_stack_are_not_evaluated(caplog):
     evaluated = []
 

@@ -72,6 +72,7 @@ async def test_idempotent_method_retries_unknown_outcome(caller, method):
     assert await asked == "done"
 
 
+@pytest.mark.gate
 async def test_unstarted_retry_keeps_unknown_outcome(caller):
     asked = caller.ask(call_of("close"), 0.3)
     await until(lambda: caller.sent.sent)

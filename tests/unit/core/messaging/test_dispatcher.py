@@ -161,6 +161,7 @@ async def test_recovered_member_is_found(harness):
     assert [s.message for s in await harness.sent(1)] == [0]
 
 
+@pytest.mark.gate
 async def test_redirect_loop_stops_at_deadline(harness):
     hops = 0
 

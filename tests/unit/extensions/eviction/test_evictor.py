@@ -136,6 +136,7 @@ def test_least_recently_used_grains_are_evicted_after_warning():
     assert all("Order.kind(idle_timeout_s=600)" in line["help"] for line in logs if "limit" in line)
 
 
+@pytest.mark.gate
 def test_grains_with_something_to_lose_stay():
     async def main():
         async with shop(Order.kind(always=["always"])) as cluster:
@@ -204,6 +205,7 @@ async def test_limit_is_logged_at_the_start(container):
     assert (line["source"], line["limit_mb"], line["used_mb"]) == ("memory.max", 512, 100)
 
 
+@pytest.mark.gate
 async def test_growth_without_new_grains_gets_only_a_warning_that_names_no_kind(container):
     async with Cluster("shop", kinds=[Order]) as cluster:
         await place(cluster, range(30), pause_s=0)
@@ -220,6 +222,7 @@ async def test_growth_without_new_grains_gets_only_a_warning_that_names_no_kind(
     assert re.search(r"active grains: 3\d", line["help"])
 
 
+@pytest.mark.gate
 async def test_grains_beside_a_constant_model_get_only_a_warning(container):
     async with Cluster("shop", kinds=[Order]) as cluster:
         await container.use(505)
@@ -243,6 +246,7 @@ async def test_freed_memory_is_returned_before_the_member_warns(container):
     assert (container.freed_mb, warnings_in(logs)) == (0, [])
 
 
+@pytest.mark.gate
 async def test_operators_see_memory_and_evictions(container):
     async with Cluster("shop", kinds=[Order]) as cluster:
         await outgrow(cluster, container)
@@ -259,6 +263,7 @@ async def test_operators_see_memory_and_evictions(container):
     assert float(metrics["dbgrains_memory_limit_bytes"]) == 512 * 2**20
 
 
+@pytest.mark.gate
 async def test_small_kind_replaces_the_grains_that_filled_the_member(container, monkeypatch):
     class Invoice(Order): ...
 
@@ -275,6 +280,7 @@ async def test_small_kind_replaces_the_grains_that_filled_the_member(container, 
         assert active(cluster) >= {*"abc", latest}
 
 
+@pytest.mark.gate
 async def test_kind_that_has_not_grown_keeps_its_grains(container):
     class Device(Order): ...
 
@@ -341,6 +347,7 @@ async def test_long_collection_stops_growth_only_in_a_heap_that_has_grown(contai
         assert (len(active(member)) <= 20) == has_heap_grown
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("used_mb", "evicts"), [(495, False), (505, True)])
 async def test_few_large_grains_are_evicted_only_as_a_last_resort(container, monkeypatch, used_mb, evicts):
     monkeypatch.setattr("dbgrains.extensions.eviction.rules.KEPT_PER_KIND", 1000)
@@ -364,6 +371,7 @@ class Errand(Grain):
     async def run(self) -> None: ...
 
 
+@pytest.mark.gate
 async def test_new_runs_do_not_speed_up_checks(container, monkeypatch):
     monkeypatch.setattr("dbgrains.extensions.eviction.evictor.IDLE_CHECK_INTERVAL_S", 3600)
     async with Cluster("shop", kinds=[Errand, Order]) as cluster:

@@ -203,6 +203,7 @@ async def test_join_moves_at_most_joiners_partition(make: type):
     assert witness.doubles == []
 
 
+@pytest.mark.gate
 async def test_moved_grain_finishes_turn_and_forwards_queue():
     witness = Witness()
     async with cluster_of(

@@ -95,6 +95,7 @@ async def test_delivery_waits_for_confirmed_append(
         assert collector.messages == [Number(0), Number(1)]
 
 
+@pytest.mark.gate
 async def test_client_subscription_survives_log_outage(monkeypatch: pytest.MonkeyPatch):
     store, refused = MemorySubscriberStore(), list[Any]()
     async with cluster_of(

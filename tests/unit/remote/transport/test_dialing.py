@@ -117,6 +117,7 @@ async def test_ip_address_skips_dns(server: NameServer, address: str):
     assert server.asked == []
 
 
+@pytest.mark.gate
 async def test_falls_back_to_next_address(server: NameServer):
     server.may_answer.set()
     async with listening() as port:

@@ -217,6 +217,7 @@ def test_stalled_queue_leaves_command_unsent():
     virtual_clock.run(scenario())
 
 
+@pytest.mark.gate
 async def test_blocked_event_loop_fails_no_unsent_command():
     async with FakeRedis(lambda words: "done").queue() as queue:
         await queue.send(Command(("first",)))
