@@ -15,6 +15,7 @@ def echo(context: Context):
     return context.message if isinstance(context.message, str) else None
 
 
+@pytest.mark.gate
 async def test_rejoined_member_has_new_pids():
     async with cluster_of(3) as cluster:
         caller, holder = cluster.members[:2]

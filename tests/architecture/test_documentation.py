@@ -78,6 +78,7 @@ def test_examples_fit_page_width():
     assert not too_long, listed(f"longer than {COLUMNS_MAX} columns:", too_long)
 
 
+@pytest.mark.gate
 def test_links_resolve():
     missing = [
         f"{name_of(page)}: {target}" for page in PAGES for target in _local_links(page) if not _exists(page, target)

@@ -122,6 +122,7 @@ async def test_each_member_uses_its_own_worker(names):
         assert hosts == {member.member_id: member.member_id for member in cluster.members}
 
 
+@pytest.mark.gate
 async def test_client_calls_through_the_interface(names, monkeypatch):
     monkeypatch.setitem(sys.modules, "bank_api", sys.modules["guide"])
     exec(source_of("recipes.md", 'kind="account"'), names)

@@ -3,6 +3,8 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from dbgrains.model import headers
 
 ROOT = Path(__file__).parents[2]
@@ -52,6 +54,7 @@ def test_each_header_is_documented():
     assert re.findall(r"^\| `(dbgrains-[a-z-]+)`", page, re.MULTILINE) == list(RELEASED.values())
 
 
+@pytest.mark.gate
 def test_no_other_module_defines_a_header():
     definition = re.compile(r' = "dbgrains-[a-z-]+"|"dbgrains-[a-z-]+"[:\]]')
     modules = [path for path in (ROOT / "dbgrains").rglob("*.py") if definition.search(path.read_text("utf-8"))]

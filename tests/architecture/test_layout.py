@@ -38,6 +38,7 @@ def test_diagram_names_every_package():
     assert named - old_paths == {path.parent.name for path in PACKAGE.glob("*/__init__.py")} - old_paths
 
 
+@pytest.mark.gate
 def test_nothing_imports_a_test_module():
     imports = [
         f"{source.name}: {statement.strip()}"

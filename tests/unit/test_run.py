@@ -120,6 +120,7 @@ async def test_server_drains_before_member_leaves(cluster: Cluster, monkeypatch:
     assert await serving == EXIT_LEFT
 
 
+@pytest.mark.gate
 async def test_stuck_application_gets_shutdown_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ):
@@ -218,6 +219,7 @@ class Doomed(SingleNodeIdentityLookup):
         loop.call_later(0.02, services.lost, "the others say so")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("rejoin", "starts", "code"), [(True, 4, EXIT_GAVE_UP), (False, 1, EXIT_STOPPED)])
 async def test_rejoin_backs_off_then_exits(rejoin, starts, code):
     config = replace(ClusterConfig.for_tests(), rejoin=rejoin, rejoins_max=3)

@@ -32,6 +32,7 @@ NAMES = "abcdef"
 class OutboxSuite:
     """The tests. The fixture `cluster` has a caller that is not a grain."""
 
+    @pytest.mark.gate
     async def test_payments_between_all_accounts_arrive_once(self, cluster: Cluster) -> None:
         accounts = [cluster.grain(Account, name) for name in NAMES]
 

@@ -63,6 +63,7 @@ async def test_due_work_runs_once_to_completion(postgres: PostgresServer):
         assert [day - days[0] for day in days] == [number * DAY for number in range(5)]
 
 
+@pytest.mark.gate
 async def test_delay_starts_from_advanced_time(postgres: PostgresServer):
     async with in_postgres(postgres.dsn) as cluster:
         bill, day = cluster.grain(Bill, "all"), datetime.fromisoformat("2026-01-01T00:00Z")

@@ -182,6 +182,7 @@ def test_bad_arguments_and_failed_start_raise():
         away.grain(Counter, "clicks").increment()
 
 
+@pytest.mark.gate
 def test_fork_does_not_duplicate_local_grains(cluster: SyncCluster):
     def call(answer: Any) -> None:
         try:
@@ -243,6 +244,7 @@ def test_fork_cannot_read_inherited_stream(cluster: SyncCluster):
     assert next(numbers) == 1
 
 
+@pytest.mark.gate
 def test_fork_rejects_parent_extensions():
     with SyncCluster(
         "shop", provider=InMemoryProvider(InMemoryAgent()), lookup=PartitionIdentityLookup(), extensions=[Topics()]
@@ -250,6 +252,7 @@ def test_fork_rejects_parent_extensions():
         assert "fork before its first call" in forked(lambda: refusal_of(cluster.start))
 
 
+@pytest.mark.gate
 def test_fork_rejects_parent_provider():
     with SyncCluster("shop", provider=InMemoryProvider(InMemoryAgent()), lookup=PartitionIdentityLookup()) as cluster:
         assert "fork before its first call" in forked(lambda: refusal_of(cluster.start))

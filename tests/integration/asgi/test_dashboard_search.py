@@ -69,6 +69,7 @@ async def test_search_tells_active_stored_and_absent_apart(database):
         assert (await api.get("search")).status_code == 400
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("name", "status"), [("dev.shop", 200), ("web.shop", 403)])
 async def test_search_needs_viewer_rights(name, status, tmp_path):
     authority = trustme.CA()

@@ -50,6 +50,7 @@ async def fixture() -> AsyncIterator[ClusterFixture]:
         yield fixture
 
 
+@pytest.mark.gate
 async def test_stuck_grain_shows_its_blocker(fixture: ClusterFixture):
     client = fixture.client
     calls = [asyncio.create_task(client.grain(Order, "7", timeout=20).pay("north")) for _ in range(3)]

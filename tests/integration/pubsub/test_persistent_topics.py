@@ -143,6 +143,7 @@ async def test_key_survives_reactivation_and_expires(
         assert (same.sequence, late.sequence) == (2, 4)
 
 
+@pytest.mark.gate
 @pytest.mark.timeout(60)
 @pytest.mark.short_lease
 async def test_crashed_topic_resumes_automatically():

@@ -124,6 +124,7 @@ class Wire:
         return [count for (_, kind), count in self.frames.items() if kind == f"dbgrains.{name}"]
 
 
+@pytest.mark.gate
 async def test_one_request_per_member_and_batch(monkeypatch: pytest.MonkeyPatch):
     async with several(3) as cluster:
         await cluster.agreed()
@@ -143,6 +144,7 @@ async def test_one_request_per_member_and_batch(monkeypatch: pytest.MonkeyPatch)
         assert all(collector.count == 110 for collector in collectors)
 
 
+@pytest.mark.gate
 async def test_first_large_message_is_sent_once_per_member(
     monkeypatch: pytest.MonkeyPatch,
 ):
@@ -159,6 +161,7 @@ async def test_first_large_message_is_sent_once_per_member(
         assert max(wire.count("Deliver")) <= 2
 
 
+@pytest.mark.gate
 async def test_subscriber_location_is_cached(monkeypatch: pytest.MonkeyPatch):
     looked: Counter[str] = Counter()
     locate, find = DbIdentityLookup.locate, TopicRuntime.find
@@ -503,6 +506,7 @@ async def test_store_outage_prevents_activation():
         await until(lambda: collector.messages == [Chat("first"), Chat("second")])
 
 
+@pytest.mark.gate
 async def test_idle_deactivation_keeps_subscribers():
     config = TopicsConfig(idle_timeout_s=0.2)
     async with several(1, config=config) as cluster:
@@ -693,6 +697,7 @@ async def test_rejoin_resubscribes_despite_outage():
         await until(lambda: any(member.member_id in key for key in store._lists["news"].subscriptions), timeout=10)
 
 
+@pytest.mark.gate
 async def test_backpressure_reaches_remote_producer():
     class Careful(Collector):
         async def __call__(self, context: Any) -> None:

@@ -22,6 +22,7 @@ from dbgrains import (
 from tests.support.waiting import until
 
 
+@pytest.mark.gate
 async def test_abandoned_call_stops_reading_topic():
     class Inbox(Grain):
         async def on_started(self) -> None:

@@ -109,6 +109,7 @@ async def test_10000_messages_arrive_in_order(peers: Peers):
     assert messages == list(range(10_000))
 
 
+@pytest.mark.gate
 async def test_message_size_limit_is_enforced(peers: Peers):
     a, b = await peers.start("a"), await peers.start("b")
     echo = b.echo()
@@ -122,6 +123,7 @@ async def test_message_size_limit_is_enforced(peers: Peers):
     assert await a.ask(echo, "still").answer() == "still"
 
 
+@pytest.mark.gate
 async def test_rejected_message_fails_alone(peers: Peers):
     a, b = await peers.start("a", message_bytes_max=2**26), await peers.start("b")
     echo = b.echo()
@@ -305,6 +307,7 @@ async def test_silent_peer_is_disconnected(peers: Peers):
     assert b.remote.statistics.handshakes_refused == 1
 
 
+@pytest.mark.gate
 async def test_abandoned_attempt_is_closed():
     """The error stays referenced, which keeps the objects in its traceback alive."""
     hung_up = asyncio.Event()

@@ -100,6 +100,7 @@ async def test_collection_in_object_round_trips():
     assert answers == [delivery, Delivery(8, LINES), report]
 
 
+@pytest.mark.gate
 async def test_nested_collections_round_trip():
     shelves = {"small": LINES[:2], "large": LINES, "empty": []}
     async with cluster_of(1, kinds=[Warehouse], client=True, config=STEADY) as fixture:

@@ -251,6 +251,7 @@ async def test_doctor_reports_missing_replica(redis):
     assert (await doctor(redis.url, program))["writes to redis"] == "problem"
 
 
+@pytest.mark.gate
 async def test_replica_count_without_durability_warns(redis):
     with capture_logs() as logs:
         async with Cluster("shop", kinds=[Wallet], redis=f"{redis.url}?confirming_replicas=2"):
@@ -275,6 +276,7 @@ async def test_error_names_grain_with_lost_writes(redis):
         assert metric(shop, "dbgrains_state_writes_failed_total", kind="wallet", reason="lost") == 1
 
 
+@pytest.mark.gate
 async def test_doctor_warns_about_lost_writes(redis):
     async with Cluster("shop", kinds=[Wallet], redis=redis.url) as shop:
         before = await doctor(redis.url)

@@ -45,6 +45,7 @@ class Order(Grain):
         return audits[-1]
 
 
+@pytest.mark.gate
 def test_sync_client_controls_run_after_rejoin(redis_url):
     with (
         SyncCluster("shop", kinds=[Order], redis=redis_url),
@@ -165,6 +166,7 @@ class Press(Grain, kind="order"):
 class Payslip(Press, kind="payslip"): ...
 
 
+@pytest.mark.gate
 async def test_access_policy_hides_limit_holders_of_other_workflows(join):
     member = await join("member.shop", kinds=[Press, Payslip], config=ClusterConfig(access=POLICY))
     client = await join("hook.shop", client=True)

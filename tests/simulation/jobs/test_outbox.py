@@ -208,6 +208,7 @@ def test_order_survives_lapsed_lease():
     assert list(dict.fromkeys(lines)) == list(range(100))
 
 
+@pytest.mark.gate
 def test_waiting_step_does_not_outlive_its_attempt():
     attempts, charges = [], []
 

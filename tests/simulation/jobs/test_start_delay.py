@@ -61,6 +61,7 @@ def as_failure_handler(cluster, name):
     return cluster.outbox.options(on_failure=worker.work).call(worker.fail)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("store", [in_transaction, from_outside, as_failure_handler])
 def test_due_job_does_not_wait_for_a_poll(store):
     async def stored(cluster, name):

@@ -73,6 +73,7 @@ def simulate(scenario: Any, seed: int, topics: TopicsConfig | None = None) -> No
         Simulation(topic_stage(topics=topics), seed=seed).run(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("is_client", "earlier_count", "power"), [(True, 3, True), (False, 3, False), (True, 0, False), (False, 0, True)]
 )
@@ -93,6 +94,7 @@ def test_crash_is_reported_once_without_a_message(is_client: bool, earlier_count
     simulate(scenario, seed)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("earlier_count", [0, 1])
 def test_crash_is_reported_once_if_a_message_comes_first(earlier_count: int, seed: int):
     async def scenario(sim: Simulation) -> None:
@@ -135,6 +137,7 @@ def test_graceful_move_reports_nothing_if_its_news_is_late():
     test_graceful_move_reports_nothing_but_a_later_crash_does(earlier_count=0, seed=4)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("earlier_count", [0, 2])
 def test_graceful_move_reports_nothing_but_a_later_crash_does(earlier_count: int, seed: int):
     async def scenario(sim: Simulation) -> None:

@@ -322,6 +322,7 @@ def test_timed_out_activations_get_messages_later(members: str, fails_after_s: f
     assert got == {"at_most_once": [0, 1, 2, 3, 4], "at_least_once": [0, 1, 2, 3, 4]}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("topic", thorough_after_first(["news", "kept"]))
 @pytest.mark.parametrize("saver", thorough_after_first(["the subscriber", "a grain that it calls"]))
 def test_outage_uses_up_no_attempts(topic: str, saver: str):

@@ -227,6 +227,7 @@ def test_stored_batch_is_not_duplicated_after_its_cached_key_has_expired():
     on_member(work, store, idempotency_ttl_s=0.01)
 
 
+@pytest.mark.gate
 def test_batch_is_not_resent_to_a_topic_that_has_lost_its_key(seed: int):
     received: list[int] = []
 
@@ -303,6 +304,7 @@ def test_withheld_reply_fails_only_its_batch(
 # --- subscriptions ---
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("topic", ["room", "kept"])
 @pytest.mark.parametrize("by_pid", [False, True])
 def test_failed_unsubscribe_ends_deliveries_without_failures(topic: str, by_pid: bool):
@@ -352,6 +354,7 @@ def test_function_that_is_busy_during_a_failed_unsubscribe_gets_no_later_message
     on_member(work, store)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("retries", [False, True])
 def test_function_subscribes_again_after_a_failed_unsubscribe(retries: bool):
     store = FailingStore()
@@ -376,6 +379,7 @@ def test_function_subscribes_again_after_a_failed_unsubscribe(retries: bool):
     on_member(work, store)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_client", [False, True])
 def test_subscription_to_an_idle_topic_returns_after_data_loss(is_client: bool, seed: int):
     store = MemorySubscriberStore()

@@ -121,6 +121,7 @@ def test_publisher_gets_overdue_count(seed: int, topic: str):
 COUNT = 40
 
 
+@pytest.mark.gate
 def test_messages_do_not_overtake_waiting_call():
     got: list[int] = []
 

@@ -107,6 +107,7 @@ def test_callers_are_slowed_down_only_to_keep_the_deadline(write_s, is_behind, i
     on_memory_database(scenario, Sensor, Hub)
 
 
+@pytest.mark.gate
 def test_saves_start_early_if_they_would_be_late():
     async def scenario(cluster, database):
         disk = Disk(database, 0.02)
@@ -202,6 +203,7 @@ def test_long_methods_delay_only_their_own_saves():
     on_memory_database(scenario, Sensor)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("fails_after_s", [0, 5])
 @pytest.mark.parametrize(("options", "active"), [({}, 40), ({"idle_timeout_s": 1}, 0), ({"max_active": 3}, 3)])
 def test_outage_is_reported_and_blocks_no_read(fails_after_s, options, active):

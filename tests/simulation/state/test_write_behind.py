@@ -458,6 +458,7 @@ def test_invalid_delay_is_rejected(within):
     with_diary(lambda diary, _: diary.check(), Impatient)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("change", ["leave", "join"])
 def test_grains_move_with_their_pending_saves(seed, change):
     names = [str(number) for number in range(60)]

@@ -111,6 +111,7 @@ def test_counting(simulation):
     result.stdout.fnmatch_lines(["*seed 0: 1 violations*", "*more than three at 1.0000 s*", "*smallest schedule*"])
 
 
+@pytest.mark.gate
 def test_custom_scenario_is_checked(suite: pytest.Pytester):
     suite.makepyfile(
         GRAINS

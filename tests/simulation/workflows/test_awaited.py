@@ -186,6 +186,7 @@ def test_lost_reply_never_returns_result_for_other_arguments():
     simulate(scenario, timeout=1)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("timeout", [0.5, 30], ids=["timed out", "resent"])
 @pytest.mark.parametrize("method", ["fulfil", "briefly"])
 def test_caller_waits_through_crash(method, timeout):
@@ -264,6 +265,7 @@ def test_outage_before_run_is_stored_fails_the_call(timeout):
     simulate(scenario, timeout=timeout)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("timeout", [1, 30])
 def test_caller_waits_through_outage_after_run_is_stored(timeout):
     async def scenario(sim, host, client, order):
@@ -278,6 +280,7 @@ def test_caller_waits_through_outage_after_run_is_stored(timeout):
     simulate(scenario, timeout=timeout)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("lost", "outage_s", "state"), [(("parent", "host"), 0, "done"), (("host", "parent"), 4, "blocked")]
 )

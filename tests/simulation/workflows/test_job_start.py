@@ -80,6 +80,7 @@ def jobs(sim):
     return [one for one in entries(sim).values() if one.grain == "order/17" and one.read()[0].call]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("key", [None, "ship"])
 def test_starts_a_run(key):
     async def scenario(sim, old, order):
@@ -118,6 +119,7 @@ def test_a_retry_starts_no_second_run(fault):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_a_successor_starts_its_own_run():
     async def scenario(sim, old, order):
         await old.process.run(order.place("successor", timedelta(0), "ship"))
@@ -133,6 +135,7 @@ def test_a_successor_starts_its_own_run():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_a_job_with_a_step_stays_stored():
     async def scenario(sim, old, order):
         await old.process.run(order.place("step", timedelta(0)))
@@ -150,6 +153,7 @@ def test_a_job_with_a_step_stays_stored():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_a_committed_job_stays_stored():
     async def scenario(sim, old, order):
         old.link.losing.add("change reminders")

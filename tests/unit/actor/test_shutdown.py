@@ -213,6 +213,7 @@ async def test_uncancellable_event_handler_does_not_block() -> None:
     release.set()
 
 
+@pytest.mark.gate
 def test_many_actors_stop_concurrently() -> None:
     async def story(system: ActorSystem) -> None:
         for _ in range(5_000):

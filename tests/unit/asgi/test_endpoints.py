@@ -323,6 +323,7 @@ class TestLameDuck:
         finally:
             signal.signal(signal.SIGINT, before)
 
+    @pytest.mark.gate
     async def test_streams_continue_during_delay(self, heard: list[int]):
         cluster = new_cluster()
         async with running(application(cluster, lame_duck_s=0.2)):

@@ -299,6 +299,7 @@ def test_only_caller_facing_messages_are_shown(error: DbgrainsError, text: str):
     assert http_body(error)["error"].startswith(text)
 
 
+@pytest.mark.gate
 async def test_hidden_error_is_logged():
     async with served(timeout=0.05) as client:
         with capture_logs() as lines:
@@ -515,6 +516,7 @@ async def test_disconnect_raises_nothing_in_middleware(caplog: pytest.LogCapture
     assert not [line for line in caplog.records if line.levelname == "ERROR"]
 
 
+@pytest.mark.gate
 async def test_unread_responses_use_only_callers_slots():
     async with (
         Cluster("shop", kinds=[Shop]) as cluster,
@@ -559,6 +561,7 @@ async def test_large_arguments_queue_per_caller():
     assert [text[:3] for text in first_reads][:2] == ["ada", "bob"]
 
 
+@pytest.mark.gate
 async def test_one_caller_cannot_take_all_slots():
     Shop.is_slow = asyncio.Event()
     async with served(calls_max=2, calls_per_caller_max=1, caller=lambda request: request.headers["x-user"]) as client:
@@ -594,6 +597,7 @@ def test_anonymous_callers_are_keyed_by_network(one: str, other: str, are_one: b
     assert (first == second) is are_one
 
 
+@pytest.mark.gate
 async def test_shutdown_ends_stream_with_event():
     async with (
         Cluster("shop", kinds=[Shop]) as cluster,
@@ -694,6 +698,7 @@ async def test_missing_content_type_is_rejected():
     assert (answer.status_code, answer.json()["outcome"]) == (415, "NOT_STARTED")
 
 
+@pytest.mark.gate
 async def test_body_limit_covers_all_chunks():
     async def parts() -> AsyncIterator[bytes]:
         yield b'{"word": "'
@@ -726,6 +731,7 @@ async def test_stream_sends_events_then_error():
     assert refused.status_code == 422
 
 
+@pytest.mark.gate
 async def test_calls_over_limit_are_rejected_early():
     Shop.is_slow = asyncio.Event()
     async with served(body_bytes_max=100, calls_max=1) as client:

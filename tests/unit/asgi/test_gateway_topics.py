@@ -64,6 +64,7 @@ async def events(url: str, count: int, last: str | None = None) -> list[tuple[st
     return found
 
 
+@pytest.mark.gate
 async def test_remote_message_hides_secret_in_untyped_field():
     class Joined(pydantic.BaseModel, extra="forbid"):
         text: dict[str, Any]
@@ -81,6 +82,7 @@ async def test_remote_message_hides_secret_in_untyped_field():
     assert (shown, received.value.text) == ({"token": "**********"}, {"token": "hunter2"})
 
 
+@pytest.mark.gate
 async def test_reconnect_replays_missed_messages():
     async with served() as (cluster, url):
         publisher = cluster.publisher()
@@ -96,6 +98,7 @@ async def test_reconnect_replays_missed_messages():
         assert [text for _, text in await reading] == ["2", "3", "4", "new"]
 
 
+@pytest.mark.gate
 async def test_stream_continues_past_undecodable_message():
     keep = {"room/*": timedelta(hours=1)}
     async with (
@@ -109,6 +112,7 @@ async def test_stream_continues_past_undecodable_message():
         assert [text for _, text in await events(f"{url}/topics/room/7?after=first", 2)] == [None, "hello"]
 
 
+@pytest.mark.gate
 async def test_reconnect_before_first_message_misses_none():
     async with served() as (cluster, url), httpx.AsyncClient() as client:
         await cluster.publisher().publish("room/7", Said("old"))
@@ -153,6 +157,7 @@ async def first_lines(url: str, count: int) -> list[str]:
         return [await anext(lines) for _ in range(count)]
 
 
+@pytest.mark.gate
 async def test_message_is_valid_json_or_skipped():
     async with served() as (cluster, url):
         await cluster.publisher().publish_batch("room/7", [{(1, 2): 3}, Duration(seconds=3), [math.nan, "\ud83d"]])
@@ -163,6 +168,7 @@ async def test_message_is_valid_json_or_skipped():
     assert lines[2:] == ['data: "3s"', 'data: [null, "?"]']
 
 
+@pytest.mark.gate
 async def test_multiline_json_stays_on_one_event_line():
     async with served() as (cluster, url):
         await cluster.publisher().publish("room/7", {"body": msgspec.Raw(b'{\r\n"text":\n"a\\nb"}')})
@@ -172,6 +178,7 @@ async def test_multiline_json_stays_on_one_event_line():
     assert json.loads(line.removeprefix("data: ")) == {"body": {"text": "a\nb"}}
 
 
+@pytest.mark.gate
 async def test_expired_position_is_reported():
     async with served() as (cluster, url):
         await cluster.publisher().publish("room/7", Said("new"))
@@ -181,6 +188,7 @@ async def test_expired_position_is_reported():
     assert lines == ["event: gap", 'data: {"missing":null}', 'data: {"text":"new"}']
 
 
+@pytest.mark.gate
 async def test_only_exposed_topics_are_readable():
     async with served() as (_, url), httpx.AsyncClient(base_url=url) as client:
         refused = [
@@ -196,6 +204,7 @@ async def test_only_exposed_topics_are_readable():
         assert (await client.post("/room/7/name")).json() == "7"
 
 
+@pytest.mark.gate
 async def test_policy_controls_topic_access():
     policy = AccessPolicy(members=["*.members.chat"], callers={"web": ["room"]})
     async with served(policy) as (_, url), httpx.AsyncClient(base_url=url) as client:
@@ -210,6 +219,7 @@ def test_kind_clashing_with_topics_path_is_rejected():
         gateway(kinds=[Other], topics=["a"])
 
 
+@pytest.mark.gate
 async def test_topics_only_gateway_calls_no_grain():
     topics = Topics(keep={"room/*": timedelta(hours=1)})
     async with (

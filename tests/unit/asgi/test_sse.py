@@ -76,6 +76,7 @@ def feed(cluster):
     return cluster.grain(Feed, "1")
 
 
+@pytest.mark.gate
 async def test_any_string_works_as_id_and_event_name():
     def source(cluster):
         return lambda after: feed(cluster).texts(0 if after is None else TEXTS.index(after) + 1)
@@ -95,6 +96,7 @@ async def test_any_string_works_as_id_and_event_name():
             assert (await client.get("/", headers={"last-event-id": unknown})).status_code == 400
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_wrapped", [False, True])
 async def test_disconnect_and_shutdown_close_stream(is_wrapped):
     async def wrapped(cluster):
@@ -112,12 +114,14 @@ async def test_disconnect_and_shutdown_close_stream(is_wrapped):
         await until(lambda: Feed.open_streams == 0)
 
 
+@pytest.mark.gate
 async def test_secrets_and_excluded_fields_are_hidden():
     async with serving(lambda cluster: feed(cluster).accounts()) as (client, _):
         shown = '{"name":"ada","password":"**********"}'
         assert (await client.get("/")).text == f"data: [{shown},{shown}]\n\n{END}"
 
 
+@pytest.mark.gate
 async def test_error_is_status_first_and_event_later():
     async with serving(lambda cluster: lambda after: feed(cluster).failing(int(after or 0))) as (client, _):
         early = await client.get("/")
@@ -128,6 +132,7 @@ async def test_error_is_status_first_and_event_later():
     assert "secret" not in late.text
 
 
+@pytest.mark.gate
 async def test_idle_connection_gets_resume_position():
     async with serving(lambda cluster: lambda after: cluster.messages("news", after=after)) as (client, cluster):
         async with client.stream("GET", "/") as response:

@@ -62,6 +62,7 @@ def test_results_keep_each_round(measure):
     assert json.loads(results.RESULTS.read_text("utf-8")) == {"runs": [run]}
 
 
+@pytest.mark.gate
 def test_later_run_replaces_only_what_it_has_measured(root, measure):
     measure("memory", "failover", "scaling")
     outcomes = {"memory": [Row.of("new", 2, "B", Target())], "failover": None, "scaling": []}
@@ -76,6 +77,7 @@ def test_later_run_replaces_only_what_it_has_measured(root, measure):
     assert [row["name"] for row in json.loads((root / "out.json").read_text())] == ["memory: new"]
 
 
+@pytest.mark.gate
 def test_run_that_loses_a_published_row_warns(measure, capsys):
     measure("memory", rows=lambda _: [*CALLS, Row.of("calls: peer", 1, "/s", Target())])
     assert "warning" not in capsys.readouterr().err

@@ -170,6 +170,7 @@ def test_shell_completion():
     assert found.stdout.split() == ["members"]
 
 
+@pytest.mark.gate
 def test_export_and_import_report_redis_only_mode(tmp_path):
     async def join_once(url: str) -> None:
         async with Cluster("c", kinds=[], redis=url):

@@ -113,6 +113,7 @@ def certificates(folder: Path, *names: str, **options: Any) -> TlsConfig:
     return made
 
 
+@pytest.mark.gate
 def test_unacceptable_certificate_is_found(tmp_path: Path):
     tomorrow = datetime.now(UTC) + timedelta(days=1)
     host = "127.0.0.2"

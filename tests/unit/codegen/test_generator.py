@@ -421,6 +421,7 @@ def test_protoc_runs_plugin(syntax: str, cart: Path, tmp_path: Path, capsys: pyt
 # --- the build hook
 
 
+@pytest.mark.gate
 def test_build_generates_and_packages(cart: Path, tmp_path: Path):
     config = {"files": ["protos/*.proto"], "proto-path": ["protos"], "out": "src/shop", "imports": "relative"}
     hook = GrainBuildHook(str(tmp_path), config, None, None, str(tmp_path), "wheel")  # type: ignore[arg-type]

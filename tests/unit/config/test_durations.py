@@ -212,6 +212,7 @@ async def test_invalid_delay_is_rejected(wrong: object):
             await cluster.outbox.call_later(wrong, cluster.grain(Bell, "a").ring)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("start", "expected"),
     [

@@ -68,6 +68,7 @@ async def backlog_age_s(cluster):
     return age_s
 
 
+@pytest.mark.gate
 def test_problems_are_counted_and_named():
     async def scenario():
         store = MemoryReminderStore()
@@ -107,6 +108,7 @@ def test_only_queued_jobs_are_overdue():
     virtual_clock.run(scenario())
 
 
+@pytest.mark.gate
 def test_jobs_awaiting_slot_are_overdue():
     async def scenario():
         async with Cluster("shop", kinds=[Order.kind(jobs_max=2)]) as cluster:
@@ -150,6 +152,7 @@ def test_backlog_age_is_oldest_queued_job(identities, jobs_max):
     virtual_clock.run(scenario())
 
 
+@pytest.mark.gate
 def test_runs_beyond_limit_are_backlog():
     async def scenario():
         async with Cluster("shop", kinds=[Plan]) as cluster:

@@ -152,6 +152,7 @@ def dumb_owner(key: str, names: list[str]) -> str:
     return max(sorted(scores), key=lambda n: scores[n])
 
 
+@pytest.mark.gate
 @given(ids, keys)
 def test_matches_naive_model(names, keys):
     ring = Rendezvous(members(names))

@@ -203,6 +203,7 @@ async def test_key_conflict_is_rejected(is_alone: bool):
         assert member.pubsub.statistics().published == 1
 
 
+@pytest.mark.gate
 async def test_keyed_publish_does_not_block_on_topic_stop():
     got, may_go_on = [], asyncio.Event()
 

@@ -168,6 +168,7 @@ def deciding(*decisions: PublishingErrorDecision, seen: list[tuple[int, Exceptio
     return decide
 
 
+@pytest.mark.gate
 async def test_produced_messages_arrive_in_order():
     async with alone() as cluster:
         collector = Collector()

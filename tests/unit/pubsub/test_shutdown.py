@@ -162,6 +162,7 @@ async def test_last_member_drains_before_leaving(guarantee: Guarantee):
     assert cluster.pubsub.statistics().failed == 0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
 def test_full_shutdown_drains_messages(guarantee: Guarantee):
     inbox: dict[str, list[Any]] = {}

@@ -464,6 +464,7 @@ async def test_unhosted_kind_is_rejected_when_alone():
         assert (await cluster.publisher().publish("news", "hello")).subscribers == 1
 
 
+@pytest.mark.gate
 async def test_missing_extension_gives_hint():
     extensions = iter([[], [Topics()]])  # for the member, then for the client
     async with cluster_of(1, kinds=[user_kind({})], client=True, extensions=lambda: next(extensions)) as cluster:
@@ -614,6 +615,7 @@ async def test_retried_unsubscribe_spares_resubscribe(
         assert not cluster.pubsub._subscriptions.order.queues
 
 
+@pytest.mark.gate
 async def test_actorless_unsubscribe_spares_resubscribe():
     class Page:
         async def show(self, context: object) -> None:

@@ -56,6 +56,7 @@ def test_slow_store_limits_intake():
     assert peak_of_jobs(400, write) <= 8 * BATCH_MIN
 
 
+@pytest.mark.gate
 def test_idle_jobs_all_start():
     assert peak_of_jobs(400, lambda _: asyncio.sleep(5)) == 400
 

@@ -91,6 +91,7 @@ def test_random_bytes_parse_or_are_malformed(data: bytes):
         decoder.decode(data)
 
 
+@pytest.mark.gate
 @given(deliveries(5), st.data())
 def test_damaged_frame_parses_or_is_malformed(rows: list[Delivery], data: st.DataObject):
     encoded = bytearray(FrameEncoder().encode(rows, 0.0))

@@ -605,6 +605,7 @@ async def test_each_disconnect_is_logged(peers: Peers):
     assert [line["event"] for line in lines].count("connection lost") == 2
 
 
+@pytest.mark.gate
 async def test_long_partition_drops_peer(peers: Peers):
     a = await peers.start("a", unreachable_after_s=0.15, reconnect_min_s=0.01, reconnect_max_s=0.05)
     b = await peers.start("b")

@@ -249,6 +249,7 @@ async def test_waits_for_blocked_member_to_rejoin(peers: Peers):
     assert learned == []
 
 
+@pytest.mark.gate
 async def test_fires_if_blocked_member_never_rejoins(peers: Peers):
     a, b = await peers.start("a", unreachable_after_s=0.2, reconnect_min_s=0.01), await peers.start("b")
     target = b.echo()

@@ -93,6 +93,7 @@ def test_new_fields_matter_only_if_used(library, value, default):
     assert len({digest(new(a=value, **used)) for used in ({}, {"b": [default]}, {"c": [1]}, {"d": []})}) == 4
 
 
+@pytest.mark.gate
 @given(VALUES, VALUES)
 def test_only_equal_values_match(one, other):
     assert (digest(one) == digest(other)) == (one == other)

@@ -113,6 +113,7 @@ def test_call_leaves_nothing(method):
     assert own_classes(use) == BASE
 
 
+@pytest.mark.gate
 def test_job_leaves_nothing():
     assert own_classes(lambda cluster, identity: cluster.grain(Meter, identity).send_job("receiver")) == BASE
     assert (
@@ -120,6 +121,7 @@ def test_job_leaves_nothing():
     )
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("method", ["add", "save"])
 def test_expired_key_leaves_nothing(method):
     def use(cluster, identity):

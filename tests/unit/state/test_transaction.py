@@ -689,6 +689,7 @@ async def test_outbox_call_sees_its_commit(bank, block, receiver, is_lost):
     assert seen == [1]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("delivery", ["outbox", "topic"])
 @in_virtual_time
 async def test_late_noop_delivery_creates_no_record(bank, delivery):

@@ -72,6 +72,7 @@ async def test_servers_merge_after_shared_port_scrape(shop: ClusterFixture):
     assert (len(started(first)), len(started(second))) == (1, 2)
 
 
+@pytest.mark.gate
 async def test_scrapes_leave_no_files_open(shop: ClusterFixture, port: int):
     await page_of(shop.members[0], port)
     before = psutil.Process().num_fds()

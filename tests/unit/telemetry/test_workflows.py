@@ -26,6 +26,7 @@ def traces(spans, name):
     return {span.context.trace_id for span in spans() if span.name == name}
 
 
+@pytest.mark.gate
 async def test_replay_stays_in_one_trace(monkeypatch):
     monkeypatch.setattr(hosting, "IDLE_S", 0.2)
     cluster, spans = traced()
@@ -41,6 +42,7 @@ async def test_replay_stays_in_one_trace(monkeypatch):
     assert [span.name for span in spans()].count("order.fulfil/call") == 1
 
 
+@pytest.mark.gate
 async def test_run_is_sampled_as_whole():
     cluster, spans = traced(0.5)
     async with cluster:

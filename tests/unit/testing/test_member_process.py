@@ -119,6 +119,7 @@ async def test_unready_child_is_killed(module):
     assert not psutil.pid_exists(int(str(caught.value).rpartition("my pid ")[2]))
 
 
+@pytest.mark.gate
 async def test_child_ignoring_leave_is_killed(module):
     stubborn = "import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN)\n" + textwrap.dedent(CHILD)
 

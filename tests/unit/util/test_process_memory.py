@@ -66,6 +66,7 @@ print((before - resident_bytes()) // 2**20)
 """
 
 
+@pytest.mark.gate
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators return memory on their own")
 def test_freed_memory_is_returned():
     returned_mb = int(subprocess.check_output([sys.executable, "-c", FREES_ALL_BUT_A_FEW]))

@@ -43,6 +43,7 @@ async def counts(cluster, name="invoice.send"):
     return {state: count for state, count in (await RunInspector(cluster, 60).counts())[name].items() if count}
 
 
+@pytest.mark.gate
 async def test_failing_step_alarms_until_success(cluster):
     run = await invoice(cluster, "failing")
 

@@ -274,6 +274,7 @@ async def test_woken_run_is_freed_without_gc():
         gc.enable()
 
 
+@pytest.mark.gate
 @in_cluster
 async def test_task_of_step_is_freed_without_gc():
     tasks = []
@@ -389,6 +390,7 @@ def test_shutdown_starts_no_queued_step(caplog):
     assert "timed out" not in caplog.text
 
 
+@pytest.mark.gate
 @in_cluster
 async def test_crashes_lower_limit_temporarily(monkeypatch):
     monkeypatch.setattr(member_limits, "RUNNING_MIN", 1)

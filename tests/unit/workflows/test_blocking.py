@@ -207,6 +207,7 @@ async def test_same_deployment_replays_only_on_retry(cluster, caplog):
     assert effects == ["post", "post"]
 
 
+@pytest.mark.gate
 def test_newer_deployment_resumes_runs():
     async def scenario(sim):
         await sim.open_database()
@@ -291,6 +292,7 @@ async def test_retry_does_not_duplicate_running_step(cluster, ends_while_blocked
     assert (await run.result(), effects) == ("one charge", ["charge"])
 
 
+@pytest.mark.gate
 def test_swapped_parameters_block_run():
     class Old(Grain, kind="bank"):
         @workflow

@@ -210,6 +210,7 @@ async def test_step_starting_own_run_gets_it(cluster):
     assert await run.result() == run.id
 
 
+@pytest.mark.gate
 def test_result_is_retained_for_unreadable_parent():
     async def scenario():
         async with Cluster("shop", kinds=[Order]) as cluster:

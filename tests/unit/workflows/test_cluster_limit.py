@@ -285,6 +285,7 @@ async def test_cancellation_spares_wait_in_cleanup(cluster):
     await reaches(cleaner, "failed")
 
 
+@pytest.mark.gate
 async def test_branches_share_limit(cluster):
     inside, peaks = set(), []
 
@@ -440,6 +441,7 @@ async def test_blocked_waiter_takes_no_slot_and_keeps_position(cluster, place):
     await has_entered(0, 2, 1)
 
 
+@pytest.mark.gate
 async def test_retried_failure_waits_for_new_slot(cluster):
     async def ship(number: int) -> None:
         effects.append(number)

@@ -76,6 +76,7 @@ async def test_full_journal_blocks_and_loses_nothing(cluster, monkeypatch, limit
     assert await run.result() == effects == list(range(20))
 
 
+@pytest.mark.gate
 def test_start_awaits_capacity_until_deadline(monkeypatch):
     async def main():
         async with Cluster("shop", kinds=[Order]) as cluster:

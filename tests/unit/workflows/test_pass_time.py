@@ -143,6 +143,7 @@ async def test_a_run_with_a_long_journal_stays_longer(cluster, time, emails):
     assert effects.count("email") == emails
 
 
+@pytest.mark.gate
 async def test_a_client_replays_the_runs_of_all_members():
     deployed["script"] = email_then_wait
     async with cluster_of(2, kinds=[Order], client=True) as cluster:

@@ -39,6 +39,7 @@ async def cluster():
         yield cluster
 
 
+@pytest.mark.gate
 async def test_each_due_time_starts_run(cluster):
     await cluster.grain(Report, "a").daily()
     await cluster.reminders.pass_time(5 * DAY)

@@ -145,6 +145,7 @@ async def test_grain_error_is_retried_only_as_step(cluster):
     assert ((await run.status()).state, effects) == ("failed", ["mail"] * 4)
 
 
+@pytest.mark.gate
 async def test_failed_activation_uses_no_attempt():
     def account():
         return deployed["account"]()

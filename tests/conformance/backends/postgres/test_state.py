@@ -360,6 +360,7 @@ async def test_reminders_commit_with_state(server: PostgresServer, outbox: Any):
         assert await outbox() == ["opened"]
 
 
+@pytest.mark.gate
 async def test_queue_stops_at_uncommitted_reminder(server: PostgresServer):
     states = PostgresStateStore(server.dsn)
     states.attach(SimpleNamespace(name="bank"))  # type: ignore[arg-type]

@@ -165,6 +165,7 @@ async def test_grains_move_between_backends(
         assert await seen_in(cluster, counts) == before
 
 
+@pytest.mark.gate
 async def test_grain_snapshot_is_consistent(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     async with in_redis(name, valkey.url) as cluster:
@@ -433,6 +434,7 @@ async def test_import_skips_grain_with_other_entries(tmp_path: Path, valkey: Red
     assert await imported(redis_place(name, valkey.url), path) == Imported(others=["cart/ada"])
 
 
+@pytest.mark.gate
 async def test_partial_import_is_unusable_and_replaceable(tmp_path: Path, valkey: RedisServer, name: str):
     old, new = tmp_path / "old.jsonl", tmp_path / "new.jsonl"
     with ExportWriter(old, Head(FORMAT, "shop")) as writer:
@@ -505,6 +507,7 @@ async def test_import_revives_no_finished_reminder(
     assert stored == {"over": 2, "failed": 3, "due": 4}
 
 
+@pytest.mark.gate
 async def test_import_skips_active_or_saved_grain(tmp_path: Path, valkey: RedisServer, name: str):
     path = tmp_path / "carts.jsonl"
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:

@@ -91,6 +91,7 @@ async def test_members_meet_through_one_seed(machines: Machines):
     assert client.remote.statistics.connections_lost == 0
 
 
+@pytest.mark.gate
 async def test_member_finds_late_seeds(machines: Machines):
     one = await machines.start(0, 1, 2)
     assert agree(one, members=1)

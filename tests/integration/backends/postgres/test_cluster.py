@@ -138,6 +138,7 @@ async def test_adding_postgres_hides_no_data(redis, postgres, store, data):
         assert await deposit(cluster)
 
 
+@pytest.mark.gate
 async def test_error_explains_merging_databases(redis, postgres):
     async with member(redis=redis, extensions=[PostgresStateStore(postgres)]) as cluster:
         await deposit(cluster)

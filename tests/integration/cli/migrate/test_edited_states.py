@@ -68,6 +68,7 @@ async def cluster(site):
         yield cluster
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("omits_cents", [False, True])
 async def test_changed_grain_is_skipped_with_the_offer_to_merge(site, cluster, omits_cents):
     [line] = await site.get(Account)
@@ -83,6 +84,7 @@ async def test_changed_grain_is_skipped_with_the_offer_to_merge(site, cluster, o
     assert site.result.force_would_overwrite == {"profile.city": 1} | ({} if omits_cents else {"cents": 1})
 
 
+@pytest.mark.gate
 async def test_line_that_equals_a_changed_grain_is_unchanged(site, cluster):
     [line] = await site.get(Account)
     repaired = edited(line, city="Rome", pin="4711")
@@ -92,6 +94,7 @@ async def test_line_that_equals_a_changed_grain_is_unchanged(site, cluster):
     assert await site.put(Account, repaired) == (0, 0, {"account/a": "it has changed since version 1"})
 
 
+@pytest.mark.gate
 async def test_merge_keeps_and_names_an_unedited_state(site, cluster):
     [line] = await site.get(Account)
     await inside(cluster, Account, "a", pay)
@@ -106,6 +109,7 @@ async def test_merge_keeps_and_names_an_unedited_state(site, cluster):
     assert await site.put(Account, edited(line, city="Rome"), on_change=OnChange.MERGE) == (0, 1, {}), "a repeated put"
 
 
+@pytest.mark.gate
 async def test_array_in_one_line_writes_every_grain(site, cluster):
     grains = [{"grain": f"account/{name}", "state": {"cents": cents}} for name, cents in (("b", 1), ("c", 2), ("d", 3))]
 
@@ -127,6 +131,7 @@ async def test_original_file_undoes_a_repair_only_with_force(site, cluster):
     assert (await state_of(site))["profile"]["city"] == "Rom"
 
 
+@pytest.mark.gate
 @with_and_without_merge
 async def test_conflict_writes_nothing_of_its_grain(site, cluster, on_change):
     [line] = await site.get(Account)
@@ -172,6 +177,7 @@ async def test_owner_finds_a_change_after_the_command_has_read(
     assert "force_would_overwrite" not in site.result.as_json()
 
 
+@pytest.mark.gate
 @with_and_without_merge
 async def test_recreated_grain_is_not_overwritten(site, cluster, on_change):
     await inside(cluster, Account, "a", lambda grain: grain.log.append("used"))
@@ -182,6 +188,7 @@ async def test_recreated_grain_is_not_overwritten(site, cluster, on_change):
     assert list((await site.put(Account, edited(line, city="Rome"), on_change=on_change))[2]) == ["account/a"]
 
 
+@pytest.mark.gate
 @with_and_without_merge
 async def test_grain_that_is_recreated_with_the_same_version_is_not_overwritten(site, cluster, on_change):
     [line] = await site.get(Account)
@@ -201,6 +208,7 @@ async def test_grain_that_is_recreated_with_the_same_version_is_not_overwritten(
     assert "recreated" in (await site.put(Account, line))[2]["account/a"], "an unedited line"
 
 
+@pytest.mark.gate
 async def test_force_overwrites_nothing_in_a_deleted_grain(site, cluster):
     [line] = await site.get(Account)
     await inside(cluster, Account, "a", lambda grain: grain.forget())
@@ -280,6 +288,7 @@ async def test_owner_checks_the_version_if_no_digest_vouches_for_a_state(site, m
         )
 
 
+@pytest.mark.gate
 async def test_large_float_that_jq_has_printed_as_an_int_is_no_edit(site):
     cls = grain_with(title=State(str, default=""), mass=State(float, default=0.0))
     async with site.running(cls) as cluster:
@@ -292,6 +301,7 @@ async def test_large_float_that_jq_has_printed_as_an_int_is_no_edit(site):
         assert await site.put(cls, line, on_change=OnChange.MERGE) == (1, 0, {})
 
 
+@pytest.mark.gate
 @with_and_without_merge
 async def test_converted_state_is_not_overwritten(site, on_change):
     async with site.running(Account) as cluster:
@@ -321,6 +331,7 @@ async def test_digest_does_not_depend_on_a_masked_secret(site, cluster):
     assert await site.put(Account, edited((await site.get(Account))[0], pin="0000")) == (1, 0, {})
 
 
+@pytest.mark.gate
 async def test_copy_under_another_name_follows_its_version(site, cluster):
     await inside(cluster, Account, "b", pay)
     [line] = await site.get(Account, "a", masks=False)
@@ -333,6 +344,7 @@ async def test_copy_under_another_name_follows_its_version(site, cluster):
     assert await state_of(site, "b") == await state_of(site, "c") == line["state"]
 
 
+@pytest.mark.gate
 async def test_line_that_a_tool_has_rewritten_is_no_edit(site, cluster):
     [line] = await site.get(Account)
     await inside(cluster, Account, "a", lambda grain: setattr(grain.profile.value, "city", "Oslo"))
@@ -342,6 +354,7 @@ async def test_line_that_a_tool_has_rewritten_is_no_edit(site, cluster):
     assert await site.put(Account, line, on_change=OnChange.MERGE) == (1, 0, {})
 
 
+@pytest.mark.gate
 async def test_changed_fields_name_no_key_or_value(site, cluster):
     [line] = await site.get(Account)
     line["state"] |= {"notes": {"ada@example.org": "b"}, "log": ["closed"]}

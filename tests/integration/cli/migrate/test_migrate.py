@@ -206,6 +206,7 @@ async def test_erasure_removes_fields_and_states(site):
     assert await read(site, old, remains) == (False, None, 0)
 
 
+@pytest.mark.gate
 async def test_stricter_validator_is_found_without_quoting_a_secret(site):
     class Login(BaseModel):
         password: SecretStr
@@ -315,6 +316,7 @@ class Buyer(Grain):
     async def pay(self) -> None: ...
 
 
+@pytest.mark.gate
 async def test_references_load(site):
     async def bill(self, buyer: Buyer) -> None: ...
 
@@ -369,6 +371,7 @@ async def test_upgrade_that_drops_a_field_is_not_stored(site):
     assert (found(result), result.writes) == ([("account.note.id", "changed", 1)], 0)
 
 
+@pytest.mark.gate
 async def test_new_default_of_a_factory_that_a_grain_has_never_stored(site):
     def release(quota):
         plan = make_dataclass("Plan", [("quota", int, quota)])
@@ -380,6 +383,7 @@ async def test_new_default_of_a_factory_that_a_grain_has_never_stored(site):
     assert found(await site.check(release(0))) == [("account.plan", "default", 1)]
 
 
+@pytest.mark.gate
 async def test_renamed_field_of_a_step_result(site):
     ended = []
 
@@ -419,6 +423,7 @@ async def test_upgrade_function_for_a_migrated_version_is_reported(site):
     assert site.warnings == ["account.total"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("alias", "asks"), [("Amount", True), (AliasChoices("amount", "Amount"), False)])
 async def test_migration_asks_before_it_stores_a_new_alias(site, alias, asks):
     class Aliased(BaseModel):

@@ -211,6 +211,7 @@ async def test_put_and_migrate_maintain_an_index_on_fields(site):
         assert await titles(cluster, new) == ([Data(title="A"), Data(title="B")], 1)
 
 
+@pytest.mark.gate
 async def test_grain_that_cannot_activate_is_repaired(site):
     old, new = grain_with(plan=State(str)), grain_with(plan=State(Literal["free", "pro"]))
     async with site.running(old) as cluster:
@@ -279,6 +280,7 @@ async def test_pending_save_is_stored_before_the_versions_are_compared(site):
     assert (await site.get(Meter))[0]["state"] == line["state"]
 
 
+@pytest.mark.gate
 async def test_save_later_during_the_write_changes_the_new_value(site, monkeypatch):
     cls = grain_with(options={"transactional": False}, seen=State(list[str], default_factory=list))
     async with site.running(cls) as cluster:
@@ -338,6 +340,7 @@ async def test_repairs_beside_calls_lose_no_acknowledged_change(site, cls, seed)
     assert {line["grain"]: line["state"]["readings"] for line in await site.get(cls)} == expected
 
 
+@pytest.mark.gate
 async def test_each_part_of_an_export_has_its_own_entries(site, tmp_path):
     old = grain_with(plan=State(str), notes=StateMap(int, str))
     new = grain_with(plan=State(Literal["free"]), notes=StateMap(int, str))

@@ -71,6 +71,7 @@ def warnings_in(logs):
     ]
 
 
+@pytest.mark.gate
 async def test_state_index_and_idempotency_key_outlast_the_rename(site, names):
     first = release(site, names[0])
     async with site.running(first.Till) as cluster:
@@ -102,6 +103,7 @@ async def test_check_and_start_report_nothing(site):
     assert await site.warnings_of(new.Till) == []
 
 
+@pytest.mark.gate
 async def test_old_and_new_members_work_together(site, names):
     host = release(site, names[0])
     async with site.running(host.Till) as hosting:
@@ -167,6 +169,7 @@ async def test_unknown_field_is_preserved(site):
     assert last == old.Receipt("ben", 500, "paid")
 
 
+@pytest.mark.gate
 async def test_state_get_and_put_use_the_new_name(site):
     new = release(site, "cents")
     async with site.running(new.Till) as cluster:

@@ -46,6 +46,7 @@ async def test_gathered_states_are_a_finding_until_each_is_accepted(site):
     assert found(await site.check(later)) == [("account.status", "renamed", 1)]
 
 
+@pytest.mark.gate
 async def test_field_that_becomes_a_state_is_not_carried_by_an_upgrade(site):
     old, new = data_with(title="", tags=("a",)), data_with(title="")
 
@@ -59,6 +60,7 @@ async def test_field_that_becomes_a_state_is_not_carried_by_an_upgrade(site):
         assert found(result) == [("account.data.tags", "renamed", 1)]
 
 
+@pytest.mark.gate
 async def test_upgrade_that_carries_a_field_is_no_finding(site):
     address = data_with(city="")
     old, new = data_with(city=""), data_with(address=address())
@@ -107,6 +109,7 @@ async def test_name_of_a_finding_accepts_no_other(site):
     assert found(await site.check(edited, accept=["account"])) == []
 
 
+@pytest.mark.gate
 async def test_state_without_a_finding_of_its_own_accepts_those_inside_it_with_a_note(site):
     old, new = data_with(seats=0, price=1), data_with(users=0, price=2)
     await store(site, grain_with(plan=State(old, default=old())), plan=old(5))
@@ -129,6 +132,7 @@ async def test_renamed_class_is_a_finding_until_it_is_accepted(site):
     assert found(await site.check(purse)) == []
 
 
+@pytest.mark.gate
 async def test_kind_of_another_service_is_no_renamed_class(site):
     order, user = data_with(sku="", count=0, total=0), data_with(email="", total=0)
     await store(site, grain_with("order", data=State(order)), data=order())
@@ -195,6 +199,7 @@ async def test_upgrade_that_resets_a_field_is_not_stored(site):
         assert (await site.migrate(cls, accept=["account.order.notes"])).writes == 1
 
 
+@pytest.mark.gate
 async def test_upgrade_that_computes_a_default_without_naming_the_field_is_no_finding(site):
     old, new = data_with(note="", cents=0), data_with(note="none", cents=0)
 
@@ -208,6 +213,7 @@ async def test_upgrade_that_computes_a_default_without_naming_the_field_is_no_fi
     assert (found(result), asked(result)) == ([], [])
 
 
+@pytest.mark.gate
 async def test_upgrade_that_ignores_a_renamed_or_mentioned_field_is_a_question(site):
     old = data_with(name="", amount=0, email="")
     new = data_with(first="", cents=0, email="", has_email=False)
@@ -271,6 +277,7 @@ async def test_member_is_silent_about_a_kind_without_data(site):
     assert await site.warnings_of(release("a", "b", "c")) == ["account.data.c"]
 
 
+@pytest.mark.gate
 async def test_member_advises_the_check_for_an_edit_that_may_be_harmless(site):
     await store(site, grain_with(status=State(str)), status="open")
     new = grain_with(status=State(enum.StrEnum("Status", "open")))

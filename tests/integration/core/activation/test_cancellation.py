@@ -218,6 +218,7 @@ async def test_caller_crash_cancels_method():
         asked.cancel()
 
 
+@pytest.mark.gate
 async def test_turn_timeout_limits_calls(fixture: ClusterFixture):
     slow = fixture.client.grain(Slow, "s")
 
@@ -228,6 +229,7 @@ async def test_turn_timeout_limits_calls(fixture: ClusterFixture):
     assert await slow.ping() == "here"
 
 
+@pytest.mark.gate
 async def test_turn_timeout_limits_messages(fixture: ClusterFixture):
     with pytest.raises(GrainError, match="turn_timeout_s"):
         await fixture.members[0].request("s", "slow", "a message")

@@ -126,6 +126,7 @@ async def begin_leaving(cluster: ClusterFixture, kind: str = "clerk") -> asyncio
     return leaving
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("kind", "way", "key"),
     [

@@ -230,6 +230,7 @@ async def test_shutdown_cancels_stuck_method(watcher: Watcher):
         assert caught.value.outcome is Outcome.MAY_HAVE_RUN
 
 
+@pytest.mark.gate
 async def test_running_reader_prevents_idling(watcher: Watcher):
     async with fixture_in("alone", kinds(watcher, idle_timeout_s=0.05)) as fixture:
         member = fixture.members[0]

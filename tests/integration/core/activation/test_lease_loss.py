@@ -331,6 +331,7 @@ async def test_mass_expiry_does_not_block_loop(lookup: Leased, monkeypatch: pyte
     assert max(cut_off_in.values()) < 1000
 
 
+@pytest.mark.gate
 async def test_idle_grain_stays_until_it_can_save(lookup: Leased):
     async with member(lookup, kinds=[Basket.kind(idle_timeout_s=0.05)]) as cluster:
         await cluster.grain(Basket, "ada").put("tea")

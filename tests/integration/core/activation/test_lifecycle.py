@@ -105,6 +105,7 @@ class TestInEveryWorld:
 
             assert await until(again) == ["b"]
 
+    @pytest.mark.gate
     async def test_stuck_activation_times_out(self, layout, diary):
         async def hang(context) -> None:
             await asyncio.Event().wait()
@@ -157,6 +158,7 @@ class TestInEveryWorld:
             diary.door.set()
             await waiting
 
+    @pytest.mark.gate
     async def test_slow_predicate_times_out(self, layout, diary):
         async def ask(identity: str) -> bool:
             await asyncio.sleep(0 if identity != "slow" else 10)
@@ -283,6 +285,7 @@ async def test_pending_response_prevents_eviction():
         assert {name.identity for name in caller.activations()} == {"1", "4"}
 
 
+@pytest.mark.gate
 async def test_activations_are_limited(diary):
     async with caller_in("alone", diary, config={"activations_max": 2}) as caller:
         await caller.request("1", "slow", Say("a"))

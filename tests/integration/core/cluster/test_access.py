@@ -150,6 +150,7 @@ async def test_policy_applies_per_certificate_name(shop: Shop):
     await first.stopped
 
 
+@pytest.mark.gate
 async def test_non_member_certificate_cannot_join(shop: Shop):
     member = await shop.start("a.members.shop")
 
@@ -211,6 +212,7 @@ async def test_relay_does_not_bypass_policy(shop: Shop):
         await send(web, first, relay_name(second.member_id, "@grain/price/x"), DescribeMember())
 
 
+@pytest.mark.gate
 async def test_call_permission_cannot_deactivate(shop: Shop):
     member = await shop.start("a.members.shop")
     web = await shop.client("web.shop")
@@ -223,6 +225,7 @@ async def test_call_permission_cannot_deactivate(shop: Shop):
     assert await web.grain(Cart, "ada").visits() == 2
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", ["web.shop", "jobs.shop"])
 async def test_system_stop_requires_operate_permission(shop: Shop, name: str):
     member = await shop.start("a.members.shop")

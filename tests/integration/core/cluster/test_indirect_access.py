@@ -70,6 +70,7 @@ async def test_failure_handler_needs_permission(shop):
         await web.outbox.options(on_failure=partial(treasury.pay, 5000)).call(cart.add, 1)
 
 
+@pytest.mark.gate
 async def test_job_for_a_grain_does_not_publish(shop):
     member = await shop.member()
     web = await shop.client("cart")
@@ -84,6 +85,7 @@ async def test_job_for_a_grain_does_not_publish(shop):
     assert (await inspect_topic(member, "news")).first == 0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("case", ["a reply", "no receiver", "an unknown type"])
 async def test_reply_address_needs_permission(shop, case):
     member = await shop.member()
@@ -102,6 +104,7 @@ async def test_reply_address_needs_permission(shop, case):
     assert await member.grain(Treasury, "main").books() == (0, [])
 
 
+@pytest.mark.gate
 async def test_denied_message_becomes_a_dead_letter(shop):
     member = await shop.member()
     web = await shop.client("cart")
@@ -118,6 +121,7 @@ async def test_denied_message_becomes_a_dead_letter(shop):
     assert await member.grain(Treasury, "main").books() == (0, [])
 
 
+@pytest.mark.gate
 async def test_job_does_not_pose_as_a_reminder(shop):
     member = await shop.member()
     web = await shop.client("cart")
@@ -130,6 +134,7 @@ async def test_job_does_not_pose_as_a_reminder(shop):
     assert job.read()[1].headers == context
 
 
+@pytest.mark.gate
 async def test_client_does_not_acknowledge_the_deliveries_of_others(shop):
     member = await shop.member()
     web = await shop.client("cart")
@@ -155,6 +160,7 @@ async def test_client_does_not_acknowledge_the_deliveries_of_others(shop):
     await until(lambda: attempts == ["up", "up"])
 
 
+@pytest.mark.gate
 async def test_client_watches_only_for_its_own_actors(shop):
     member = await shop.member()
     web = await shop.client("cart")

@@ -324,6 +324,7 @@ class TestMembers:
 
             assert [m.id for m in changes[0].joined] == [m.id for m in changes[1].left] == [id_]
 
+    @pytest.mark.gate
     async def test_deregistered_member_rejoins_with_new_id(self, diary):
         site = MemorySite()
         async with cluster_of(2, kinds=kinds(diary), messages=MESSAGES, client=True, site=site) as fixture:
@@ -584,6 +585,7 @@ class TestLeaving:
             await leaving
             assert (await asyncio.gather(*rest))[-1] == ["0", "1", "2", "3", "4"]
 
+    @pytest.mark.gate
     async def test_stuck_turn_is_cancelled_within_budget(self, diary):
         async with fixture_in("alone", diary, config={"shutdown_timeout_s": 0.6}) as fixture:
             waiting = asyncio.create_task(fixture.members[0].request("1", "slow", Wait("w")))
@@ -616,6 +618,7 @@ class TestLeaving:
         finally:
             diary.door.set()
 
+    @pytest.mark.gate
     async def test_many_activations_are_released(self, diary):
         async with fixture_in("member", diary) as fixture:
             first, second = fixture.members

@@ -67,6 +67,7 @@ async def identity_on(cluster: ClusterFixture, member: Cluster) -> str:
     raise AssertionError("no room came to this member")
 
 
+@pytest.mark.gate
 async def test_all_calls_wait_for_rejoin():
     store = MemorySubscriberStore()
     async with cluster_of(3, kinds=[Room], extensions=lambda: [Topics(store)]) as cluster:
@@ -247,6 +248,7 @@ async def test_rejoins_if_blocked_during_startup():
         assert [member.member_id] != ids
 
 
+@pytest.mark.gate
 async def test_rejoins_if_blocked_right_after_rejoin():
     async with cluster_of(1, kinds=[Room]) as cluster:
         member = cluster.members[0]

@@ -45,6 +45,7 @@ async def error_of(call):
     return type(error), str(error), error.args, str(error.text), error.code, error.outcome
 
 
+@pytest.mark.gate
 async def test_error_with_any_argument_is_the_same_for_all_callers():
     async with cluster_of(2, kinds=[Shop]) as fixture:
         one, other = (member.grain(Shop, "a") for member in fixture.members)

@@ -156,6 +156,7 @@ class TestState:
 
 
 class TestConsensus:
+    @pytest.mark.gate
     async def test_requires_unanimity(self, cluster):
         first, second, third = cluster.members
         check = first.gossip.register_consensus_check("shop:version")
@@ -200,10 +201,12 @@ class TestConsensus:
 
         await check.wait_for_consensus(10)
 
+    @pytest.mark.gate
     async def test_wait_times_out(self, cluster):
         with pytest.raises(TimeoutError):
             await cluster.client.gossip.register_consensus_check("nothing").wait_for_consensus(0.05)
 
+    @pytest.mark.gate
     async def test_undecodable_values_never_agree(self, cluster):
         first, second, third = cluster.members
         with capture_logs() as logs:

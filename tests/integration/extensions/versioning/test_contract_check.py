@@ -146,6 +146,7 @@ def reports_of(member: Cluster) -> list[KindsDiffer]:
     return seen
 
 
+@pytest.mark.gate
 async def test_incompatible_kinds_are_reported():
     async with cluster_of(2, kinds=[Old], client=True, config=config()) as cluster:
         old = cluster.members[0]

@@ -78,6 +78,7 @@ async def test_active_grains_move_to_newer_member():
         assert len(list(newer.activations())) == 40
 
 
+@pytest.mark.gate
 async def test_move_under_load_fails_no_call():
     async with cluster_of(1, kinds=[Old], client=True) as cluster:
         answers: list[str] = []
@@ -400,6 +401,7 @@ class Reader(Grain):
         self.read.append(message)
 
 
+@pytest.mark.gate
 async def test_new_message_type_moves_reliable_subscriber():
     async with cluster_of(2, kinds=[Reader], client=True, topics=True) as cluster:
         client, ada = cluster.client, ClusterIdentity("reader", "ada")

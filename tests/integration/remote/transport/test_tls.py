@@ -57,6 +57,7 @@ async def test_certificate_name_may_differ_from_address(peers: Peers, tmp_path: 
     assert await a.ask(b.echo(), "q").answer() == "q"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("case", "reason"),
     [
@@ -91,6 +92,7 @@ async def test_peer_mismatch_is_explained(peers: Peers, tmp_path: Path, authorit
         await a.ask(b.pid("echo"), "q").answer()
 
 
+@pytest.mark.gate
 async def test_next_connection_uses_new_certificate(peers: Peers, tmp_path: Path, authority: trustme.CA):
     config_a, config_b = tls(tmp_path, authority, "a"), tls(tmp_path, authority, "b")
     a, b = await peers.start("a", tls=config_a, **QUICK), await peers.start("b", tls=config_b)
@@ -234,6 +236,7 @@ def test_unusable_files_are_named(tmp_path: Path, authority: trustme.CA):
             CertificateFiles(TlsConfig(**{**paths, **change}))
 
 
+@pytest.mark.gate
 def test_validity_period_is_enforced(tmp_path: Path, authority: trustme.CA):
     now = datetime.datetime.now(datetime.UTC)
     day = datetime.timedelta(days=1)

@@ -35,6 +35,7 @@ def run_with_kind(props, work):
     return Simulation(plain_stage(ClusterKind("desk", props))).run(scenario)
 
 
+@pytest.mark.gate
 def test_fenced_grain_dead_letters_completed_request():
     got = []
 

@@ -291,6 +291,7 @@ def test_order_survives_lease_expiry():
     test_large_calls_to_dead_member_block_no_turn(seed=71)
 
 
+@pytest.mark.gate
 def test_resent_call_survives_key_churn_and_shutdown(seed):
     sent = []
 
@@ -326,6 +327,7 @@ def test_resent_call_survives_key_churn_and_shutdown(seed):
     assert sent == list(range(31))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("failure", thorough_after_first([OSError, StorageUnavailableError]))
 @pytest.mark.parametrize("members", thorough_after_first(["a", "abc"]))
 def test_only_callerless_calls_survive_failed_starts(seed, members, failure):
@@ -690,6 +692,7 @@ def called_back_while_leaving(clerks: list[str], *, each_s: float, is_reentrant:
     return Simulation(Stage(kinds=lambda _: [Till, Clerk], config=ClusterConfig()), seed=1).run(scenario)
 
 
+@pytest.mark.gate
 def test_callbacks_succeed_during_shutdown():
     checked = called_back_while_leaving(["a"] * 15, each_s=0.05, is_reentrant=False, after_s=20)
 

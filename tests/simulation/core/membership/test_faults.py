@@ -57,6 +57,7 @@ def test_concurrent_starters_agree_on_topology(size):
     assert len({m.view.hash for m in cluster.members}) == 1
 
 
+@pytest.mark.gate
 def test_expired_block_is_not_revived():
     config = ClusterConfig.for_lan()
     config = replace(config, failure_detection=replace(config.failure_detection, block_expiry_s=30.0))
@@ -231,6 +232,7 @@ def test_short_pause_is_harmless(seed):
     assert cluster.run_until(cluster.agree, 2) is not None
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", SEEDS)
 def test_paused_member_blames_no_peer(seed):
     cluster = settled(5, seed)
@@ -248,6 +250,7 @@ def test_paused_member_blames_no_peer(seed):
     assert cluster.agree()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("both", [True, False], ids=["both directions", "one direction"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_one_broken_link_evicts_no_member(seed, both: bool):
@@ -450,6 +453,7 @@ def test_delisted_silent_member_is_not_awaited(seed):
     assert cluster.run_until(cluster.agree, 2) is not None
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", SEEDS)
 def test_clocks_may_jump(seed):
     cluster = settled(5, seed)
@@ -546,6 +550,7 @@ def test_leaver_with_large_values_is_removed():
     assert cluster.run_until(lambda: cluster.agree(rest), config.gossip.interval_s) is not None
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", thorough_after_first(range(4)))
 def test_members_converge_after_faults(seed):
     """

@@ -146,6 +146,7 @@ def test_member_with_stale_list_keeps_grains():
         Simulation(replace(STAGE, registry=RedisRegistry)).run(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", SEEDS)
 def test_old_suspicion_blocks_no_healthy_member(seed: int):
     """Goal: no member is blocked because of an outdated suspicion.
@@ -225,6 +226,7 @@ def test_paused_client_resumes_calls(seed: int):
         Simulation(STAGE, seed=seed).run(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", SEEDS)
 def test_fast_restart_is_counted_once(seed: int):
     async def scenario(sim: Simulation) -> None:

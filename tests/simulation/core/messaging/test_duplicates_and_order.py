@@ -277,6 +277,7 @@ def test_stream_works_with_turn_timeout(seed):
     as_client(seed, program, desk=Desk.kind(turn_timeout_s=5))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("offset", thorough_after_first(range(7)))
 def test_order_survives_relay_reconnect(seed, offset):
     async def program(shop, simulation):

@@ -204,6 +204,7 @@ def test_long_call_to_unlisted_member_delays_briefly(seed):
     Simulation(stage, seed=seed).run(scenario)
 
 
+@pytest.mark.gate
 def test_forwarded_request_blocks_no_calls(seed):
     class Worker(Grain):
         async def on_receive(self, _: object) -> None:

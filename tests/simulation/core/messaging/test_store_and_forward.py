@@ -139,6 +139,7 @@ def test_frozen_receiver_releases_sender_with_warning(seed: int):
     assert (first["log_level"], first["kind"], first["identity"]) == ("warning", "clerk", "news")
 
 
+@pytest.mark.gate
 def test_mutual_senders_do_not_deadlock(seed: int):
     async def scenario(sim: Simulation, client: Any, name: str) -> None:
         one, other = client.cluster.grain(Clerk, name), client.cluster.grain(Clerk, "news")
@@ -289,6 +290,7 @@ def test_multi_turn_calls_apply_backpressure(seed: int, way: str):
     assert most < 300
 
 
+@pytest.mark.gate
 def test_waiting_call_reaches_next_activation(seed: int):
     got: list[int] = []
 

@@ -106,6 +106,7 @@ def test_newest_members_list_wins():
     run(scenario, ["0", "1"], ["1", "2"])
 
 
+@pytest.mark.gate
 def test_failed_start_backs_off():
     async def scenario(sim: Simulation) -> None:
         await sim.open_database()
@@ -145,6 +146,7 @@ async def _resumes_after_one_restart(sim: Simulation) -> None:
     assert Poller.starts == 2
 
 
+@pytest.mark.gate
 def test_polling_resumes_after_database_outage():
     Poller.starts = Poller.polls = 0
 

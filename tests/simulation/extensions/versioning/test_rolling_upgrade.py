@@ -80,6 +80,7 @@ def test_operators_see_rollback_progress():
     assert lines.count("back to an earlier version") == 1
 
 
+@pytest.mark.gate
 def test_mixed_version_warning_backs_off(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(contract_check, "FIRST_WARNING_S", 2.0)
 

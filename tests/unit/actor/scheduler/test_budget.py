@@ -26,6 +26,7 @@ def slices() -> Slices:
     return Slices(ActorSystem())
 
 
+@pytest.mark.gate
 async def test_event_loop_runs_after_each_slice(slices: Slices):
     done: list[int] = []
     done_before: list[int] = []
@@ -174,6 +175,7 @@ async def test_failing_item_does_not_stop_others(slices: Slices):
     assert isinstance(reported[0], ZeroDivisionError)
 
 
+@pytest.mark.gate
 async def test_long_loop_spans_iterations(slices: Slices):
     done: list[int] = []
     done_before: list[int] = []

@@ -145,6 +145,7 @@ async def test_queued_one_way_call_runs_in_next_activation(cluster: Cluster) -> 
     await until(lambda: sorted(begun) == ["pay_later", "read", "read"])
 
 
+@pytest.mark.gate
 async def test_call_started_in_next_activation_may_have_run() -> None:
     ran: list[object] = []
     calls: list[Future] = []

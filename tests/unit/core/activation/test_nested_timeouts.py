@@ -206,6 +206,7 @@ async def test_healthy_callers_are_not_shed(cause, healthy_rate):
         assert set(healthy) == {"ok"}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_reentrant", [False, thorough(True)])
 @in_virtual_time
 async def test_overtaken_timeouts_get_no_call_shed(is_reentrant):
@@ -230,6 +231,7 @@ async def test_callers_who_outlast_an_outage_are_served(offered_s):
         assert set((await load)[3 * 5 :]) == {"ok"}
 
 
+@pytest.mark.gate
 @in_virtual_time
 async def test_method_with_fallback_is_not_shed():
     async with a_site() as client:

@@ -83,6 +83,7 @@ def booked(entries, prefix):
     return [int(entry.split()[1]) for entry in entries if entry.startswith(prefix)]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("backlog", "mailbox_count_max"), [("jobs", None), ("jobs", 8), ("call steps", None)])
 @in_virtual_time
 async def test_caller_does_not_wait_for_backlog(backlog, mailbox_count_max):
@@ -106,6 +107,7 @@ async def test_callers_keep_their_order(mailbox_count_max):
         assert booked(await ada.read(), "call") == list(range(20))
 
 
+@pytest.mark.gate
 @in_virtual_time
 async def test_callers_do_not_starve_jobs():
     async with a_busy_account() as account:
@@ -122,6 +124,7 @@ async def test_callers_do_not_starve_jobs():
         assert entries.index("call 0") < JOBS / 2
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("backlog", "mailbox_count_max"), [("jobs", None), ("jobs", 8), ("call steps", None)])
 @in_virtual_time
 async def test_caller_overtakes_backlog_but_no_oneway_step(backlog, mailbox_count_max):
@@ -134,6 +137,7 @@ async def test_caller_overtakes_backlog_but_no_oneway_step(backlog, mailbox_coun
         assert len(booked(entries, "job")) < JOBS
 
 
+@pytest.mark.gate
 @in_virtual_time
 async def test_oneway_step_stays_behind_earlier_step_of_its_run():
     async with a_busy_bank("call steps") as client:

@@ -173,6 +173,7 @@ async def test_brief_outage_does_not_shed_burst():
         assert shop.site.database.failing_writes == 0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", [Pricer, StatefulPricer])
 @in_virtual_time
 async def test_backlog_in_link_is_shed(kind):

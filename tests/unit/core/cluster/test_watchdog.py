@@ -19,6 +19,7 @@ from tests.support.waiting import until
 STALLED_AFTER_S = 0.2
 
 
+@pytest.mark.gate
 async def test_block_is_logged_live_and_reported_once():
     """The blocking turn itself waits for the log line, so the line cannot come afterwards."""
     logged = threading.Event()

@@ -172,6 +172,7 @@ def test_class_decorators_can_inspect_context():
     assert not hasattr(Account(), "context")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 async def test_httpx_in_workflow(host):
     async def post(_):

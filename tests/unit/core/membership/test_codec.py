@@ -90,6 +90,7 @@ def test_round_trip(said, low):
     assert gossip_codec.reply_from_wire(answered(reply)) == reply
 
 
+@pytest.mark.gate
 @given(entries)
 def test_entry_weight_is_upper_bound(entry):
     key, value = entry

@@ -222,6 +222,7 @@ async def test_overload_without_wait_queue_is_retried(harness):
     assert not harness.dispatcher.routes
 
 
+@pytest.mark.gate
 async def test_overload_timeout_names_full_queue(harness):
     harness.remote.is_full = True
     call = harness.call(0, timeout_s=0.2)

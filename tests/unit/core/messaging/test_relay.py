@@ -56,6 +56,7 @@ async def ask(sender: Cluster, receiver: Cluster, target: str, message: object, 
     return await answer
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("lookup", LOOKUPS)
 async def test_partitioned_grain_is_called_via_relay(lookup: type[IdentityLookup] | None):
     site = Site(lookup=lookup)

@@ -169,6 +169,7 @@ def test_grains_with_timers_from_start_are_last_resort():
     assert warnings_in(logs) == ["member is near a limit", "evicting grains with timers"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("cls", "options", "reason"),
     [(Order, {"stays": True}, "have stays=True"), (Draft, {}, "may hold data only in memory")],
@@ -237,6 +238,7 @@ async def test_grains_beside_a_constant_model_get_only_a_warning(container):
     assert warning(logs, "member is near a limit")["kind"] == "order"
 
 
+@pytest.mark.gate
 async def test_freed_memory_is_returned_before_the_member_warns(container):
     async with Cluster("shop", kinds=[Order]):
         with capture_logs() as logs:

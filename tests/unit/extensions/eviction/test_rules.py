@@ -189,6 +189,7 @@ def test_member_with_room_again_fills_up_to_its_threshold():
     assert member.evicted == evicted
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(5))
 def test_noise_does_not_empty_the_member(seed):
     chance, member = random.Random(seed), Member(37 * KB, returns_memory=False)

@@ -220,6 +220,7 @@ def test_swept_member_drops_everything():
     run_with_two_members(scenario)
 
 
+@pytest.mark.gate
 def test_survivors_sweep_dead_members_records():
     async def scenario(cluster: DbLookupCluster, one: DbMember, two: DbMember) -> None:
         await asyncio.gather(*(one.call(f"y{n}") for n in range(250)))

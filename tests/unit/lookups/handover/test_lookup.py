@@ -250,6 +250,7 @@ async def test_partition_transfers_only_delta():
 # --- unordered providers ------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("make", LOOKUPS)
 async def test_unordered_provider_warns_but_works(make: type):
     witness = Witness()

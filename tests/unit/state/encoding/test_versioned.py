@@ -142,6 +142,7 @@ def test_bytes_are_versioned():
     assert codec(bytes).decode(codec(bytes).encode(stored)) == stored
 
 
+@pytest.mark.gate
 def test_large_value_warns_and_larger_is_rejected(monkeypatch: pytest.MonkeyPatch):
     warned: list[Any] = []
     log = SimpleNamespace(warning=lambda event, **fields: warned.append((fields["state"], fields["bytes"])))

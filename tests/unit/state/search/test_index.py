@@ -265,6 +265,7 @@ async def test_unindexed_writer_prevents_search():
         assert await paid() == ["a", *sorted(names)]
 
 
+@pytest.mark.gate
 async def test_build_includes_crashed_member_writes():
     site, began, has_left = MemorySite(), asyncio.Event(), asyncio.Event()
 

@@ -181,6 +181,7 @@ async def test_lost_connection_is_replaced():
     assert [type(outcome) for outcome in server.outcomes] == [redis_errors.ConnectionError, type(None)]
 
 
+@pytest.mark.gate
 async def test_exchange_times_out():
     server = FakeRedis(lambda words: asyncio.sleep(60) if words == ("slow",) else "fine")
     async with server.queue() as queue:

@@ -405,6 +405,7 @@ def test_window_update_per_message_is_allowed():
     assert server.failure == ""
 
 
+@pytest.mark.gate
 @settings(max_examples=200, deadline=None)
 @given(noise=st.binary(max_size=300), after=st.sampled_from([b"", PREFACE, GREETING, GREETING + headers(1)]))
 def test_arbitrary_bytes_never_raise(noise: bytes, after: bytes):
