@@ -22,8 +22,8 @@ from benchmarks.http.durable_http.service import (
     RETENTION_S,
     STEPS,
     WORKFLOW_PATH,
-    Databases,
     Service,
+    Setup,
     serve,
     serve_and_sweep,
     workers_of,
@@ -39,12 +39,12 @@ DISTANT_THREADS: Final = 16
 
 
 @asynccontextmanager
-async def start(databases: Databases) -> AsyncIterator[Service]:
-    await query(databases.postgres, "CREATE TABLE tally (id int PRIMARY KEY, n bigint NOT NULL)")
-    threads = DISTANT_THREADS if databases.delay_s else THREADS
-    async with workers_of(databases, __name__, databases.postgres, str(threads // databases.workers)) as workers:
-        stored_total = partial(query, databases.postgres, "SELECT sum(n) FROM tally")
-        has_retained = partial(query, databases.postgres, "SELECT 1 FROM dbos.workflow_status LIMIT 1")
+async def start(setup: Setup) -> AsyncIterator[Service]:
+    await query(setup.postgres, "CREATE TABLE tally (id int PRIMARY KEY, n bigint NOT NULL)")
+    threads = DISTANT_THREADS if setup.delay_s else THREADS
+    async with workers_of(setup, __name__, setup.postgres, str(threads // setup.workers)) as workers:
+        stored_total = partial(query, setup.postgres, "SELECT sum(n) FROM tally")
+        has_retained = partial(query, setup.postgres, "SELECT 1 FROM dbos.workflow_status LIMIT 1")
         yield Service(workers[0].announcement["port"], "/workflows/%d/increment", stored_total, has_retained)
 
 

@@ -23,8 +23,8 @@ from benchmarks.http.durable_http.service import (
     RETENTION_S,
     STEPS,
     WORKFLOW_PATH,
-    Databases,
     Service,
+    Setup,
     post,
     serve,
     workers_of,
@@ -87,17 +87,17 @@ def new_cluster(url: str, *, expiring: bool = False) -> Cluster:
     return Cluster("on-postgres", kinds=kinds, postgres=url, config=config)
 
 
-def on_redis(databases: Databases) -> AbstractAsyncContextManager[Service]:
-    return _start(databases.redis, databases)
+def on_redis(setup: Setup) -> AbstractAsyncContextManager[Service]:
+    return _start(setup.redis, setup)
 
 
-def on_postgres(databases: Databases) -> AbstractAsyncContextManager[Service]:
-    return _start(databases.postgres, databases)
+def on_postgres(setup: Setup) -> AbstractAsyncContextManager[Service]:
+    return _start(setup.postgres, setup)
 
 
 @asynccontextmanager
-async def _start(url: str, databases: Databases) -> AsyncIterator[Service]:
-    async with workers_of(databases, __name__, url) as workers:
+async def _start(url: str, setup: Setup) -> AsyncIterator[Service]:
+    async with workers_of(setup, __name__, url) as workers:
         port = workers[0].announcement["port"]
 
         async def stored_total() -> int:

@@ -28,8 +28,8 @@ from benchmarks.http.durable_http.service import (
     RETENTION_S,
     STEPS,
     ApprovalPaths,
-    Databases,
     Service,
+    Setup,
     post,
 )
 from dbgrains.core.cluster.garbage_collection import THRESHOLD
@@ -107,9 +107,9 @@ async def approve(context: restate.WorkflowSharedContext) -> None:
 
 
 @asynccontextmanager
-async def start(databases: Databases) -> AsyncIterator[Service]:
+async def start(setup: Setup) -> AsyncIterator[Service]:
     port, admin, ingress = free_port(), free_port(), free_port()
-    retention = f"{RETENTION_S}s" if databases.expiring else "1d"
+    retention = f"{RETENTION_S}s" if setup.expiring else "1d"
     with _server(SETTINGS.format(fabric=free_port(), admin=admin, ingress=ingress, retention=retention)):
         async with await MemberProcess.start(__name__, str(port), ready_timeout_s=READY_S):
             await asyncio.to_thread(_post_when_ready, admin, "/deployments", {"uri": f"http://127.0.0.1:{port}"})

@@ -55,11 +55,13 @@ class ApprovalPaths(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Databases:
-    """URLs of servers that fsync each write before they acknowledge it."""
+class Setup:
+    """The conditions under which all systems run."""
 
     redis: str
     postgres: str
+    """URLs of servers that fsync each write before they acknowledge it."""
+
     expiring: bool = False
     """Whether the systems delete keys and runs after `RETENTION_S`. Otherwise these outlast the benchmark."""
 
@@ -98,17 +100,17 @@ class Service:
     """The paths of the further requests that the system serves."""
 
 
-Start: TypeAlias = Callable[[Databases], AbstractAsyncContextManager[Service]]
+Start: TypeAlias = Callable[[Setup], AbstractAsyncContextManager[Service]]
 
 
 @asynccontextmanager
-async def workers_of(databases: Databases, module: str, *arguments: str) -> AsyncIterator[list[MemberProcess]]:
+async def workers_of(setup: Setup, module: str, *arguments: str) -> AsyncIterator[list[MemberProcess]]:
     """Run `module` in each worker. All of them announce the same port."""
     async with AsyncExitStack() as stack:
         port, workers = 0, list[MemberProcess]()
-        for _ in range(databases.workers):
+        for _ in range(setup.workers):
             worker = await MemberProcess.start(
-                module, *arguments, *databases.flags, environment={SHARED_PORT: str(port)}, ready_timeout_s=READY_S
+                module, *arguments, *setup.flags, environment={SHARED_PORT: str(port)}, ready_timeout_s=READY_S
             )
             workers.append(await stack.enter_async_context(worker))
             port = worker.announcement["port"]

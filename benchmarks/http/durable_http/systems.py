@@ -11,7 +11,7 @@ from typing import Final
 
 from benchmarks.harness.report import report_skipped
 from benchmarks.http.durable_http.relay import relay_to
-from benchmarks.http.durable_http.service import Databases, Service, Start
+from benchmarks.http.durable_http.service import Service, Setup, Start
 from dbgrains.testing import postgres_server
 from dbgrains.testing.redis_server import EmbeddedRedis
 
@@ -52,12 +52,12 @@ async def running(
         redis = EmbeddedRedis(persistent=True, options={"appendfsync": "always"}, skip_quarantine=True)
         postgres = postgres_server.PostgresServer(settings=("fsync=on", "max_connections=200", "shared_buffers=128MB"))
         await stack.enter_async_context(redis)
-        databases = Databases(redis.url, stack.enter_context(postgres).dsn, expiring, workers)
+        setup = Setup(redis.url, stack.enter_context(postgres).dsn, expiring, workers)
         if delay_s:
             socket = f"{postgres.dsn.partition('host=')[2]}/.s.PGSQL.5432"
             redis_port, postgres_port = [
                 await stack.enter_async_context(relay_to(one, delay_s)) for one in (redis.port, socket)
             ]
             postgres_url = f"postgresql://postgres@127.0.0.1:{postgres_port}/postgres?sslmode=disable"
-            databases = Databases(f"redis://127.0.0.1:{redis_port}", postgres_url, expiring, workers, delay_s)
-        yield {name: await stack.enter_async_context(start(databases)) for name, start in systems.items()}
+            setup = Setup(f"redis://127.0.0.1:{redis_port}", postgres_url, expiring, workers, delay_s)
+        yield {name: await stack.enter_async_context(start(setup)) for name, start in systems.items()}

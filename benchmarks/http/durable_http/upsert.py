@@ -20,9 +20,9 @@ from benchmarks.fixtures.order import Order, PlaceOrder
 from benchmarks.http.durable_http.service import (
     EXPIRING,
     RETENTION_S,
-    Databases,
     RequestName,
     Service,
+    Setup,
     serve,
     serve_and_sweep,
     workers_of,
@@ -63,16 +63,16 @@ DISTANT_POOL_SIZES: Final = (64, 16)
 
 
 @asynccontextmanager
-async def start(databases: Databases) -> AsyncIterator[Service]:
-    url = f"{databases.postgres}&search_path=upsert"
+async def start(setup: Setup) -> AsyncIterator[Service]:
+    url = f"{setup.postgres}&search_path=upsert"
     await query(url, "CREATE SCHEMA upsert")
     await query(url, "CREATE TABLE counters (id int PRIMARY KEY, n bigint NOT NULL, body text)")
     await query(url, "CREATE TABLE keys (key text PRIMARY KEY, n bigint NOT NULL)")
-    if databases.expiring:
+    if setup.expiring:
         await query(url, "ALTER TABLE keys ADD created timestamptz NOT NULL DEFAULT now()")
         await query(url, "CREATE INDEX ON keys (created)")
-    sizes = DISTANT_POOL_SIZES if databases.delay_s else POOL_SIZES
-    async with workers_of(databases, __name__, url, *map(str, sizes)) as workers:
+    sizes = DISTANT_POOL_SIZES if setup.delay_s else POOL_SIZES
+    async with workers_of(setup, __name__, url, *map(str, sizes)) as workers:
         stored_total = partial(query, url, "SELECT sum(n) FROM counters")
         has_retained = partial(query, url, "SELECT 1 FROM keys LIMIT 1")
         port = workers[0].announcement["port"]
