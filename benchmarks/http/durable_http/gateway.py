@@ -99,6 +99,8 @@ def on_postgres(setup: Setup) -> AbstractAsyncContextManager[Service]:
 async def _start(url: str, setup: Setup) -> AsyncIterator[Service]:
     async with workers_of(setup, __name__, url) as workers:
         port = workers[0].announcement["port"]
+        if setup.expiring:  # the load's short timeout would not outlast the quarantine of a new cluster
+            await asyncio.to_thread(post, port, "/ready")
 
         async def stored_total() -> int:
             for worker in workers:
@@ -162,6 +164,10 @@ def main() -> None:
         return await cluster.grain(Sale, "one").buy(order)
 
     _add_approvals(app, cluster)
+
+    @app.post("/ready")
+    async def wait_until_ready() -> None:
+        await cluster.grain(SavingCounter, "0", timeout=READY_S).get()
 
     @app.post("/retained")
     async def has_retained() -> bool:
