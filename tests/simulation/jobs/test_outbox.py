@@ -77,21 +77,33 @@ def test_money_is_conserved_under_faults(seed: int, shards: int):
     Simulation(stage, seed=seed).run(scenario)
 
 
+async def member_with_active_accounts(sim):
+    await sim.open_database()
+    member = await sim.add_member("one")
+    assert await member.process.run(member.cluster.grain(Account, "bob").has()) == AT_FIRST
+    # The first job of a queue cannot start without a write.
+    await member.process.run(member.cluster.grain(Account, "ada").send("bob", 0))
+    await sim.until(lambda: not sim.primary.reminders("simulated").entries)
+    return member
+
+
+async def pay_and_wait_for_credit(sim, member):
+    """Return the database as it was before the credit."""
+    await member.process.run(member.cluster.grain(Account, "ada").send("bob", 10))
+    before, deadline = sim.primary.snapshot(), sim.now + 5
+    while await member.process.run(member.cluster.grain(Account, "bob").has()) == AT_FIRST:
+        assert sim.now < deadline
+        await sim.sleep(0.0001)
+    return before
+
+
 def test_lost_completed_payment_is_redone():
     """The database rolls back to before the call, before the queue can record the call's completion."""
 
     async def scenario(sim: Simulation) -> None:
-        await sim.open_database()
-        member = await sim.add_member("one")
-        ada, bob = (member.cluster.grain(Account, name) for name in ("ada", "bob"))
-        assert await member.process.run(bob.has()) == AT_FIRST
-        await member.process.run(ada.send("bob", 0))  # the first job of a queue cannot start without a write
-        await sim.until(lambda: not sim.primary.reminders("simulated").entries)
+        member = await member_with_active_accounts(sim)
         member.link.losing = {"change reminders"}
-        await member.process.run(ada.send("bob", 10))
-        before = sim.primary.snapshot()
-        while await member.process.run(bob.has()) == AT_FIRST:
-            await sim.sleep(0.01)
+        before = await pay_and_wait_for_credit(sim, member)
 
         sim.primary.restart(lose_after=before)
         member.link.heal()
@@ -110,16 +122,8 @@ def test_credit_lost_just_before_its_job_completes(downtime_s: float, credited: 
     """A failed write makes the queue resend the job. A restart that fails none is the exception in `data-loss.md`."""
 
     async def scenario(sim: Simulation) -> None:
-        await sim.open_database()
-        member = await sim.add_member("one")
-        ada, bob = (member.cluster.grain(Account, name) for name in ("ada", "bob"))
-        assert await member.process.run(bob.has()) == AT_FIRST
-        await member.process.run(ada.send("bob", 0))  # the first job of a queue cannot start without a write
-        await sim.until(lambda: not sim.primary.reminders("simulated").entries)
-        await member.process.run(ada.send("bob", 10))
-        before = sim.primary.snapshot()
-        while await member.process.run(bob.has()) == AT_FIRST:
-            await sim.sleep(0.0001)
+        member = await member_with_active_accounts(sim)
+        before = await pay_and_wait_for_credit(sim, member)
 
         sim.primary.is_refusing = True
         await sim.sleep(downtime_s)

@@ -32,6 +32,7 @@ from dbgrains import (
 )
 from dbgrains.config import TopicsConfig
 from dbgrains.core.cluster.internals import internals
+from dbgrains.extensions.rebalancing.rules import has_clearly_more
 from dbgrains.lookups.process_lock import LockOwner, ProcessLock
 from dbgrains.testing.postgres_server import binaries
 from dbgrains.testing.redis_server import EmbeddedRedis, free_port
@@ -259,7 +260,8 @@ async def test_grains_are_rebalanced_without_redis(postgres):
             await until(lambda: len(first.members) == 2)
             choose = partial(internals(first).node.choose_member, "account")
             share = {number for number in range(80) if choose(str(number)).id == second.system.id}
-            expected = min(len(share), 39)  # 41 and 39 count as even
+            even = next(count for count in range(80) if not has_clearly_more(80 - count, count))
+            expected = min(len(share), even)
             await until(lambda: sum(one.kind == "account" for one in second.activations()) >= expected, timeout=60)
 
             migrated = {number for number, one in enumerate(accounts) if await one.host() == second.system.id}
