@@ -40,7 +40,7 @@ demo: $(VENV)/.runtime  ## start a cluster of three processes, and kill one; ARG
 quick: $(VENV)/.dev  ## run the quick tests of one path, in one process; ARGS=tests/unit/state
 	$(BIN)/python -m pytest -q -m "not thorough" --hypothesis-profile quick $(or $(ARGS),tests/unit)
 
-test: $(VENV)/.dev  ## test every part, in about four minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
+test: $(VENV)/.dev  ## test every part, in two to three minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) $(ARGS)
 
 test-gate: $(VENV)/.dev  ### run the thorough tests that guard every change: guarantees, upgrades and released programs
@@ -85,6 +85,7 @@ docs: $(VENV)/.dev  ## regenerate the generated pages, run the examples in READM
 	$(BIN)/python -m tests.architecture.api_page
 	$(BIN)/python -m tests.architecture.contents_page
 	$(BIN)/python -m tests.simulation.core.cluster.stories
+	$(BIN)/python -m benchmarks.harness.publish
 	$(BIN)/python -m pytest -q tests/architecture/test_documentation.py
 
 api: $(VENV)/.dev  ## record additions to the public API; fails if a recorded entry is gone or incompatible

@@ -10,10 +10,10 @@ from typing import Final
 
 from benchmarks.harness.catalog import Effort
 
-CORE: Final = {"local_request": 4, "remote_request": 10, "activation": 10, "lookups": 15, "pubsub": 15, "failover": 40}
+CORE: Final = {"local_request": 4, "remote_request": 9, "activation": 5, "lookups": 14, "pubsub": 10, "failover": 34}
 """The benchmarks that always run, each with the seconds that it takes with `EFFORT` on the published machine."""
 
-FURTHER: Final = {"outbox": 15, "durable_http": 50, "workflows": 25}
+FURTHER: Final = {"outbox": 5, "durable_http": 74, "workflows": 28}
 """The benchmarks that start only within `LIMIT_S`."""
 
 EFFORT: Final = Effort(rounds=3, scale=0.2)

@@ -10,8 +10,8 @@ process to a worker's. Each producer holds its connection. Two `solo` workers pr
 heartbeats. More processes complete no more jobs on two cores. Celery acknowledges a job before it runs, and dbgrains
 after it has succeeded.
 
-Empty jobs show only the overhead, and a rate is not a [delay](#delays): **Celery starts a job sooner, most of all under
-load.**
+Empty jobs show only the overhead, and a rate is not a [delay](#delays): **at the same load, Celery starts a job
+sooner.**
 """
 
 from __future__ import annotations
