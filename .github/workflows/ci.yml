@@ -52,6 +52,9 @@ jobs:
           sudo apt-get update
           sudo apt-get install --yes --no-install-recommends redis-server postgresql pgbouncer lua-check
       - run: make ${{ matrix.target }}
+      - if: matrix.target == 'test'
+        name: Run the tests that are marked `gate`
+        run: make test ARGS='-m "gate and only_slow and not slow"'
 
   matrix:
     name: Version matrix

@@ -63,4 +63,7 @@ jobs:
       - if: matrix.target == 'maintenance' # it installs a newer PostgreSQL
         uses: mamba-org/setup-micromamba@v2
       - run: .ci/install
-      - run: make ${{ matrix.target }} ARGS="${{ matrix.args }}"
+      - if: matrix.target != 'chaos'
+        run: make ${{ matrix.target }} ARGS="${{ matrix.args }}"
+      - if: matrix.target == 'chaos' # only root can inject its network faults, which are otherwise skipped
+        run: sudo env "PATH=$PATH" make chaos
