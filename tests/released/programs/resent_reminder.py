@@ -1,0 +1,48 @@
+"""A method sets a reminder that is due immediately, and the reply is lost. The reminder fires twice, but no more."""
+
+import asyncio
+import sys
+
+import structlog
+
+from dbgrains import ClusterConfig, Grain, Reminders, State, idempotent
+from dbgrains.testing import Simulation, Stage
+from tests.released.programs._one_member import outcome_of
+
+sent = []
+
+
+class Shop(Grain):
+    orders = State(int, default=0)
+
+    @idempotent
+    async def announce(self, text: str) -> str:
+        self.text = text
+        await self.reminders.set("send", self.send, after=0)
+        return "stored"
+
+    async def send(self) -> None:
+        sent.append(self.text)
+
+
+async def scenario(sim):
+    await sim.open_database()
+    member = await sim.add_member("host")
+
+    async def main():
+        shop, link = member.cluster.grain(Shop, "one"), sim.link("host")
+        print(await shop.announce("first"))
+        await asyncio.sleep(1)
+        for seconds in (0.5, 2, 4):
+            link.deaf_to.update(("set reminder", "add reminder"))
+            asyncio.get_running_loop().call_later(seconds, link.heal)
+            print(seconds, await outcome_of(shop.announce(str(seconds))))
+            await asyncio.sleep(30)
+        print(sent)
+
+    await member.process.run(main())
+
+
+structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
+stage = Stage(kinds=lambda _: [Shop], config=ClusterConfig(), extensions=lambda _: [Reminders()])
+Simulation(stage, seed=1).run(scenario)
