@@ -65,6 +65,7 @@ class Service:
 
         self.printer = Printer
         tickets.charge = self.charge
+        tickets.redis_url = lambda: None  # `member` passes the databases
         tickets.Topics = partial(Topics, config=TopicsConfig(deliveries_max=2))
 
     def fail(self, name, broken, error):
