@@ -179,11 +179,14 @@ class _Drain:
     async def _wait_for_progress(self, until: float) -> None:
         """Wait until a grain has started or stopped, the queue is due for a scan, or the time is `until`."""
         activator = self._activator
-        if not activator.is_empty:
-            wake_at = min(until, self._rescan_at) if self._queue else until
+        if self._queue:
+            wake_at = min(until, self._rescan_at)
+        elif self._stopping.count:
+            wake_at = until
+        else:  # buffered one-way calls report no progress, so poll them
+            wake_at = self._now()
+        if not activator.is_empty or activator.has_calls_left:
             await activator.tasks.progress(max(wake_at - self._now(), WAIT_MIN_S))
-        elif activator.has_calls_left:  # buffered one-way calls report no progress, so poll them
-            await asyncio.sleep(WAIT_MIN_S)
 
     @property
     def _free_slots(self) -> int:
@@ -207,12 +210,21 @@ class _Drain:
         """Queue the active grains. Start the next round if only reactivated grains remain, without their callers."""
         activator = self._activator
         cells = self._active_cells()
-        if not cells and not self._stopping.count and any(hosted.active for hosted in activator.kinds.values()):
+        if not cells and any(hosted.active for hosted in activator.kinds.values()) and self._may_start_round():
             self._rounds += 1
             activator.starts_during_drain = self._rounds < ROUNDS_MAX
             activator.reactivated.clear()
             cells = self._active_cells()
         await self._scan(cells)
+
+    def _may_start_round(self) -> bool:
+        """False while the reactivated grains have callers: stopping grains, or the buffered calls of stopped ones.
+
+        Buffered calls are retried at different times. With a round for each, the last ones would find no round left.
+        They do not delay the first round, whose hooks may be slow, or use the time that is reserved for hooks.
+        """
+        waits_for_calls = self._rounds > 0 and self._now() < self._schedule.cancel_methods_at
+        return not self._stopping.count and not (waits_for_calls and self._activator.has_calls_left)
 
     async def _scan(self, cells: list[GrainCell]) -> None:
         """Sort `cells` into the queue. After `FOLLOW_UPS_S`, also stop the busy ones regardless of `STOPPING_MAX`.

@@ -9,6 +9,7 @@ from dbgrains import (
     ClusterConfig,
     ConsistentHashIdentityLookup,
     Grain,
+    LocalAffinityStrategy,
     PartitionIdentityLookup,
     RemoteConfig,
     oneway,
@@ -85,3 +86,115 @@ def test_last_calls_reach_their_grains(seed, lookup, members, gap_s):
 
     assert received == dict.fromkeys(["opened", "paid", "flushed", "archived", "noted"], SESSIONS)
     assert max(took_s) < 6
+
+
+def local_stage(*grains):
+    kinds = [grain.kind(member_strategy=LocalAffinityStrategy()) for grain in grains]
+    return Stage(kinds=lambda _: kinds, config=ClusterConfig(), links=RemoteConfig())
+
+
+async def open_all(member, kind, count=SESSIONS):
+    async def call_all():
+        await asyncio.gather(*(member.cluster.grain(kind, number).open() for number in range(count)))
+
+    await member.process.run(call_all())
+
+
+@pytest.mark.parametrize("gap_s", thorough_after_first([0.1, 1.0, 2.5]))
+def test_last_member_delivers_the_calls_that_it_buffered_for_a_crashed_one(seed, gap_s):
+    received = Counter()
+
+    class Archive(Grain):
+        @oneway
+        async def add(self, count: int) -> None:
+            received["archived"] += count
+
+    class Log(Grain):
+        count = 0
+
+        async def open(self) -> None: ...
+
+        @oneway
+        async def note(self) -> None:
+            received["noted"] += 1
+            self.count += 1
+
+        async def on_stopping(self) -> None:
+            await self.context.grain(Archive, "all").add(self.count)
+
+    class Session(Grain):
+        async def open(self) -> None: ...
+
+        async def on_stopping(self) -> None:
+            await self.context.grain(Log, self.context.identity).note()
+
+    async def scenario(simulation):
+        await simulation.open_database()
+        crashing, last = [await simulation.add_member(name) for name in "ab"]
+        await simulation.sleep(10)
+        await open_all(crashing, Log)
+        await open_all(last, Session)
+        crashing.crash()
+        await simulation.sleep(gap_s)
+        await last.leave()
+
+    Simulation(local_stage(Session, Log, Archive), seed=seed).run(scenario)
+
+    assert received == {"noted": SESSIONS, "archived": SESSIONS}
+
+
+def test_stuck_buffered_call_leaves_time_for_the_hooks_of_reactivated_grains(seed):
+    stopped = []
+
+    class Stuck(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(60)
+
+        @oneway
+        async def note(self) -> None: ...
+
+    class Link(Grain):
+        async def open(self) -> None: ...
+
+        async def on_stopping(self) -> None:
+            number = int(self.context.identity)
+            if number == 0:
+                await self.context.grain(Stuck, "only").note()
+            await asyncio.sleep([0, 4.5, 1][number])
+            if number < 2:
+                await self.context.grain(Link, number + 1).open()
+            stopped.append(number)
+
+    async def scenario(simulation):
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        await open_all(member, Link, count=1)
+        await member.leave()
+
+    Simulation(local_stage(Link, Stuck), seed=seed).run(scenario)
+
+    assert stopped == [0, 1, 2]
+
+
+def test_hooks_that_call_each_other_do_not_use_up_the_shutdown_timeout(seed):
+    class Player(Grain):
+        async def on_started(self) -> None:
+            await asyncio.sleep(0.3)  # so that the calls are buffered
+
+        async def open(self) -> None: ...
+
+        @oneway
+        async def poke(self) -> None: ...
+
+        async def on_stopping(self) -> None:
+            await self.context.grain(Player, -1 - int(self.context.identity)).poke()
+
+    async def scenario(simulation):
+        await simulation.open_database()
+        member = await simulation.add_member("a")
+        await open_all(member, Player)
+        began_at = simulation.now
+        await member.leave()
+        return simulation.now - began_at
+
+    assert Simulation(local_stage(Player), seed=seed).run(scenario) < 3
