@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection, HTTPException
 from typing import Any, Final, TypeVar
@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from dbgrains.errors import ConfigError, StorageAuthError, StorageConfigError, StorageUnavailableError
+from dbgrains.util.batches import batched
 
 METADATA_VARIABLE: Final = "ECS_CONTAINER_METADATA_URI_V4"
 """The variable in which ECS passes the task metadata endpoint. The endpoint cannot be configured otherwise."""
@@ -129,7 +130,7 @@ class Ecs:
             if not page.get("nextToken"):
                 break
             more = {"nextToken": page["nextToken"]}
-        for some in _batched(arns, TASKS_PER_CALL):
+        for some in batched(arns, TASKS_PER_CALL):
             page = await self._call("describe_tasks", cluster=self._cluster, tasks=some, include=["TAGS"])
             for task in page["tasks"]:
                 if task.get("desiredStatus", desired) == desired and task.get("lastStatus") not in ENDED:
@@ -165,7 +166,3 @@ def _translated(call: Callable[[], T], cluster: str) -> T:
         raise StorageAuthError(f"ecs: {error}. Give the task definition a taskRoleArn") from error
     except exceptions.BotoCoreError as error:
         raise StorageUnavailableError(f"ecs: {error}") from error
-
-
-def _batched(items: list[str], size: int) -> Iterator[list[str]]:
-    return (items[start : start + size] for start in range(0, len(items), size))
