@@ -54,7 +54,7 @@ test-all: test  ## also run slow tests, real-time fault tests, other servers, up
 
 test-mailbox: $(VENV)/.dev  ### test the actors and the core without inline turns
 	@DBGRAINS_INLINE_TURNS=0 $(BIN)/python -m tests $(WORKERS:%=--workers %) --hypothesis-profile quick \
-		-m "not thorough or (gate and only_slow and not slow)" \
+		-m "not thorough or only_gate" \
 		tests/unit/actor $(addprefix tests/unit/core/,activation grains messaging) tests/integration/core/activation
 
 coverage: $(VENV)/.dev  ### measure the branch coverage of `make test`; ARGS="--thorough --cov-append" then adds the other tests

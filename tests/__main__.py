@@ -37,7 +37,8 @@ def main(arguments: list[str]) -> int:
     # Two workers per core, because tests also wait for timers and processes. With more, a member can wait so long for
     # a core that its lease of one second expires. Quick tests hardly wait, and each worker must first collect them all.
     cores = os.cpu_count() or 2
-    workers = options.workers or str(min(cores + 1 if "not thorough" in tier else 2 * cores, 16))
+    is_quick = not (options.gate or options.nightly or options.thorough or has_path)
+    workers = options.workers or str(min(cores + 1 if is_quick else 2 * cores, 16))
     return run("-n", workers, "--dist", "worksteal", "--durations", "5", "--durations-min", "1", *tier, *selection)
 
 

@@ -88,8 +88,7 @@ def _is_thorough(item: pytest.Item) -> bool:
 
 def _is_marked(item: pytest.Item) -> bool:
     """True if `gate` is the only reason why `make test` omits a case. Its `slow` or `thorough` siblings run nightly."""
-    marks = {mark.name for mark in item.iter_markers()}
-    return {"gate", "only_slow"} <= marks and "slow" not in marks
+    return item.get_closest_marker("only_gate") is not None
 
 
 def _variant_of(item: pytest.Item) -> tuple[bool, ...]:

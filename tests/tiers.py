@@ -40,6 +40,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         elif marks & {"slow", "gate"}:
             item.add_marker(pytest.mark.thorough)
             item.add_marker(pytest.mark.only_slow)
+            if "slow" not in marks:
+                item.add_marker(pytest.mark.only_gate)
     if "in_gate" in config.getoption("markexpr"):
         for item in gate.select(items):
             item.add_marker(pytest.mark.in_gate)

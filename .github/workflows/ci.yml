@@ -54,7 +54,7 @@ jobs:
       - run: make ${{ matrix.target }}
       - if: matrix.target == 'test'
         name: Run the tests that are marked `gate`
-        run: make test ARGS='-m "gate and only_slow and not slow"'
+        run: make test ARGS='-m only_gate'
 
   matrix:
     name: Version matrix
