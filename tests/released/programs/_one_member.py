@@ -9,15 +9,15 @@ from dbgrains.config import ClusterConfig
 from dbgrains.testing import Simulation, Stage
 
 
-def simulate(scenario, *kinds):
-    """`scenario` gets the simulation and its member."""
+def simulate(scenario, *kinds, **stage):
+    """`scenario` gets the simulation and its member. `stage` has further arguments of `Stage`."""
 
     async def start(sim):
         await sim.open_database()
         await scenario(sim, await sim.add_member("host"))
 
     structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
-    Simulation(Stage(kinds=lambda _: list(kinds), config=ClusterConfig()), seed=1).run(start)
+    Simulation(Stage(kinds=lambda _: list(kinds), config=ClusterConfig(), **stage), seed=1).run(start)
 
 
 def run(main, *kinds):

@@ -1,13 +1,9 @@
 """A method stores a job outside a transaction, and the database's reply is lost. The job runs once."""
 
 import asyncio
-import sys
 
-import structlog
-
-from dbgrains import ClusterConfig, Grain, Reminders, State, idempotent
-from dbgrains.testing import Simulation, Stage
-from tests.released.programs._one_member import outcome_of
+from dbgrains import Grain, Reminders, State, idempotent
+from tests.released.programs._one_member import outcome_of, simulate
 
 sent = []
 
@@ -26,10 +22,7 @@ class Shop(Grain):
         return "stored"
 
 
-async def scenario(sim):
-    await sim.open_database()
-    member = await sim.add_member("host")
-
+async def scenario(sim, member):
     async def main():
         shop, link = member.cluster.grain(Shop, "one"), sim.link("host")
         print(await shop.announce("first"))
@@ -43,6 +36,4 @@ async def scenario(sim):
     await member.process.run(main())
 
 
-structlog.configure(logger_factory=structlog.PrintLoggerFactory(sys.stderr))
-stage = Stage(kinds=lambda _: [Shop, Mailer], config=ClusterConfig(), extensions=lambda _: [Reminders()])
-Simulation(stage, seed=1).run(scenario)
+simulate(scenario, Shop, Mailer, extensions=lambda _: [Reminders()])
