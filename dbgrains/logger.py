@@ -11,7 +11,6 @@ ASCII-only values, and then written to standard error.
 from __future__ import annotations
 
 import logging
-import re
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -21,41 +20,6 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 if TYPE_CHECKING:
     from structlog.typing import BindableLogger
-
-_RELEASED_NAMES: Final = {
-    "dbgrains.actor.cells.lifecycle": "dbgrains.actor.lifecycle",
-    "dbgrains.actor.cells.lifecycle_turns": "dbgrains.actor.lifecycle",
-    "dbgrains.actor.cells.system_messages": "dbgrains.actor.lifecycle",
-    "dbgrains.actor.cells.turns": "dbgrains.actor.turns",
-    "dbgrains.api.cluster_thread": "dbgrains.sync_cluster",
-    "dbgrains.api.database_guard": "dbgrains.database_guard",
-    "dbgrains.api.dedicated_member": "dbgrains.member_process",
-    "dbgrains.api.defaults": "dbgrains.defaults",
-    "dbgrains.backends.discovery.kv_list": "dbgrains.backends.discovery.kv_provider",
-    "dbgrains.backends.discovery.kv_session": "dbgrains.backends.discovery.kv_provider",
-    "dbgrains.backends.redis.client.command_queue": "dbgrains.backends.redis.client.client",
-    "dbgrains.core.activation.activator": "dbgrains.activation.hosted_kind",
-    "dbgrains.core.activation.lifecycle.pacing": "dbgrains.activation.lifecycle.activate",
-    "dbgrains.core.grains.ignored_decorators": "dbgrains.grains.decorators",
-    "dbgrains.extensions.django.connections": "dbgrains.cluster.django_connections",
-    "dbgrains.extensions.django.hooks": "dbgrains.cluster.django_connections",
-    "dbgrains.pubsub.persistence.retention": "dbgrains.pubsub.retention",
-    "dbgrains.pubsub.publishing.producer": "dbgrains.pubsub.producer",
-    "dbgrains.pubsub.publishing.publisher": "dbgrains.pubsub.publisher",
-    "dbgrains.reminders.queue_activator": "dbgrains.reminders.extension",
-    "dbgrains.reminders.queue_calls": "dbgrains.reminders.queue",
-    "dbgrains.reminders.runtime": "dbgrains.reminders.extension",
-    "dbgrains.reminders.service": "dbgrains.reminders.extension",
-    "dbgrains.remote.acceptor": "dbgrains.remote.remote",
-    "dbgrains.state.commit.writer": "dbgrains.state.writer",
-    "dbgrains.state.deletion.expiry": "dbgrains.state.expiry",
-    "dbgrains.state.receipts.message_dedup": "dbgrains.state.message_dedup",
-    "dbgrains.util.search_restart": "dbgrains.compat.search_restart",
-    "dbgrains.workflows.replay.loop": "dbgrains.workflows.loop",
-    "dbgrains.workflows.runs.hosting": "dbgrains.workflows.hosting",
-    "dbgrains.workflows.runs.run_log": "dbgrains.workflows.driver",
-    "dbgrains.workflows.runs.running": "dbgrains.workflows.running",
-}
 
 
 class LogMethod(Protocol):
@@ -165,13 +129,8 @@ class Logger:
 
 
 def get_logger(module: str) -> Logger:
-    """Return the logger of a module: `log = get_logger(__name__)`.
-
-    Applications configure loggers by name, so a module that has moved keeps its name. No logger's name has the layer
-    `core` or `extensions`, and `_RELEASED_NAMES` has the other differences.
-    """
-    name = _RELEASED_NAMES.get(module) or re.sub(r"^dbgrains\.(core|extensions)\.", "dbgrains.", module)
-    return Logger(logging.getLogger(name), {})
+    """Return the logger of a module: `log = get_logger(__name__)`."""
+    return Logger(logging.getLogger(module), {})
 
 
 def _template(event: str, names: Iterable[str]) -> str:

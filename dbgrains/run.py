@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from dbgrains.api.cluster import Cluster
@@ -25,12 +25,3 @@ def run(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | Non
     from dbgrains.api.dedicated_member import run_member
 
     return run_member(cluster, until=until)
-
-
-def __getattr__(name: str) -> Any:
-    """Forward the names that have moved to `dedicated_member`."""
-    if name.startswith("__"):  # the import system probes for `__path__`
-        raise AttributeError(f"module 'dbgrains.run' has no attribute {name!r}")
-    from dbgrains.api import dedicated_member
-
-    return getattr(dedicated_member, name)

@@ -29,8 +29,6 @@ ALWAYS = (
     "tests/architecture/test_released_encodings.py",
     "tests/architecture/test_released_examples.py",
     "tests/architecture/test_released_generated_code.py",
-    "tests/architecture/test_released_members.py",
-    "tests/architecture/test_released_modules.py",
     # The first day's pages
     *(f"tests/architecture/test_documentation.py::test_page_examples_run[{page}]" for page in FIRST_DAY),
     "tests/architecture/test_tutorial.py",

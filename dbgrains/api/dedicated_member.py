@@ -21,7 +21,6 @@ from typing import Any, Final, NoReturn
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.config import described
-from dbgrains.core.cluster.garbage_collection import THRESHOLD as GC_THRESHOLD  # noqa: F401  old name, in released docs
 from dbgrains.core.cluster.garbage_collection.freezer import freezing
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import StopReason

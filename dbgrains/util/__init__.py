@@ -6,5 +6,4 @@ errors and logs    failure, failure_text, bugs, log_summary, visible_text
 databases          driver_errors, full_database, refused_login
 processes          signals, pid1, web_worker, request_scope, process_memory
 Python             introspection, stacks, tracebacks, lazy_exports
-older releases     old_members, search_restart
 """

@@ -129,7 +129,6 @@ def test_cli_examples_use_existing_options():
 
 def test_errors_page_has_each_error_once():
     classes = [each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, Exception)]
-    classes.remove(errors.FeatureUnavailableError)  # nothing raises it
 
     assert sorted(errors_page.names()) == sorted(each.__name__ for each in classes)
 

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from dbgrains.renamed import PACKAGES
 from tests.architecture.source import PACKAGE, ROOT, listed, sources
 
 TESTS = ROOT / "tests"
@@ -34,8 +33,8 @@ def test_diagram_names_every_package():
     diagram = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8").partition("```mermaid")[2].partition("```")[0]
     named = {name for row in re.findall(r'<br>(.*)"', diagram) for name in re.findall(r"\w+", row)}
 
-    old_paths = {name.removeprefix("dbgrains.") for name in PACKAGES}
-    assert named - old_paths == {path.parent.name for path in PACKAGE.glob("*/__init__.py")} - old_paths
+    in_core = {path.parent.name for path in PACKAGE.glob("core/*/__init__.py")}
+    assert named - in_core == {path.parent.name for path in PACKAGE.glob("*/__init__.py")}
 
 
 @pytest.mark.gate

@@ -24,19 +24,18 @@ from dbgrains import (
     StorageUnavailableError,
 )
 from dbgrains.api import dedicated_member
-from dbgrains.core.cluster import debuggers
-from dbgrains.core.cluster.internals import internals
-from dbgrains.interfaces.plugins import ClusterServices
-from dbgrains.run import (
+from dbgrains.api.dedicated_member import (
     EXIT_GAVE_UP,
     EXIT_LEFT,
     EXIT_MISCONFIGURED,
     EXIT_STOPPED,
     EXIT_UNAVAILABLE,
-    GC_THRESHOLD,
-    run,
     serve,
 )
+from dbgrains.core.cluster import debuggers
+from dbgrains.core.cluster.internals import internals
+from dbgrains.interfaces.plugins import ClusterServices
+from dbgrains.run import run
 from dbgrains.util import signals
 from tests.support.waiting import until
 
@@ -285,10 +284,6 @@ async def test_signal_aborts_join():
     os.kill(os.getpid(), signal.SIGTERM)
 
     assert await serving == EXIT_LEFT
-
-
-def test_thresholds_of_earlier_releases_can_be_imported():
-    assert GC_THRESHOLD == (50_000, 2, 20)
 
 
 DEAF = """

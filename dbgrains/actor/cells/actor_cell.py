@@ -39,7 +39,6 @@ from dbgrains.actor.scheduler.inline import InlineCaller
 from dbgrains.actor.timers import Timers
 from dbgrains.config.durations import check_seconds
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StoppedError
-from dbgrains.util.old_members import with_old_members
 from dbgrains.util.tasks import task_that_cannot_exit
 
 if TYPE_CHECKING:
@@ -48,7 +47,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-@with_old_members
 class ActorCell(LifecycleCell):
     """The cell of an actor, with the API of its context.
 

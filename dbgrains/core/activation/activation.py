@@ -45,8 +45,6 @@ from dbgrains.core.grains.streams import StreamNext
 from dbgrains.errors import ActorFailedError, QueueTimeoutError, RequestError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, OWN_MESSAGE_HEADER, RESENT_HEADER
 from dbgrains.model.identity import ClusterIdentity, key_form
-from dbgrains.renamed import moved_to_sibling
-from dbgrains.util.old_members import with_old_members
 
 if TYPE_CHECKING:
     from dbgrains.actor.context import CapturedContext
@@ -63,7 +61,6 @@ if TYPE_CHECKING:
 G = TypeVar("G", bound="TypedGrain")
 
 
-@with_old_members
 class GrainCell(ActorCell):
     """One activation of a grain. It records each turn's outgoing calls, to detect deadlocks, and its side effects,
     because a failed call is only safe to retry if it had none.
@@ -569,7 +566,3 @@ def fence_for(kind: ClusterKind, fence: Fence | None) -> Fence | None:
     if fence is None or kind.guarantee == "strict" or fence.lenient is None:
         return fence
     return fence.lenient
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_to_sibling(__name__, TypedCell="typed_cell")

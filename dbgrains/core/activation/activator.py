@@ -33,7 +33,6 @@ from dbgrains.errors import DbgrainsError, MovedError, NotHereError, OverloadedE
 from dbgrains.logger import get_logger
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, PROBE_HEADER, RESENT_HEADER, UNSURE_HEADER
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.renamed import moved_to_sibling
 from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
@@ -431,7 +430,3 @@ class Activator:
     def requests_of(self, cell: GrainCell) -> ActivationClient:
         """Return `context.cluster` for an activation."""
         return self.outbound.client_of(cell, self)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_to_sibling(__name__, serve_grain_names="grain_names", stop_serving_grain_names="grain_names")

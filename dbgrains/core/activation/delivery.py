@@ -27,7 +27,6 @@ from dbgrains.model.headers import (
     PROBE_HEADER,
     UNSURE_HEADER,
 )
-from dbgrains.renamed import renamed_in_module
 
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
@@ -136,7 +135,3 @@ def reject(item: Queued, error: DbgrainsError, system: ActorSystem) -> None:
         sender.fail(error)
     else:
         system.dead_letters.add(system.pid_of("@place"), message, sender, headers, error)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = renamed_in_module(__name__, GONE_ON_HEADER="PROBE_HEADER")

@@ -21,7 +21,6 @@ from dbgrains.core.activation.overtaking import Overtaking
 from dbgrains.core.activation.pending_activation import ACTIVATING, RECEIVING, PendingActivation, Phase
 from dbgrains.core.activation.request_queue import QueueLimit, RequestQueue
 from dbgrains.errors import DbgrainsError, MovedError, StorageUnavailableError
-from dbgrains.renamed import moved_to_sibling
 from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:
@@ -254,7 +253,3 @@ class StartsWithoutTurn(NamedTuple):
     sender_id: int
     """Not a reference: a topic would take that as a sign that the handler still intends to reply."""
     number: int
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_to_sibling(__name__, ActivationTasks="activator")

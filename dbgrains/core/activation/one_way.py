@@ -26,7 +26,6 @@ from dbgrains.actor.process import ABANDONED, Headers, ReplyTo, Sender
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import DbgrainsError, Outcome
 from dbgrains.model.headers import ONEWAY_CALLER_HEADER, RESENT_HEADER
-from dbgrains.renamed import renamed_in_module
 
 if TYPE_CHECKING:
     from dbgrains.actor.pid import PID
@@ -191,7 +190,3 @@ def accept_buffered(cell: GrainCell, marks: Collection[str] | None) -> None:
         line.accept_buffered(marks)
     if marks is not None and (own_line := cell.get(OwnLine)) is not None:
         own_line.accept_buffered(marks)
-
-
-if not TYPE_CHECKING:
-    __getattr__ = renamed_in_module(__name__, SENT_ON_HEADER="RESENT_HEADER", TOLD_BY_HEADER="ONEWAY_CALLER_HEADER")

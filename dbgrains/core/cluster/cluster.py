@@ -32,7 +32,6 @@ from dbgrains.interfaces.plugins import StrictLookup
 from dbgrains.remote.remote import Remote
 from dbgrains.remote.serializer import Serializers
 from dbgrains.remote.transport.health import Health
-from dbgrains.renamed import moved_to_top_level
 
 if TYPE_CHECKING:
     from dbgrains.core.grains.contract import GrainContract
@@ -402,7 +401,3 @@ def _checked_messages(messages: object) -> tuple[type, ...]:
         if not isinstance(message, type):
             raise ConfigError(f"messages: got {described(message)}; expected classes, such as messages=[OrderPlaced]")
     return found
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_to_top_level(__name__, "Cluster")

@@ -54,7 +54,6 @@ from dbgrains.model.contract import Fingerprints
 from dbgrains.model.topology import NO_VIEW, Member, Topology, View
 from dbgrains.remote.events import EndpointRejected
 from dbgrains.remote.handshake import HandshakeRefusedError, Lane
-from dbgrains.util.old_members import with_old_members
 
 if TYPE_CHECKING:
     import random
@@ -73,7 +72,6 @@ P = TypeVar("P", bound="NodePlugin")
 log = get_logger(__name__)
 
 
-@with_old_members
 class Node:
     """One incarnation, and its components. Only `start`, `stop` and `lost` change `phase`. A block calls `lost`
     during any await, so code that has waited reads `phase` again. A lost node runs no grains, but still needs `stop`.

@@ -26,7 +26,6 @@ class PageReader(AsyncIterator[T]):
         """`what` names the items in errors."""
         self._what = what
         self._pages = pages
-        self._is_exhausted = False
         self._items: deque[T] = deque()
         self._fetch: asyncio.Task[Sequence[T]] | None = None
         self._error: BaseException | None = None
@@ -58,7 +57,6 @@ class PageReader(AsyncIterator[T]):
         try:
             self._items.extend(page.result())
         except StopAsyncIteration:
-            self._is_exhausted = True
             raise
         except BaseException as error:
             self._error = error

@@ -21,7 +21,6 @@ from dbgrains.core.grains.page_reader import PageReader
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_index import END_OF_VALUE, FindGrains, FoundGrains, identity_in
 from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.util.search_restart import SearchRestart
 
 G = TypeVar("G")
 V = TypeVar("V")
@@ -84,15 +83,11 @@ class Search(AsyncIterator[G]):
         self._run = run
         self._grain_at = partial(_grain_at, grain)
         self._reader = self._new_reader()
-        self._restart = SearchRestart()
 
     def __aiter__(self) -> AsyncIterator[G]:
-        if self._restart.begin_loop(is_finished=self._reader._is_exhausted):
-            self._reader = self._new_reader()
         return self._reader
 
     async def __anext__(self) -> G:
-        self._restart.record_anext()
         return await anext(self._reader)
 
     async def aclose(self) -> None:

@@ -50,7 +50,6 @@ from dbgrains.pubsub.publishing.outage import ATTEMPT_MIN_S, Outage, is_key_reta
 from dbgrains.pubsub.publishing.producer_queue import Produced, ProducerBatch, ProducerQueue
 from dbgrains.pubsub.publishing.publisher import object_of
 from dbgrains.pubsub.rules import PublishingErrorDecision, RetryBatch, after_error
-from dbgrains.renamed import moved_to_sibling
 from dbgrains.serialization.message_copy import SCALAR_TYPES
 from dbgrains.util.failure_text import failure_fields
 from dbgrains.util.tasks import ends_task, new_task
@@ -600,7 +599,3 @@ def check_producer_config(config: object) -> BatchingProducerConfig | None:
     if config is None or isinstance(config, BatchingProducerConfig):
         return config
     raise ConfigError(f"batching_producer: got {config!r:.80}; expected a BatchingProducerConfig")
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_to_sibling(__name__, LINE_MAX="producer_queue", LINE_BYTES_MAX="producer_queue")

@@ -10,14 +10,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 from msgspec.msgpack import Ext
 from msgspec.structs import replace
 
 from dbgrains.errors import DbgrainsError, GrainError
-from dbgrains.renamed import moved_to_sibling
 from dbgrains.serialization.exceptions.failure_copy import text_of_copy
 from dbgrains.serialization.exceptions.failure_record import (
     ENUM,
@@ -196,9 +195,3 @@ def _is_plain(value: object) -> bool:
         payload = msgspec.msgpack.encode(value)
         return len(payload) <= VALUE_BYTES_MAX and bool(msgspec.msgpack.decode(payload) == value)
     return False
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_to_sibling(
-        __name__, decode_failure="failure_copy", has_recorded_class="failure_copy", subclasses_of="failure_copy"
-    )

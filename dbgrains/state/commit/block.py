@@ -27,7 +27,6 @@ from dbgrains.core.grains.context import GrainBase
 from dbgrains.errors import ConfigError, ReminderOutdatedError, StateError, StateFencedError
 from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 from dbgrains.reminders.calls import is_acknowledged, mark_acknowledged
-from dbgrains.renamed import moved_to_sibling
 from dbgrains.state.checks.call_record import record_of
 from dbgrains.state.checks.mistakes import CALL_BEFORE_ROLLBACK, report_in_turn
 from dbgrains.state.commit.changes import Changes
@@ -471,7 +470,3 @@ class Block:
                 f"{self.noun} not saved, because another one has acknowledged its call",
                 advice=f"mark the called method @{self.keyword}",
             )
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_to_sibling("dbgrains.state.block", in_block="receipts.exactly_once")

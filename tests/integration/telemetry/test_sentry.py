@@ -107,7 +107,7 @@ class Shop(Grain):
             raise
 
 
-WATCHDOG = "dbgrains.cluster.health"
+WATCHDOG = "dbgrains.core.cluster.health"
 """The logger that reports a stalled event loop, which a busy machine can cause in any test."""
 
 

@@ -4,7 +4,6 @@ This module also runs on released packages, to write their journals.
 """
 
 import asyncio
-import warnings
 from collections import defaultdict
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
@@ -19,8 +18,12 @@ from dbgrains import workflow
 from dbgrains.workflows.children import await_child
 from dbgrains.workflows.records import AttemptEnded, Cancel, ChildEnded, Entry, Signal, Start, Timer
 
-# Released packages run this module too, so it uses their paths.
-with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+try:
+    from dbgrains.workflows.replay.execution import Execution
+    from dbgrains.workflows.replay.matching import Signature
+    from dbgrains.workflows.steps.context import CONTEXT
+    from dbgrains.workflows.steps.step import run_step
+except ImportError:  # early releases run this module too, to write their journals
     from dbgrains.workflows.context import CONTEXT
     from dbgrains.workflows.execution import Execution
     from dbgrains.workflows.matching import Signature

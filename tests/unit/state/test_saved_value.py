@@ -56,7 +56,5 @@ async def test_other_attributes_work():
         assert (field.value.name, field.note, hasattr(field, "age")) == ("Ada", "own", False)
         with mock.patch.object(field, "save") as save:
             assert field.save is save
-        with pytest.deprecated_call():
-            assert field.name.endswith("Person.profile")
 
     await call_with_field(Profile[str], use)

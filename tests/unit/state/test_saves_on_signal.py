@@ -6,9 +6,9 @@ import signal
 import pytest
 
 from dbgrains import Cluster, ClusterConfig, ClusterState, Grain, State
+from dbgrains.api.dedicated_member import serve
 from dbgrains.asgi import cluster_lifespan
 from dbgrains.core.cluster.internals import internals
-from dbgrains.run import serve
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.util import signals
 from tests.support.waiting import until

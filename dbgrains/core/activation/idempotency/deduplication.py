@@ -22,14 +22,13 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 from weakref import WeakValueDictionary
 
 from dbgrains.actor.future import Future
 from dbgrains.actor.process import ReplyTo
 from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX, Digest, KeyedRun
 from dbgrains.errors import GrainError, Outcome, OverloadedError, RequestError
-from dbgrains.renamed import moved_to_sibling
 from dbgrains.serialization.message_copy import copied
 
 REPLY_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -289,7 +288,3 @@ def key_reused() -> GrainError:
     )
     error.outcome = Outcome.REJECTED
     return error
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_to_sibling(__name__, Stored="keyed_run")

@@ -22,7 +22,6 @@ from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten
 from dbgrains.core.grains.method import CallMessage, InvalidValue
 from dbgrains.core.grains.streams import StreamCancel, StreamNext
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
-from dbgrains.renamed import moved_to_sibling
 from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, cannot_wait
 
@@ -234,9 +233,3 @@ class InlineGrainActor(GrainActor):
 def oneway_reply(context: TypedCell, method: GrainMethod) -> object:
     """The reply of a one-way method. None after `apply`, because the applied message's sender must not get it."""
     return None if context._status & APPLIED else method.accepted
-
-
-if not TYPE_CHECKING:
-    __getattr__ = moved_to_sibling(
-        __name__, WaitingGrainActor="waiting_invoker", MethodHandler="method_handler", handlers_of="method_handler"
-    )

@@ -29,4 +29,4 @@ from __future__ import annotations
 from typing import Final
 
 THRESHOLD: Final = (50_000, 2, 20)
-"""The thresholds that clusters set up to 0.5.0. Applications may import them as `dbgrains.run.GC_THRESHOLD`."""
+"""The benchmarks give these thresholds to the processes of other libraries."""

@@ -13,12 +13,12 @@ import sys
 import zoneinfo
 from dataclasses import dataclass
 from decimal import Decimal
-from importlib import import_module
 from typing import Any
 
 import pydantic
 
 from dbgrains.remote.serializer import Serializers
+from dbgrains.serialization.codec import AnnotationCodec
 
 MORNING = datetime.datetime(2026, 7, 2, 8, tzinfo=zoneinfo.ZoneInfo("Asia/Tokyo"))
 
@@ -91,7 +91,7 @@ def main() -> int:
             sys.stdout.write(f"{data['login']['password']} {own.hex()}\n")
         return 0
     for (annotation, expected), line in zip(VALUES, sys.stdin, strict=True):
-        codec = import_module("dbgrains.grains.annotation_codec").AnnotationCodec(annotation)  # its released name
+        codec = AnnotationCodec(annotation)
         value = codec.decode(bytes.fromhex(line))
         fields_set = sorted(getattr(value, "model_fields_set", ()))
         sys.stdout.write(f"{value == expected} {fields_set} {codec.encode(value).hex()}\n")

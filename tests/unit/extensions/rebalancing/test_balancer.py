@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from dbgrains import ClusterConfig
-from dbgrains.config.cluster import ADAPTIVE_RATE, AdaptiveRate
+from dbgrains.config.cluster import ADAPTIVE_RATE
 from dbgrains.extensions.rebalancing.balancer import PASS_MAX_S, PASS_S, UnevenKind
 
 
@@ -25,14 +25,6 @@ def test_default_rate_is_a_number_that_survives_copies():
     assert all(one.balance_per_s is ADAPTIVE_RATE for one in copies)
     assert "balance_per_s" not in config.__getstate__()  # so it survives pickling too
     assert copy.deepcopy(replace(config, balance_per_s=50.0)).balance_per_s is not ADAPTIVE_RATE
-
-
-def test_default_rate_pickled_by_0_6_stays_adaptive():
-    config = object.__new__(ClusterConfig)
-
-    config.__setstate__({"balance_per_s": AdaptiveRate(50.0)})  # as unpickling does
-
-    assert config.balance_per_s is ADAPTIVE_RATE
 
 
 def test_backs_off_when_nothing_can_move():

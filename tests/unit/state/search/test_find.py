@@ -10,7 +10,6 @@ from itertools import islice
 from typing import Any
 
 import pytest
-from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterStateError, ConfigError, DbgrainsError, DbIdentityLookup, Grain, State, SyncCluster
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
@@ -231,30 +230,14 @@ async def test_failed_upgrade_names_grain():
             await cluster.find(Broken, Broken.active > 0).count()
 
 
-async def test_second_loop_restarts_and_warns():
-    async with Cluster("chats", kinds=[Chat]) as cluster:
-        search = cluster.find(Chat, Chat.active > 0)
-        assert [chat async for chat in search] == []
-        await touch_all(cluster, {"a": 1})
-
-        with pytest.deprecated_call(match="second loop") as warned:
-            found = [chat async for chat in search], [chat async for chat in search]
-
-    assert [names(chats) for chats in found] == [["a"], ["a"]]
-    assert [warning.filename for warning in warned] == [__file__] * 2
-
-
-async def test_repeated_loop_is_empty_and_logs_once():
+async def test_repeated_loop_is_empty():
     async with Cluster("chats", kinds=[Chat]) as cluster:
         await touch_all(cluster, {"a": 1})
         search = cluster.find(Chat, Chat.active > 0)
 
-        with capture_logs() as logs:
-            found = [names([chat async for chat in search]) for _ in range(3)]
+        found = [names([chat async for chat in search]) for _ in range(3)]
 
     assert found == [["a"], [], []]
-    [line] = [line for line in logs if "finished search" in line["event"]]
-    assert line["loop"].startswith(__file__)
 
 
 async def test_while_condition_reads_once():
@@ -266,17 +249,6 @@ async def test_while_condition_reads_once():
             found += batch
 
     assert names(found) == ["a"]
-
-
-async def test_alternating_loops_restart_once():
-    async with Cluster("chats", kinds=[Chat]) as cluster:
-        await touch_all(cluster, {"a": 1})
-        search = cluster.find(Chat, Chat.active > 0)
-
-        with pytest.deprecated_call():
-            found = [[chat async for chat in search] + [chat async for chat in search] for _ in range(2)]
-
-    assert [names(chats) for chats in found] == [["a", "a"], []]
 
 
 async def test_chunked_read_terminates():
@@ -297,16 +269,6 @@ def test_sync_batches_terminate(size, lengths):
         search = cluster.find(Chat, Chat.active > 0)
 
         assert [len(list(islice(search, size))) for _ in lengths] == lengths
-
-
-def test_exhausted_sync_search_warns_once():
-    with SyncCluster("chats", kinds=[Chat]) as cluster, capture_logs() as logs:
-        cluster.grain(Chat, "a").touch(1)
-        search = cluster.find(Chat, Chat.active > 0)
-
-        assert [len(list(search)) for _ in range(3)] == [1, 0, 0]
-
-    assert sum("finished search" in line["event"] for line in logs) == 1
 
 
 @pytest.mark.parametrize(
