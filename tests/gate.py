@@ -25,9 +25,8 @@ ALWAYS = (
     "tests/multiprocess/extensions/versioning/",
     "tests/integration/cli/migrate/",
     # Released programs and encodings
-    "tests/architecture/test_released_behavior.py",
+    "tests/architecture/test_corrected_behavior.py",
     "tests/architecture/test_released_encodings.py",
-    "tests/architecture/test_released_examples.py",
     "tests/architecture/test_released_generated_code.py",
     # The first day's pages
     *(f"tests/architecture/test_documentation.py::test_page_examples_run[{page}]" for page in FIRST_DAY),

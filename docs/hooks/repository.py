@@ -26,7 +26,7 @@ published: dict[Path, str] = {}
 def on_files(files: Files, config: MkDocsConfig) -> None:
     published.clear()
     published.update({page: page.name for page in ROOT.glob("*.md")} | {ROOT / "README.md": "index.md"})
-    published.update({ROOT / uri: uri for uri in ("benchmarks/README.md", "tests/released/behavior.md")})
+    published[ROOT / "benchmarks/README.md"] = "benchmarks/README.md"
     for directory in DIRECTORIES:
         published.update(_walk(directory))
     for uri, path in {uri: path for path, uri in published.items()}.items():  # a directory replaces its README

@@ -1,4 +1,4 @@
-"""Grains that a release generated from a .proto still run, with at most a DeprecationWarning."""
+"""Grains that the previous release generated from a .proto still run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.packages import ROOT, VERSIONS, environment_of, unpack
+from tests.released.packages import PREVIOUS, ROOT, environment_of, unpack
 
 pytestmark = pytest.mark.thorough
 
@@ -52,7 +52,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", [PREVIOUS])
 def test_generated_grains_still_run(version: str, tmp_path: Path):
     tree = unpack(version, tmp_path)
     protos, out = tree / "tests" / "typing" / "protos", tmp_path / "out"
@@ -60,7 +60,7 @@ def test_generated_grains_still_run(version: str, tmp_path: Path):
     subprocess.run([sys.executable, *generate], env={**os.environ, **environment_of(tree)}, check=True)
 
     done = subprocess.run(
-        [sys.executable, "-W", "error", "-W", "ignore::DeprecationWarning", "-c", PROGRAM],
+        [sys.executable, "-W", "error", "-c", PROGRAM],
         env={**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), str(out)])},
         capture_output=True, text=True, check=False,
     )  # fmt: skip

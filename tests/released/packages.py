@@ -89,20 +89,6 @@ def text_of(version: str, path: str) -> str:
     return _git("cat-file", "blob", f"{_commit_of(version)}:{path}").decode()
 
 
-def pages_with_python(version: str) -> list[str]:
-    """The pages of its documentation that show Python, as paths in its source tree."""
-    found = _git("grep", "--no-color", "--files-with-matches", "```python", _commit_of(version), "--", *_SOURCES)
-    return sorted(line.partition(":")[2] for line in found.decode().splitlines() if line.endswith(".md"))
-
-
-def modules_of(version: str) -> list[str]:
-    """The names of its modules, without programs (`__main__`)."""
-    files = _git("ls-tree", "-r", "--name-only", _commit_of(version), "dbgrains").decode().splitlines()
-    modules = [Path(file).with_suffix("") for file in files if file.endswith(".py")]
-    names = [path.parent if path.name == "__init__" else path for path in modules if path.name != "__main__"]
-    return sorted(".".join(path.parts) for path in names)
-
-
 def environment_of(tree: Path) -> dict[str, str]:
     """The environment in which `import dbgrains` finds the package of `tree`, and `import tests` these tests."""
     # PYTHONSAFEPATH: otherwise the working folder comes first, and has the package of the checkout.

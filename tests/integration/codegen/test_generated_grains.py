@@ -348,14 +348,14 @@ class KeeperClient(generated.ServiceClient):
     CONTRACT = KeeperActor.CONTRACT
 
     async def keep(self, request: StringValue) -> None:
-        KEEP.value(await self._send(KEEP, (request,), None))
+        await self._call(KEEP, (request,), None)
 
     async def kept(self) -> StringValue:
-        response: StringValue = KEPT.value(await self._send(KEPT, (), None))
+        response: StringValue = await self._call(KEPT, (), None)
         return response
 
     async def option(self) -> UninterpretedOption:
-        response: UninterpretedOption = OPTION.value(await self._send(OPTION, (), None))
+        response: UninterpretedOption = await self._call(OPTION, (), None)
         return response
 
 

@@ -41,6 +41,5 @@ class TallyClient(generated.ServiceClient):
     CONTRACT = TallyActor.CONTRACT
 
     async def add(self, request: Int64Value, *, timeout: float | None = None) -> Int64Value:
-        reply = await self._send(ADD, (request,), timeout)
-        response: Int64Value = ADD.value(reply)
+        response: Int64Value = await self._call(ADD, (request,), timeout)
         return response

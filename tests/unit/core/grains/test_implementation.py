@@ -47,7 +47,7 @@ class ClockClient(generated.ServiceClient):
 
     async def set_time(self, text: str) -> str:
         method = self.CONTRACT.methods["set_time"]
-        return str(method.value(await self._send(method, (StringValue(value=text),), None)).value)
+        return str((await self._call(method, (StringValue(value=text),), None)).value)
 
 
 class Good(ClockBase):
