@@ -117,7 +117,7 @@ def _unshielded(method: _Method) -> _Method:
     @wraps(method)
     async def run(self: GrainBase, /, *args: object, **kwargs: object) -> object:
         turn, session = method_turn(self.context), session_of(self)
-        block = None if session is None else session.block
+        block = None if session is None else session.transaction
         if turn is None or block is None or not block._has_shield:
             return await method(self, *args, **kwargs)
         turn.cancel_shields -= 1

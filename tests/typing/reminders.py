@@ -22,7 +22,7 @@ from dbgrains import (
     ReminderStore,
     SingleNodeIdentityLookup,
     State,
-    atomic,
+    transaction,
 )
 
 
@@ -38,7 +38,7 @@ class Subscription(Grain):
         assert_type(await self.reminders.list(), list[Reminder])
 
     async def renew(self) -> None:
-        async with atomic(self):
+        async with transaction(self):
             await self.reminders.acknowledge()
 
     async def report(self, due: datetime) -> None: ...
@@ -58,7 +58,7 @@ class Order(Grain):
     async def place(self, other: Order) -> None:
         assert_type(self.outbox, GrainOutbox)
         assert_type(self.context.outbox, GrainOutbox)
-        async with atomic(self):
+        async with transaction(self):
             await self.outbox.call(self.fulfil, "visa", amount=5)
         await self.outbox.call_later(timedelta(hours=6), other.fulfil, "visa", 5)
         await self.outbox.call_at(datetime.now(), other.fulfil, "visa", 5)
@@ -78,7 +78,7 @@ class Order(Grain):
         await self.outbox.sleep(day)
         await self.outbox.signal("approval", True)
 
-    @atomic
+    @transaction
     async def cancel(self, why: str) -> int:
         await self.parcel.save(why)
         return 1

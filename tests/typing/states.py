@@ -22,7 +22,6 @@ from dbgrains import (
     StateMap,
     SyncCluster,
     ValuePage,
-    atomic,
     group_commit,
     transaction,
 )
@@ -70,7 +69,7 @@ class Hall(Grain):
         assert_type(self.mixed[1:], list[str | Seat])
         async for key, seat in self.seats.items("A", until="B"):
             assert_type((key, seat), tuple[str, Seat])
-        async with atomic(self) as step:
+        async with transaction(self) as step:
             assert_type(await step.connection(), Any)
             await self.first.save(None)
             await self.most.save(5)

@@ -1,4 +1,4 @@
-"""Block: the commit path that `transaction` and `atomic` share.
+"""Block: the commit path of a `transaction`.
 
 A block collects the changes of one grain (state, reminders and jobs) and commits them in one fenced write. The
 running code finds its block in a context variable, so tasks that the block starts write to it too. Subclasses decide
@@ -57,16 +57,10 @@ class BlockState(Enum):
 
 
 class Block:
-    """An `async with transaction(grain)` or `atomic(grain)` block. It collects the grain's saves, and commits them in
+    """An `async with transaction(grain)` block. It collects the grain's saves, and commits them in
     one write when the outermost block exits normally. That write includes a *receipt* for the call or message that is
     being handled, by which a duplicate is recognized.
     """
-
-    keyword: ClassVar[str]
-    """The public name of this kind of block, for error messages."""
-    noun: ClassVar[str]
-    is_isolated: ClassVar[bool] = False
-    """True if the block holds the grain's write lock from entry to exit, and reads its own writes."""
 
     _deadlock: str | None = None
     """Set in a callback, which runs without the write lock and can only read. It is the error message for a write."""
@@ -96,12 +90,12 @@ class Block:
             if getattr(type(grain), "__dbgrains_states__", None) is not None:
                 name = type(grain).__name__
                 raise TypeError(
-                    f"{self.keyword}: the state of this {name} is not loaded. It is not available in __init__, nor on "
+                    f"transaction: the state of this {name} is not loaded. It is not available in __init__, nor on "
                     f"an object that you constructed yourself. Call the grain through cluster.grain({name}, identity)"
                 )
             raise TypeError(
-                f"{self.keyword}: got {described_type(grain)}; expected a grain that declares states, as in "
-                f"{self.keyword}(self). Its class needs a State, StateMap or StateList attribute"
+                f"transaction: got {described_type(grain)}; expected a grain that declares states, as in "
+                f"transaction(self). Its class needs a State, StateMap or StateList attribute"
             )
         self._session = session
         self._cluster: HostCluster = session.context._system.cluster
@@ -130,15 +124,12 @@ class Block:
             size += block._changes.size
             if block._changes.forgets:
                 raise StateFencedError(
-                    f"Cannot save {self._session.what}: this {self.noun} deletes the grain. Make `await self.forget()` "
+                    f"Cannot save {self._session.what}: this transaction deletes the grain. Make `await self.forget()` "
                     "its last change"
                 )
         if size > CHANGES_MAX:
             raise self._too_many_changes()
-        innermost, outermost = blocks[0], blocks[-1]
-        # Nested transactions fail together. A nested `atomic` block can fail alone, so it collects its own changes.
-        collector = outermost if self.is_isolated else innermost
-        collector._changes.add(changes)
+        blocks[-1]._changes.add(changes)  # nested transactions fail together, so the outermost one collects
         if changes.forgets:
             self._forgetting()
         # An earlier write without a reply may yet turn out to be applied, so that these values came from stale state.
@@ -151,7 +142,7 @@ class Block:
         """Called when the block's body deletes the grain."""
 
     def _too_many_changes(self) -> ValueError:
-        return ValueError(f"Cannot save {self._session.what}: more than {CHANGES_MAX:,} changes in one {self.noun}")
+        return ValueError(f"Cannot save {self._session.what}: more than {CHANGES_MAX:,} changes in one transaction")
 
     def _record_call(self, name: str) -> None:
         if self._is_of_running_code:
@@ -194,8 +185,8 @@ class Block:
         """True if the commit will delete the grain."""
         return any(block._changes.forgets for block in self._open_blocks())
 
-    def draft_of(self, value: ValueInMemory[T]) -> Draft[T] | None:
-        """Record that the block uses `value`. Returns the block's uncommitted version, if it has one."""
+    def draft_of(self, value: ValueInMemory[T]) -> Draft[T]:
+        """Record that the block uses `value`. Returns the block's uncommitted version."""
         raise NotImplementedError
 
     def pending(self, name: str, key: bytes, stored: bytes | None) -> bytes | None:
@@ -226,11 +217,11 @@ class Block:
             self._outer._check_not_failed()
         if self._state is BlockState.FAILED:
             self._warn(  # usually no caller awaits the task any more, so the error alone would go unnoticed
-                f"save of a failed {self.noun} refused",
+                "save of a failed transaction refused",
                 help="a task tried to save after the block that started it had failed. Await the task in the block",
             )
             raise StateError(
-                f"Cannot save {self._session.what}: the {self.noun} that started this task has failed. Nothing was "
+                f"Cannot save {self._session.what}: the transaction that started this task has failed. Nothing was "
                 "written. If the task must outlive the block, start it before or after the block"
             )
 
@@ -309,13 +300,13 @@ class Block:
 
     @cached_property
     def _connecting(self) -> asyncio.Lock:
-        """Serializes `connection()` calls and savepoints, which cannot overlap."""
+        """Serializes `connection()` calls."""
         return asyncio.Lock()
 
     async def _sql_transaction(self) -> SqlTransaction:
         """The database transaction that all nested blocks share. The first call starts it."""
         if self._state is not BlockState.OPEN:
-            raise RuntimeError(f"state of {self._session.what}: the {self.noun} is not open")
+            raise RuntimeError(f"state of {self._session.what}: the transaction is not open")
         if self._deadlock is not None:
             raise StateError(self._deadlock)
         self._check_direct_effect("run its own SQL")
@@ -323,7 +314,7 @@ class Block:
             return await self._outer._sql_transaction()
         async with self._connecting:  # or two tasks of the block could each start one
             if self._sql is None:
-                sql = SqlTransaction(self._session, is_locked=self.is_isolated)
+                sql = SqlTransaction(self._session)
                 await sql.begin(self._corrections_at_save)
                 self._sql = sql
         return self._sql
@@ -335,16 +326,11 @@ class Block:
         session = self._session
         if self._state is BlockState.OPEN:
             raise RuntimeError(
-                f"state of {session.what}: this {self.noun} is open already; write {self.keyword}(self) for each block"
+                f"state of {session.what}: this transaction is open already; write transaction(self) for each block"
             )
-        outer = session.block
+        outer = session.transaction
         if outer is not None:
             outer._check_not_failed()
-            if outer.is_isolated != self.is_isolated:
-                raise StateError(
-                    f"state of {session.what}: `{self.keyword}` cannot be nested in `{outer.keyword}`. Use "
-                    "`transaction` for both"
-                )
         self._outer = cast("Self | None", outer)
         await self._begin()  # this may wait for the write lock and fail, so nothing is registered before it
 
@@ -433,7 +419,7 @@ class Block:
             self.acknowledges = False  # a calling job or reminder is then done when its method returns
             return
         elif changes.size or self._must_write:
-            await session.write(changes, self._corrections_at_save, is_locked=self.is_isolated)
+            await session.write(changes, self._corrections_at_save, is_locked=True)
         else:  # the block has only read
             return
         if receipt is not None:
@@ -446,7 +432,7 @@ class Block:
         job = None if self._turn is None else self._turn.job
         try:
             if job is not None and self._changes.size:
-                job.before_commit(self.keyword)  # raises if the running job may have no more effects
+                job.before_commit("transaction")  # raises if the running job may have no more effects
             if self._changes.external:  # changes in other databases, which cannot be part of the write
                 await self._changes.apply_external()
         except BaseException:
@@ -467,6 +453,6 @@ class Block:
         # was rejected like a duplicate. One block around the whole method avoids that.
         if self._outer is None and is_acknowledged(self._turn) and isinstance(error, ReminderOutdatedError):
             self._warn(
-                f"{self.noun} not saved, because another one has acknowledged its call",
-                advice=f"mark the called method @{self.keyword}",
+                "transaction not saved, because another one has acknowledged its call",
+                advice="mark the called method @transaction",
             )

@@ -105,7 +105,7 @@ class Changes:
         self.forgets = forgets
         """True if the write deletes the grain's stored data, for `Grain.forget`."""
         self.is_commit = is_commit
-        """True for the changes of a `transaction` or `atomic` block, and False for a plain save."""
+        """True for the changes of a transaction, and False for a plain save."""
         self.done_calls: Sequence[tuple[str, str]] = ()
         """The jobs to delete together with the grain, as (sender, number)."""
         self.external: list[Callable[[], Awaitable[None]]] = []
@@ -230,7 +230,7 @@ class Changes:
     def _drop_overtaken_saves(self) -> None:
         """Drop each save that would overwrite a newer state of the same mutated object.
 
-        A save encodes its value immediately, but concurrent `atomic` blocks end in any order. Suppose that save 1
+        A save encodes its value immediately, but a later one may be written first. Suppose that save 1
         encodes [a], and save 2 then encodes the same list as [a, b]. Writing save 1 after save 2 would lose b.
         """
         # Case 1: save 2 is among these changes, but was merged before save 1. Saves are numbered in the order in which

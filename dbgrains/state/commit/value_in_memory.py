@@ -267,7 +267,7 @@ class ValueInMemory(Generic[T]):
         In a transaction, this returns the uncommitted version to use, its *draft*, which the first access creates.
         Other code gets None and uses `current`, from which this removes the mutations of any open transaction.
         """
-        block = self.session.block
+        block = self.session.transaction
         draft = None if block is None else block.draft_of(self)
         if draft is None and self.draft is not None:
             self.draft.detach()
@@ -398,7 +398,7 @@ class ValueInMemory(Generic[T]):
         if self.draft is not None:
             self.draft.detach()
         self._check_not_rolled_back()
-        # Saving the current object also reads it, which an `atomic` block and the running method both track.
+        # Saving the current object also reads it, which a transaction and the running method both track.
         if OPEN_TRANSACTION.get() is not None:
             self.prepare_access()
         self.record_use(self.current)

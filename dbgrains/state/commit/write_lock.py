@@ -156,7 +156,7 @@ def deadlock_of(lock: WriteLock, context: GrainCell) -> str | None:
 def _wait_limit_s(lock: WriteLock, context: GrainCell) -> float:
     """How long the running code may wait behind a transaction. Raises StateError if that wait would deadlock."""
     turn, grain = context.current_turn(), context.cluster_identity
-    if lock.is_in_transaction and (block := transaction_of(context)) is not None and block.is_isolated:
+    if lock.is_in_transaction and transaction_of(context) is not None:
         raise StateError(f"Cannot reload the state of {grain} inside a transaction. Call `load()` before it")
     if (deadlock := deadlock_of(lock, context)) is not None:
         raise StateError(deadlock)

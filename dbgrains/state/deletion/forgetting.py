@@ -150,15 +150,15 @@ class _Deletion:
         committed = await session.journal.done_jobs()  # finished here, but perhaps still in an outbox
         interrupted = await find_interrupted_jobs(session)  # started here, and not finished
         if self._has_reminders_with_state(session):  # then the final write can change this grain's own outbox
-            await self._drop_later_successors(session.block, final_write)
-            final_write.reminders |= await self._replace_job_with_successor(session.block)
+            await self._drop_later_successors(session.transaction, final_write)
+            final_write.reminders |= await self._replace_job_with_successor(session.transaction)
             final_write.reminders |= dict.fromkeys(interrupted.in_own_outbox, ReminderWrite())  # empty means delete
         remaining_jobs = await self._start_removing_jobs(session, final_write, committed, interrupted.in_other_outboxes)
 
         # External deletions cannot be rolled back. So an open transaction makes them just before it commits.
         delete_external = partial(self._delete_external, session, interrupted.in_own_outbox, remaining_jobs)
         final_write.external.append(delete_external)
-        if (transaction := session.block) is None:
+        if (transaction := session.transaction) is None:
             await final_write.apply_external()
         else:
             self._warn_if_not_exactly_once(transaction)
@@ -242,7 +242,7 @@ class _Deletion:
         The `committed` jobs have finished, and the `interrupted` ones have partly run. Either would run again on the
         empty grain if it were redelivered. Returns the jobs that the caller must remove just before the final write.
         """
-        holds_sql_connection = session.block is not None and session.block.transaction is not None
+        holds_sql_connection = session.transaction is not None and session.transaction.transaction is not None
         if holds_sql_connection and self._has_reminders_with_state(session):
             # `tx.connection()` has taken a pooled connection, and a separate removal would need a second one. If many
             # transactions each waited for one, none could finish. So the final write removes the jobs instead.

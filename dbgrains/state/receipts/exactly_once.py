@@ -1,4 +1,4 @@
-"""Runs a `@transaction` or `@atomic` method in its block, once per idempotency key, job, reminder or topic message.
+"""Runs a `@transaction` method in its block, once per idempotency key, job, reminder or topic message.
 
 Start with `in_block`. It chooses a `Receipt` from the running turn, skips a duplicate, and lets the block commit the
 receipt with the method's changes.
@@ -27,12 +27,12 @@ if TYPE_CHECKING:
 
 
 def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]) -> Callable[..., Awaitable[object]]:
-    """Implement the decorators `@transaction` and `@atomic`: run the method `function` in a block of `block_type`.
+    """Implement the decorator `@transaction`: run the method `function` in a block of `block_type`.
 
     If the call may be delivered twice, the block also commits a *receipt*: a record that this call was applied. A
     duplicate finds that record, and skips `function`.
     """
-    if block_type.is_isolated and hasattr(function, GROUP_COMMIT):
+    if hasattr(function, GROUP_COMMIT):
         block_type = getattr(function, GROUP_COMMIT)
     has_group_commit = block_type._has_group_commit
 
@@ -42,8 +42,8 @@ def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]
         receipt = _receipt_for(block, self, method, (args, kwargs))
         try:
             async with block:
-                # Yielding saves CPU time on a busy member. An `atomic` block has no lock, so it could be overtaken.
-                if block.is_isolated and block._session.writes_overlap and not (has_group_commit and block._outer):
+                # Yielding saves CPU time on a busy member.
+                if block._session.writes_overlap and not (has_group_commit and block._outer):
                     await yield_to_other_writes()
                 deduplicates = receipt is not None and not block._deadlock and receipt.is_current
                 if receipt is not None and deduplicates:
@@ -73,8 +73,7 @@ def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]
     # Markers for the code that inspects a grain's class, and cannot import this module.
     setattr(method, PASSES_ARGUMENTS_ON, method)  # not True, because `wraps` copies it to outer decorators
     setattr(method, SKIPS_DUPLICATES, True)
-    if block_type.is_isolated:
-        setattr(method, TRANSACTION_TYPE, block_type)
+    setattr(method, TRANSACTION_TYPE, block_type)
     return method
 
 
@@ -88,7 +87,7 @@ def _receipt_for(block: Block, grain: object, method: Callable[..., object], arg
     context = session.context
     # A topic has delivered a message, and `method` is its handler.
     if TOPIC_HEADER in context.headers and is_method(type(grain), "on_receive", method):
-        outer = session.block
+        outer = session.transaction
         if outer is not None and handles_message(outer):  # as in `super().on_receive(...)`: one receipt covers both
             return None
         return MessageReceipt(session, arguments, is_nested=outer is not None)
@@ -98,7 +97,7 @@ def _receipt_for(block: Block, grain: object, method: Callable[..., object], arg
         return None
     if is_queue_call(turn):  # a job or a reminder has started this turn, by calling `method` or another one
         return JobReceipt(turn) if is_called_by_queue(grain, method) else None
-    if block.is_isolated and session.block is None:  # only an outermost transaction can store a key
+    if session.transaction is None:  # only an outermost transaction can store a key
         return KeyReceipt.of(session, turn, grain, method)  # None if the caller has sent no idempotency key
     return None
 

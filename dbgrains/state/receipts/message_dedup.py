@@ -1,4 +1,4 @@
-"""Deduplicates topic messages for an `on_receive` that is a `@transaction` or `@atomic`.
+"""Deduplicates topic messages for an `on_receive` that is a `@transaction`.
 
 A grain stores one record per topic, under the name `@topic <topic>`, which says what messages it has handled. The
 record is saved in the same write as the grain's state. So either the handler's changes and the record are both stored,

@@ -298,8 +298,10 @@ class LimitGrain(Grain, kind=LIMIT_KIND):
         """Otherwise each slot would stay unused until the queue of this grain's jobs polls the database."""
         reminders, session = REMINDERS.for_system(self.context.system), session_of(self)
         assert session is not None
-        assert session.block is not None
-        session.block.add(Changes(saved=partial(reminders.wake_queue_of, key_form(LIMIT_KIND, self.context.identity))))
+        assert session.transaction is not None
+        session.transaction.add(
+            Changes(saved=partial(reminders.wake_queue_of, key_form(LIMIT_KIND, self.context.identity)))
+        )
 
     @property
     def _now_us(self) -> int:

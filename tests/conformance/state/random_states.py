@@ -16,7 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
-from dbgrains import Grain, State, StateList, StateMap, StorageUnavailableError, atomic, reentrant
+from dbgrains import Grain, State, StateList, StateMap, StorageUnavailableError, reentrant, transaction
 from dbgrains.interfaces.state_store import SaveReply, StateStore, Write
 from dbgrains.state.store_selection import declared_state_store
 
@@ -173,7 +173,7 @@ class Notebook(Grain, listed=True):
     @reentrant
     async def note(self, key: str) -> None:
         """Count in place, beside other calls, and note `key` in the same step."""
-        async with asyncio.timeout(patience_s(random.Random(key))), atomic(self):
+        async with asyncio.timeout(patience_s(random.Random(key))), transaction(self):
             self.count.value += 1
             await self.count.save()
             await self.entries.put(key, self.count.value)
@@ -220,7 +220,7 @@ class Program:
         self.events.append(Event(change, outcome, self.is_connected))
 
     async def _step(self, change: Change, depth: int) -> None:
-        async with atomic(self.grain) as step:
+        async with transaction(self.grain) as step:
             for _ in range(self.random.randint(1, 3)):
                 if self.connects and self.random.random() < 0.3:
                     connection = await step.connection()

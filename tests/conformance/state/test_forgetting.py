@@ -22,7 +22,7 @@ from dbgrains import (
     State,
     StateList,
     StateMap,
-    atomic,
+    transaction,
 )
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.testing.postgres_server import PostgresServer
@@ -47,7 +47,7 @@ class Customer(Grain):
     async def register(self, email: str) -> Known:
         """Save something of each sort; returns what was there before."""
         before = await self.known()
-        async with atomic(self):
+        async with transaction(self):
             await self.email.save(email)
             await self.orders.put("tea", 3)
             await self.notes.append("likes tea")
@@ -88,7 +88,7 @@ class Customer(Grain):
         await self.notes.append("gone")
 
     async def delete_and_tell(self, friend: Friend, *, fails: bool = False) -> None:
-        async with atomic(self):
+        async with transaction(self):
             await self.email.save("nobody@example.org")
             await self.outbox.call(friend.hear, self.context.identity)
             await self.forget()
@@ -126,7 +126,7 @@ class Parcel(Grain):
         elif way in ("plain", "due"):
             await self.forget()
         else:
-            async with atomic(self):
+            async with transaction(self):
                 if way == "acknowledged":
                     await self.reminders.acknowledge()
                 await self.forget()
@@ -320,7 +320,7 @@ async def test_forget_needs_no_second_connection(
         async def pay(self, other: str) -> None:
             await self.outbox.call(self.context.grain(Account, other).credit)
 
-        @atomic
+        @transaction
         async def credit(self) -> None:
             await self.balance.save(1)
 
@@ -328,7 +328,7 @@ async def test_forget_needs_no_second_connection(
             return self.balance.value
 
         async def close(self) -> None:
-            async with atomic(self) as step:
+            async with transaction(self) as step:
                 await step.connection()
                 await self.forget()
 

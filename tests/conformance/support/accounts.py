@@ -17,7 +17,6 @@ from dbgrains import (
     RedisIdentityStorage,
     RedisProvider,
     State,
-    atomic,
     transaction,
 )
 from dbgrains.config import RemoteConfig
@@ -40,11 +39,11 @@ class Account(Grain):
     notes = State(list[int], default_factory=list)
 
     async def send(self, to: Account, amount: int) -> None:
-        async with atomic(self):
+        async with transaction(self):
             await self.balance.save(self.balance.value - amount)
             await self.outbox.call(to.receive_money, amount)
 
-    @atomic
+    @transaction
     async def receive_money(self, amount: int) -> None:
         await self.balance.save(self.balance.value + amount)
 

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 
 import pytest
 
-from dbgrains import Cluster, ConfigError, Grain, PostgresStateStore, Reminders, State, atomic
+from dbgrains import Cluster, ConfigError, Grain, PostgresStateStore, Reminders, State, transaction
 from dbgrains.testing.postgres_server import PostgresServer
 from tests.architecture.pages import definitions
 from tests.architecture.source import ROOT
@@ -23,7 +23,7 @@ class Meter(Grain):
     async def begin(self) -> None:
         await self.reminders.set("read", self.read, every=DAY)
 
-    @atomic
+    @transaction
     async def read(self, due: datetime) -> None:
         await self.outbox.call(self.context.grain(Bill, "all").add, due)
         await self.readings.save(self.readings.value + 1)
@@ -32,14 +32,14 @@ class Meter(Grain):
 class Bill(Grain):
     days = State(list[datetime], default=[])
 
-    @atomic
+    @transaction
     async def add(self, day: datetime) -> None:
-        async with atomic(self) as step:
+        async with transaction(self) as step:
             await (await step.connection()).execute("SELECT 1")
             await self.days.save([*self.days.value, day])
 
     async def add_later(self, day: datetime) -> None:
-        async with atomic(self):
+        async with transaction(self):
             await self.outbox.call_later(DAY, self.add, day)
 
     async def billed(self) -> list[datetime]:

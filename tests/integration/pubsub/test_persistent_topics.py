@@ -22,7 +22,7 @@ from dbgrains import (
     SingleNodeIdentityLookup,
     State,
     Topics,
-    atomic,
+    transaction,
 )
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.config import RemoteConfig
@@ -49,7 +49,7 @@ class Ledger(Grain, kind="ledger"):
     async def begin(self) -> None:
         await self.context.cluster.subscribe("kept", self, guarantee="at_least_once", start="first")
 
-    @atomic
+    @transaction
     async def on_receive(self, message: Number) -> None:
         await self.count.save(self.count.value + 1)
         await asyncio.sleep(0)

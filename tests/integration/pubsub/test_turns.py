@@ -17,7 +17,7 @@ from dbgrains import (
     RequestError,
     State,
     Topics,
-    atomic,
+    transaction,
 )
 from tests.support.waiting import until
 
@@ -75,7 +75,7 @@ async def test_on_error_can_save_after_failed_transaction():
 
             config = BatchingProducerConfig(wait_for="delivered", on_error=count)
             with suppress(ValueError):
-                async with atomic(self):
+                async with transaction(self):
                     producer = self.context.cluster.batching_producer("news", config)
                     raise ValueError("no stock")
             async with producer:
@@ -99,7 +99,7 @@ async def test_atomic_callback_survives_interleaved_topic():
     class Till(Grain):
         total = State(int, default=0)
 
-        @atomic
+        @transaction
         async def on_receive(self, message):
             if isinstance(message, int):
                 return await self.total.save(self.total.value + message)
@@ -128,7 +128,7 @@ async def test_retried_block_in_callback_is_applied_once():
     class Book(Grain):
         lines = State(list[str], default=[])
 
-        @atomic
+        @transaction
         async def on_receive(self, message):
             if message in fails:
                 fails.remove(message)

@@ -16,7 +16,6 @@ from dbgrains import (
     State,
     StateMap,
     StorageUnavailableError,
-    atomic,
     readonly,
     transaction,
 )
@@ -91,18 +90,6 @@ class TransactionalLedger(Ledger, transactional=True):
     async def _increment(self) -> None:
         tally = await self.tallies.get("all")
         tally.count += 1
-
-
-class AtomicLedger(Ledger):
-    @atomic
-    async def on_receive(self, text: str) -> None:
-        await self.add(text)
-
-    @atomic
-    async def add(self, text: str) -> None:
-        await self._increment()
-        self.seen.value.append(text)
-        await self.seen.save()
 
 
 def stored_after(work: Callable[[Cluster], Coroutine[Any, Any, Any]], kind: type[Ledger]) -> tuple[str, int]:

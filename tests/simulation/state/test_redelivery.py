@@ -1,4 +1,4 @@
-"""A redelivered topic message is applied once, with `transactional=True`, `transaction` or `atomic`."""
+"""A redelivered topic message is applied once, with `transactional=True` or `transaction`."""
 
 from __future__ import annotations
 
@@ -7,20 +7,15 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from dbgrains import atomic, transaction
-from tests.simulation.state.ledger import AtomicLedger, Ledger, TransactionalLedger, publish_in_outage
+from dbgrains import transaction
+from tests.simulation.state.ledger import Ledger, TransactionalLedger, publish_in_outage
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(params=[TransactionalLedger, Ledger, AtomicLedger])
+@pytest.fixture(params=[TransactionalLedger, Ledger])
 def ledger(request):
     return request.param
-
-
-@pytest.fixture
-def block(ledger):
-    return atomic if ledger is AtomicLedger else transaction
 
 
 @pytest.mark.parametrize("count", [1, 30])
@@ -33,7 +28,7 @@ def test_unacknowledged_writes_apply_once(ledger, count: int, arrives: bool):
 def test_unacknowledged_nested_blocks_apply_once(block, ledger, arrives: bool):
     class Together(ledger):
         async def on_receive(self, text: str) -> None:
-            async with block(self):
+            async with transaction(self):
                 for part in text:
                     await super().on_receive(part)
 
@@ -57,7 +52,7 @@ def test_reordered_blocks_apply_once(block, ledger, is_one_block: bool):
             return await super().on_receive(part)
 
         async def on_receive(self, text: str) -> None:
-            async with block(self) if is_one_block else nullcontext():
+            async with transaction(self) if is_one_block else nullcontext():
                 await asyncio.gather(*map(self._attempt, text))
             self.context.deactivate()  # the deduplication record is read again
             if text in errors:
@@ -77,7 +72,7 @@ def test_task_of_failed_block_saves_nothing(block, ledger, late_s, has_own_block
                 raise errors.pop()
 
         async def _count(self, text):
-            async with block(self) if has_own_block else nullcontext():
+            async with transaction(self) if has_own_block else nullcontext():
                 await asyncio.sleep(late_s)
                 await self._increment()
                 await self.seen.save([*self.seen.value, text])
@@ -86,5 +81,4 @@ def test_task_of_failed_block_saves_nothing(block, ledger, late_s, has_own_block
             await asyncio.gather(self._count(text), self._check())
 
     assert publish_in_outage(Gathers, "a", 0, arrives=False) == ("a", 1)
-    name = "atomic step" if block is atomic else "transaction"
-    assert f"save of a failed {name} refused" in caplog.text
+    assert "save of a failed transaction refused" in caplog.text

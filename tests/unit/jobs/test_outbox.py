@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from pydantic import SecretStr
 
+from dbgrains import transaction
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.grain import Grain
-from dbgrains.compat.atomic import atomic
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.grain import oneway, reentrant
 from dbgrains.errors import (
@@ -46,13 +46,13 @@ class Account(Grain):
     balance = State(int, default=100)
 
     async def send(self, to: Account, amount: int, *, fails: bool = False) -> None:
-        async with atomic(self):
+        async with transaction(self):
             await self.outbox.call(to.receive_money, amount)
             await self.balance.save(self.balance.value - amount)
             if fails:
                 raise GrainError("changed its mind")
 
-    @atomic
+    @transaction
     async def receive_money(self, amount: int) -> int:
         """Add an amount."""
         await self.balance.save(self.balance.value + amount)
@@ -71,7 +71,7 @@ class Account(Grain):
     async def ask_for_a_gift(self, after: timedelta) -> None:
         await self.reminders.set("gift", self.take_gift, after=after, attempts=3)
 
-    @atomic
+    @transaction
     async def take_gift(self) -> None:
         await self.balance.save(self.balance.value + 1)
 
@@ -410,7 +410,7 @@ class Worker(Grain):
                 steps = self.outbox.step("one", fails_once), self.outbox.step("two", slow, self.may_end)
                 await self.result.save(list(await asyncio.gather(*steps)))
             case "atomic":
-                async with atomic(self):
+                async with transaction(self):
                     await self.outbox.step("one", double, 2)
 
     async def work_alone(self) -> None:

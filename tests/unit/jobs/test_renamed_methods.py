@@ -7,7 +7,7 @@ from functools import wraps
 
 import pytest
 
-from dbgrains import Cluster, Grain, State, atomic
+from dbgrains import Cluster, Grain, State, transaction
 
 
 def deprecated(method):
@@ -36,7 +36,7 @@ class Account(Refunds):
     async def send(self, method: str) -> None:
         await self.outbox.call_later(timedelta(seconds=5), getattr(self.context.grain(Account, "bob"), method), 30)
 
-    @atomic
+    @transaction
     async def credit(self, amount: int) -> None:
         await self.balance.save(self.balance.value + amount)
 
@@ -44,7 +44,7 @@ class Account(Refunds):
     pay_in = deprecated(credit)
 
     @WrapsAtEachUse
-    @atomic
+    @transaction
     async def refund(self, amount: int) -> None:
         await self.credit(amount)
 

@@ -18,7 +18,6 @@ from dbgrains import (
     Cluster,
     GrainError,
     NonRetryableError,
-    atomic,
     transaction,
 )
 from dbgrains.core.cluster.internals import internals
@@ -383,7 +382,7 @@ async def test_mistyped_signal_fails_job(driver):
 
 async def test_unstorable_signal_is_rejected(driver, monkeypatch):
     async def in_atomic(flow):
-        async with atomic(flow):
+        async with transaction(flow):
             await flow.outbox.signal("approval")
 
     monkeypatch.setattr(signal_inbox, "SIGNALS_MAX", 2)

@@ -10,7 +10,6 @@ import pytest
 
 from dbgrains import Cluster, Grain, State, transaction
 from dbgrains.backends.redis.reminders import RedisReminderStore
-from dbgrains.compat.atomic import atomic
 from dbgrains.errors import GrainError, ReminderOutdatedError
 from dbgrains.jobs.extension import Reminders
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
@@ -30,7 +29,7 @@ class Account(Grain):
     calls = State(int, default=0, name="calls")
 
     async def open(self, name: str = "fee", *, fails: bool = False) -> bool:
-        async with atomic(self):
+        async with transaction(self):
             await self.paid.save(0)
             reminder = await self.reminders.set(name, self.pay, every=DAY, attempts=1)
             assert await self.reminders.list() == []
@@ -41,7 +40,7 @@ class Account(Grain):
         return reminder == again and abs(stored.due - reminder.due) < timedelta(minutes=1)
 
     async def close(self, *, fails: bool = False) -> list[bool]:
-        async with atomic(self):
+        async with transaction(self):
             found = [await self.reminders.cancel("fee"), await self.reminders.cancel("fee")]
             await self.paid.save(-1)
             if fails:
@@ -49,7 +48,7 @@ class Account(Grain):
         return found
 
     async def pay(self, due: datetime) -> None:
-        async with atomic(self):
+        async with transaction(self):
             await self.paid.save(self.paid.value + 1)
             await self.reminders.acknowledge()
         raise GrainError("the receipt could not be printed")
@@ -58,7 +57,7 @@ class Account(Grain):
         await self.reminders.set("retry", self.retry, after=DAY)
 
     async def retry(self) -> None:
-        async with atomic(self):
+        async with transaction(self):
             await self.paid.save(self.paid.value + 1)
             await self.reminders.set("retry", self.retry, after=DAY)
             await self.reminders.acknowledge()
@@ -67,13 +66,13 @@ class Account(Grain):
         await self.reminders.set("only", self.finish, after=DAY)
 
     async def finish(self) -> None:
-        async with atomic(self):
+        async with transaction(self):
             await self.reminders.acknowledge()
             await self.paid.save(self.paid.value + 1)
 
     async def acknowledge(self, *, in_step: bool) -> None:
         if in_step:
-            async with atomic(self):
+            async with transaction(self):
                 await self.reminders.acknowledge()
         else:
             await self.reminders.acknowledge()
@@ -163,7 +162,7 @@ async def test_cancelled_reminder_call_has_no_effect():
             await self.reminders.set("renewal", self.renew, after=DAY)
 
         async def renew(self) -> None:
-            async with atomic(self):
+            async with transaction(self):
                 await self.renewed.save(self.renewed.value + 1)
                 await self.reminders.acknowledge()
                 await self.reminders.set("renewal", self.renew, after=DAY)
@@ -219,7 +218,7 @@ async def test_atomic_reminder_needs_same_database():
         async def begin(self, method: str) -> None:
             await self.reminders.set(method, getattr(self, method), after=timedelta(days=1))
 
-        @atomic
+        @transaction
         async def charge(self) -> None:
             await self.paid.save(1)
 

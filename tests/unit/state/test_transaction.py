@@ -26,7 +26,6 @@ from dbgrains import (
     StateList,
     StateMap,
     StorageUnavailableError,
-    atomic,
     oneway,
     reentrant,
     transaction,
@@ -432,20 +431,6 @@ async def test_caught_nested_failure_fails_outer(bank):
     assert await bank.stored() == (0, 100)
 
 
-@pytest.mark.parametrize(("outer", "inner"), [(atomic, transaction), (transaction, atomic)])
-@in_virtual_time
-async def test_cannot_nest_with_atomic(bank, outer, inner):
-    async def mix(self):
-        async with outer(self), inner(self):
-            await self.count.save(1)
-
-    with pytest.raises(GrainError, match="Use `transaction` for both"):
-        await bank.run(mix)
-
-    await bank.wallet.add(2)
-    assert await bank.stored() == (2, 100)
-
-
 @pytest.mark.parametrize("fails", [False, True])
 @in_virtual_time
 async def test_task_survives_only_on_commit(bank, fails):
@@ -543,15 +528,12 @@ async def test_plain_save_waits_for_reader(bank):
     assert await bank.stored() == (1, 70)
 
 
-@pytest.mark.parametrize("style", ["mutate", "replace", "save after the commit", "atomic"])
+@pytest.mark.parametrize("style", ["mutate", "replace", "save after the commit"])
 @in_virtual_time
 async def test_plain_save_fails_after_change(bank, style):
     async def deposit(self):
         if style == "replace":
             await self.book.save(Book(self.book.value.balance + 5))
-        elif style == "atomic":
-            async with atomic(self):
-                await self.book.save(Book(self.book.value.balance + 5))
         else:
             self.book.value.balance += 5
             await asyncio.sleep(0 if style == "mutate" else 20)
@@ -655,7 +637,7 @@ async def test_redelivery_is_applied_once(bank, delivery, is_applied):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("block", [atomic, transaction])
+@pytest.mark.parametrize("block", [transaction])
 @pytest.mark.parametrize("receiver", ["exclusive", "concurrent", "another grain"])
 @pytest.mark.parametrize("is_lost", [False, True])
 @in_virtual_time
@@ -742,29 +724,15 @@ async def forget_decorator(self):
     self.book.value.lines.append("paid")
 
 
-async def save_twice(self):
-    async with atomic(self):
-        for _ in range(2):
-            await self.count.save(self.count.value + 1)
-
-
-async def fail_after_mutation(self):
-    with suppress(ValueError):
-        async with atomic(self):
-            self.count.value += 1
-            raise ValueError("no")
-    await self.count.save()
-
-
-async def use_atomic_correctly(self):
-    async with atomic(self):
+async def use_block_correctly(self):
+    async with transaction(self):
         await self.count.save(self.count.value + 1)
         await self.count.save(7)
         for _ in range(2):
             self.book.value.balance += 1
             await self.book.save()
     with suppress(ValueError):
-        async with atomic(self):
+        async with transaction(self):
             await self.count.save(self.count.value + 1)
             raise ValueError("no")
 
@@ -776,15 +744,7 @@ UNSAVED = "a method changed a value but did not save it"
     ("mistake", "expected"),
     [
         (forget_decorator, [(UNSAVED, "Wallet.count, Wallet.book")]),
-        (
-            save_twice,
-            [("atomic step saves a value twice and read it in between, so the first save is lost", "Wallet.count")],
-        ),
-        (
-            fail_after_mutation,
-            [("failed atomic step left a mutation in memory, and the next save will persist it", "Wallet.count")],
-        ),
-        (use_atomic_correctly, []),
+        (use_block_correctly, []),
         (debit_slowly, []),
     ],
 )

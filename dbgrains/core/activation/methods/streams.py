@@ -108,8 +108,7 @@ class StreamSource:
                     # Not `cancelling()`: before Python 3.13 a TaskGroup with a failed task leaves that set.
                     if self._is_closed:  # `close` has cancelled this task, but the generator has swallowed that
                         break
-                    block = transaction_of(self._context)
-                    if block is not None and block.is_isolated:
+                    if transaction_of(self._context) is not None:
                         raise StateError(
                             f"{self._method.full_name} yields inside a transaction, so a slow reader would block all "
                             "writes of the grain. The transaction was rolled back. Yield after the block"

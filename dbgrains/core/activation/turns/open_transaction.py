@@ -1,4 +1,4 @@
-"""The `transaction` or `atomic` block that the running code is in.
+"""The `transaction` block that the running code is in.
 
 `state/commit/block.py` implements it. This interface lets reminders, topics and streams find the block without
 importing state.
@@ -8,16 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
-from typing import ClassVar, Final, Protocol
+from typing import Final, Protocol
 
 from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 
 
 class OpenTransaction(Protocol):
     """A block whose writes are committed together when it ends."""
-
-    is_isolated: ClassVar[bool]
-    """True for a transaction."""
 
     acknowledges: bool
     """True if the block also records the completion of the reminder or job that is running."""
@@ -66,7 +63,7 @@ class OpenTransaction(Protocol):
         """Make the commit write to the database, even if the block changes nothing."""
 
 
-OPEN_TRANSACTION: Final[ContextVar[OpenTransaction | None]] = ContextVar("dbgrains_atomic", default=None)
+OPEN_TRANSACTION: Final[ContextVar[OpenTransaction | None]] = ContextVar("dbgrains_transaction", default=None)
 
 
 def transaction_of(context: object) -> OpenTransaction | None:

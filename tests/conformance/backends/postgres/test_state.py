@@ -29,7 +29,7 @@ from dbgrains import (
     StateMap,
     StorageConfigError,
     StorageUnavailableError,
-    atomic,
+    transaction,
 )
 from dbgrains.backends.postgres import pool as postgres_pool
 from dbgrains.backends.postgres.reminders import PostgresReminderStore
@@ -95,7 +95,7 @@ class Hall(Grain):
     sales = StateList(str, maxlen=10)
 
     async def book(self, seat: str, name: str, *, fails: bool = False) -> int:
-        async with atomic(self) as step:
+        async with transaction(self) as step:
             connection = await step.connection()
             await connection.execute("INSERT INTO outbox VALUES ($1)", f"{seat} {name}")
             await self.seats.put(seat, name)
@@ -118,7 +118,7 @@ class Hall(Grain):
         """Book one seat, and then another one, with a count from before its transaction."""
         with suppress(StorageUnavailableError):
             await self.book(first, "Ada")
-        async with atomic(self) as step:
+        async with transaction(self) as step:
             sold = self.sold.value + 1
             await step.connection()
             await self.seats.put(second, "Bob")
@@ -127,7 +127,7 @@ class Hall(Grain):
     async def sell_in_two_ways(self) -> None:
         """Make equal changes of the states: with a row of the application, and without."""
         with suppress(StorageUnavailableError):
-            async with atomic(self) as step:
+            async with transaction(self) as step:
                 await (await step.connection()).execute("INSERT INTO outbox VALUES ('by post')")
                 await self.sales.append("A1")
         with pytest.raises(StateError, match="only to add them a second time"):
@@ -319,7 +319,7 @@ class Account(Grain):
     paid = State(int, default=0)
 
     async def open(self, *, fails: bool = False) -> list[str]:
-        async with atomic(self) as step:
+        async with transaction(self) as step:
             connection = await step.connection()
             await connection.execute("INSERT INTO outbox VALUES ($1)", "opened")
             await self.reminders.set("fee", self.pay, after=timedelta(0), every=timedelta(seconds=1), times=2)
@@ -328,7 +328,7 @@ class Account(Grain):
         return [reminder.name for reminder in await self.reminders.list()]
 
     async def pay(self, due: datetime) -> None:
-        async with atomic(self):
+        async with transaction(self):
             await self.paid.save(self.paid.value + 1)
             await self.reminders.acknowledge()
         raise GrainError("the receipt could not be printed")  # so the call is not over for the queue
@@ -429,7 +429,7 @@ async def test_sql_transaction_does_not_duplicate_append(server, has_own_rows):
         failures = State(int, default=0)
 
         async def _book(self, *, with_connection: bool) -> None:
-            async with atomic(self) as step:
+            async with transaction(self) as step:
                 if with_connection:
                     await (await step.connection()).execute("SELECT 1")
                 await self.lines.append("paid")

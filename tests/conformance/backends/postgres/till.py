@@ -16,7 +16,6 @@ from dbgrains import (
     SingleNodeIdentityLookup,
     State,
     StateMap,
-    atomic,
     transaction,
 )
 
@@ -31,7 +30,7 @@ class Till(Grain):
 
     async def sell(self, event: str) -> int:
         """Write to the application's own table, and read and set whatever there is, in one step."""
-        async with atomic(self) as step:
+        async with transaction(self) as step:
             connection = await step.connection()
             await connection.execute("INSERT INTO outbox VALUES ($1)", event)
             price = await self.prices.get("tea", 3)
@@ -41,7 +40,7 @@ class Till(Grain):
         return self.total.value
 
     async def sell_twice(self, event: str) -> None:
-        async with atomic(self) as step:
+        async with transaction(self) as step:
             connection = await step.connection()
             for _ in range(2):
                 try:
@@ -51,7 +50,7 @@ class Till(Grain):
             await self.total.save(0)
 
     async def refer(self) -> None:
-        async with atomic(self) as step:
+        async with transaction(self) as step:
             connection = await step.connection()
             await connection.execute("INSERT INTO receipts VALUES ('of nothing')")
             await self.total.save(0)

@@ -25,7 +25,7 @@ from dbgrains import (
     State,
     StateList,
     StateMap,
-    atomic,
+    transaction,
 )
 from dbgrains.cli.backup.databases import PostgresExportBackend, RedisExportBackend
 from dbgrains.cli.backup.export import Exported, Imported
@@ -67,7 +67,7 @@ class Cart(Grain):
 
     async def sell(self) -> None:
         """Save a value, a reminder and a call in one step."""
-        async with atomic(self):
+        async with transaction(self):
             await self.total.save(self.total.value + 1)
             await self.reminders.set(f"sold {self.total.value}", self.remind, after=timedelta(days=2))
 
@@ -88,7 +88,7 @@ class Cart(Grain):
         await self.forget()
 
     async def start_over(self) -> None:
-        async with atomic(self):
+        async with transaction(self):
             await self.outbox.call_later(timedelta(days=2), self.remind)
             await self.forget()
 

@@ -28,7 +28,7 @@ from dbgrains import (
     StorageUnavailableError,
     SyncCluster,
     Topics,
-    atomic,
+    transaction,
 )
 from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import SaveCode
@@ -62,7 +62,7 @@ class Account(Grain):
                 outcomes.append("acknowledged")
         return outcomes
 
-    @atomic
+    @transaction
     async def credit(self) -> None:
         await self.balance.save(self.balance.value + 1)
 

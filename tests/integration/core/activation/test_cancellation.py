@@ -14,11 +14,11 @@ from dbgrains import (
     GrainError,
     RequestTimeoutError,
     State,
-    atomic,
     cancellable,
     oneway,
     readonly,
     reentrant,
+    transaction,
 )
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.integration.support.clusters import LEASE
@@ -62,7 +62,7 @@ class Agent(Grain):
 
     @cancellable
     async def write(self) -> None:
-        async with atomic(self):
+        async with transaction(self):
             await work("write")
             await self.written.save(self.written.value + 1)
         await work("after")

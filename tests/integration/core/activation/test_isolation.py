@@ -13,7 +13,7 @@ from decimal import Decimal
 import pytest
 import pytest_asyncio
 
-from dbgrains import Cluster, Grain, GrainError, SingleNodeIdentityLookup, State, atomic, reentrant
+from dbgrains import Cluster, Grain, GrainError, SingleNodeIdentityLookup, State, reentrant, transaction
 
 LANGUAGE: ContextVar[str] = ContextVar("LANGUAGE", default="en")
 
@@ -184,13 +184,13 @@ async def test_atomic_defaults_are_fresh_and_injectable() -> None:
     class Cart(Grain):
         count = State(int, default=0)
 
-        @atomic
+        @transaction
         async def collect(self, item: str, into: list[str] = []) -> list[str]:  # noqa: B006
             into.append(item)
             return into
 
         @with_bag
-        @atomic
+        @transaction
         async def pack(self, item: str, into: list[str] = []) -> list[str]:  # noqa: B006
             return [*into, item]
 
