@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
 
 from dbgrains.config.durability import Durability
 from dbgrains.core.cluster.extensions import core_cluster
-from dbgrains.errors import ConfigError
 from dbgrains.interfaces.capabilities import capabilities_of, capability
 from dbgrains.interfaces.past_activation import PastActivation
 from dbgrains.interfaces.schema_store import SchemaStore, schema_store_of
@@ -42,10 +41,6 @@ _ReadShard: TypeAlias = Callable[[int, Index, KeyRange, int], Awaitable[Sequence
 class ReplicatedStorage(Protocol):
     """A ValueStorage that can wait until a replica has a write."""
 
-    async def write_replicated(
-        self, shard: int, key: str, member: str, token: int, version: int, write: Write
-    ) -> SaveReply: ...
-
     async def wait_for_replica(self, shard: int) -> None: ...
 
 
@@ -66,15 +61,10 @@ class VersionStorage(Protocol):
 class DatabaseStateStore:
     """Stores grain state in an identity storage, which fences each write by the grain's activation record."""
 
-    def __init__(self, storage: ValueStorage, durability: Durability = "primary") -> None:
+    def __init__(self, storage: ValueStorage) -> None:
         self._storage = storage
         self._capabilities = capabilities_of(storage)
-        self._replicated: ReplicatedStorage | None = None
-        self.durability: Durability = "replicated" if self._capabilities.durability == "replicated" else durability
-        if durability == "replicated":
-            self._replicated = capability(storage, ReplicatedStorage, if_has=ReplicatedStorage.write_replicated)
-            if self._replicated is None:
-                raise ConfigError(f"durability='replicated': {storage!r} has no replicas; expected 'primary'")
+        self.durability: Durability = self._capabilities.durability or "primary"
 
     @property
     def forgets_grains(self) -> bool:
@@ -121,12 +111,11 @@ class DatabaseStateStore:
         return [next(replies[shard]) for shard, _ in locations]
 
     async def write(self, activation: FencedContext, version: int, write: Write) -> SaveReply:
-        send = self._storage.write if self._replicated is None else self._replicated.write_replicated
         member = "" if type(activation) is PastActivation else activation.system.id
         arguments = *_shard_and_key(self._storage, activation), member, activation.token, version, write
-        reply = await send(*arguments)
+        reply = await self._storage.write(*arguments)
         if reply.code is SaveCode.FENCED and await _is_confirmed(activation):
-            reply = await send(*arguments)
+            reply = await self._storage.write(*arguments)
         return reply
 
     async def sample_grains(self) -> Sequence[str]:

@@ -18,7 +18,6 @@ from dbgrains.backends.redis.client.packing import as_bytes
 from dbgrains.backends.redis.identity_base import RedisStorageBase, encode_changes
 from dbgrains.backends.redis.identity_replies import number, save_reply
 from dbgrains.backends.redis.reminders import RedisReminderStore, ReminderKeys, write_arguments
-from dbgrains.config.durability import Durability
 from dbgrains.errors import StorageCorruptError, StorageUnavailableError
 from dbgrains.interfaces.state_index import split_write_id
 from dbgrains.interfaces.state_store import SCAN_MAX, UNNAMED, KeyRange, StoredValues, Write
@@ -93,24 +92,13 @@ class RedisStateRecords(RedisStorageBase):
             for version, unnamed_version, *values in records
         ]
 
-    async def write(self, shard: int, key: str, member: str, token: int, version: int, write: Write) -> SaveReply:
-        return await self._write(shard, key, member, token, version, write, self.durability)
-
-    async def write_replicated(
-        self, shard: int, key: str, member: str, token: int, version: int, write: Write
-    ) -> SaveReply:
-        """Write and wait for a replica. Raises StorageUnavailableError if none confirms in time."""
-        return await self._write(shard, key, member, token, version, write, "replicated")
-
     async def wait_for_replica(self, shard: int) -> None:
         """Wait until a replica has everything that was written to a shard so far."""
         await self._run("probe", [self._keys[shard].history], confirmed=True)  # any script would do
 
-    async def _write(
-        self, shard: int, key: str, member: str, token: int, version: int, write: Write, durability: Durability
-    ) -> SaveReply:
+    async def write(self, shard: int, key: str, member: str, token: int, version: int, write: Write) -> SaveReply:
         """Send a write, in a batch if possible. If Redis is out of memory, still apply a write that frees some."""
-        confirmed = durability == "replicated"
+        confirmed = self.durability == "replicated"
         maps = await self.maps_of(shard, key) if write.forgets else ()
         script, keys, arguments = self._encode_write(shard, key, member, token, version, write, maps)
         if can_batch(write) and not _may_outdate_itself(write):

@@ -95,11 +95,6 @@ class LostReplyGuard:
         if (turn := ensure_mailbox_turn(self._context)) is not None:
             self._ensure_record(turn).has_stale_read = True
 
-    def clear_stale_read(self) -> None:
-        """Let the running turn save again: it has reloaded the state."""
-        if (record := self._record_of(self.saving_turn)) is not None:
-            record.has_stale_read = False
-
     def reject_stale_read(self) -> StorageUnavailableError:
         self.mark_stale_reads()
         return self._overwrite_error("Retry the call")

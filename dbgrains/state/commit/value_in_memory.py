@@ -1,6 +1,6 @@
 """ValueInMemory: the in-memory side of a state value, and how plain saves and rollbacks change it.
 
-`State` and `RedisGrainState` follow these rules:
+A `State` follows these rules:
 
 * A save writes the value as it is when `save` is called. Mutations during the write stay in memory for the next save.
 * `save(other)` makes `other` the value only once the write is applied.
@@ -93,8 +93,6 @@ class ValueSpec(msgspec.Struct, frozen=True):
     has_factory: bool = False
     """True if a `default_factory` makes the default."""
     index: SavedIndex | None = None
-    bytes_max: int = 0
-    """A size that is accepted even if it exceeds the codec's limit."""
     field_indexes: tuple[FieldIndex, ...] = ()
 
     def keys_of(self, value: object) -> dict[str, bytes | None]:
@@ -518,7 +516,7 @@ class ValueInMemory(Generic[T]):
         spec = self._spec
         keys = _NO_KEYS if spec.index is None else {spec.index.name: spec.index.codec.encode(value)}
         # A stored value that already exceeds the size limit can still be saved, as long as it does not grow.
-        bytes_max = max(spec.bytes_max, len(self._stored or b""))
+        bytes_max = len(self._stored or b"")
         payload, loaded = spec.codec.encode_and_load(value, self.session.context, bytes_max=bytes_max, packed=packed)
         for one in spec.field_indexes:  # from the loaded value, because a model's validators may convert a field
             keys = {**keys, one.name: one.codec.encode(loaded)}

@@ -12,8 +12,8 @@ from dbgrains import (
     MemoryReminderStore,
     NoMemberForKindError,
     PartitionIdentityLookup,
-    RedisGrainState,
     Reminders,
+    State,
     Topics,
     TopicsConfig,
 )
@@ -23,9 +23,7 @@ from tests.support.waiting import until
 
 
 class Counter(Grain):
-    async def on_started(self) -> None:
-        self.state = RedisGrainState(self.context, int, default=0)
-        await self.state.load()
+    state = State(int, default=0)
 
     async def increment(self) -> int:
         await self.state.save(self.state.value + 1)

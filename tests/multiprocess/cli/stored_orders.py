@@ -17,7 +17,6 @@ from dbgrains import (
     DbIdentityLookup,
     Grain,
     GrainContext,
-    RedisGrainState,
     RedisIdentityStorage,
     RedisProvider,
     RemoteConfig,
@@ -37,7 +36,7 @@ class Order(Grain):
 
         def __init__(self, context: GrainContext) -> None:
             super().__init__(context)
-            self.status = RedisGrainState(context, str, default="new")
+            self.status = dbgrains.RedisGrainState(context, str, default="new")
 
         async def on_started(self) -> None:
             await self.status.load()

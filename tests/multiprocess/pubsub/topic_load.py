@@ -24,11 +24,11 @@ from dbgrains import (
     DbgrainsError,
     DbIdentityLookup,
     Grain,
-    RedisGrainState,
     RedisIdentityStorage,
     RedisProvider,
     RedisSubscriberStore,
     RemoteConfig,
+    State,
     Topics,
     run,
 )
@@ -45,9 +45,7 @@ def is_poison(number: int) -> bool:
 
 
 class Archive(Grain):
-    async def on_started(self) -> None:
-        self.numbers = RedisGrainState(self.context, list[int], default=[])
-        await self.numbers.load()
+    numbers = State(list[int], default=[])
 
     async def on_receive(self, number: object) -> None:
         if isinstance(number, int):

@@ -13,7 +13,7 @@ from itertools import count
 from typing import Any
 
 import dbgrains
-from dbgrains import DbgrainsError, Grain, GrainContext, RedisGrainState
+from dbgrains import DbgrainsError, Grain, GrainContext
 
 CARTS = 60
 CALLERS = 4
@@ -24,12 +24,7 @@ IDLE_TIMEOUT_S = 1.0
 """Carts end often, and start again on a member of any version."""
 
 _LOADED = """
-    def __init__(self, context: GrainContext) -> None:
-        super().__init__(context)
-        self.state = RedisGrainState(context, Data, default=Data())
-
-    async def on_started(self) -> None:
-        await self.state.load()
+    state = State(Data, default=Data())
 """
 
 _DECLARED = """
@@ -67,7 +62,7 @@ def cart(version: int, *, declared: bool = False) -> Any:
         sum="".join(f" + more_{number}" for number in numbers),
     ) + "".join(_METHOD.format(number=number) for number in numbers)
     names = {
-        "Data": data, "Grain": Grain, "GrainContext": GrainContext, "RedisGrainState": RedisGrainState,
+        "Data": data, "Grain": Grain, "GrainContext": GrainContext,
         "replace": dataclasses.replace, "__name__": __name__, "State": getattr(dbgrains, "State", None),
     }  # fmt: skip
     exec(source, names)

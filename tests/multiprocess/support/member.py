@@ -24,15 +24,15 @@ from dbgrains import (
     ClusterKind,
     ConsistentHashIdentityLookup,
     DbIdentityLookup,
+    Grain,
     LeaseConfig,
     PartitionIdentityLookup,
     Props,
-    RedisGrainState,
     RedisIdentityStorage,
     RedisProvider,
     RemoteConfig,
+    State,
 )
-from dbgrains.actor.messages import Started
 from dbgrains.run import run
 from dbgrains.testing.member_process import parent_gone
 from tests.multiprocess.support.announce import announce
@@ -99,21 +99,14 @@ class Probe:
         return Here(context.system.id, os.getpid(), context.token, self.turns)
 
 
-class Keeper:
+class Keeper(Grain, kind=KEEPER):
     """Keeps its sum in the database."""
 
-    def __init__(self) -> None:
-        self.state: Any = None
+    state = State(int, default=0)
 
-    async def receive(self, context: Any) -> int | None:
-        """One turn."""
-        if isinstance(context.message, Started):
-            self.state = RedisGrainState(context, int, default=0)
-            await self.state.load()
-        elif isinstance(context.message, Add):
-            await self.state.save(self.state.value + context.message.amount)
-            return int(self.state.value)
-        return None
+    async def on_receive(self, message: Add) -> int:
+        await self.state.save(self.state.value + message.amount)
+        return self.state.value
 
 
 WIDE_LEASE = LeaseConfig(ttl_s=6.0, margin_s=3.0, quarantine_s=6.0)
@@ -149,7 +142,7 @@ def cluster_of(
         lookup=LOOKUPS[lookup](redis_url),
         kinds=[
             ClusterKind(PROBE, Props.from_producer(Probe)),
-            ClusterKind(KEEPER, Props.from_producer(Keeper)),
+            Keeper,
             *([] if version is None else [cart(version, declared=declared).kind(idle_timeout_s=IDLE_TIMEOUT_S)]),
         ],
         remote=RemoteConfig(port=port, keepalive_timeout_s=20.0 if patient else 1.5),

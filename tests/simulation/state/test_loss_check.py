@@ -5,17 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 import pytest
 
 from dbgrains import (
     ClusterKind,
     Grain,
-    GrainCell,
     GrainError,
-    Props,
-    Started,
     State,
     StateLostError,
     StateMap,
@@ -23,7 +19,6 @@ from dbgrains import (
     transaction,
 )
 from dbgrains.backends.memory.database import MemorySnapshot
-from dbgrains.compat.redis_grain_state import RedisGrainState
 from dbgrains.testing.simulation.database import SimulatedDatabase
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
@@ -50,32 +45,6 @@ class Counter(Grain):
         except StateLostError as lost:
             return f"found {lost.found}, known {lost.known}"
         return self.count.value
-
-
-class RestoringCounter:
-    """Saves its count again when the database has lost it, which only `RedisGrainState` allows."""
-
-    count: RedisGrainState[int]
-
-    def __init__(self, losses: list[tuple[int, int]]) -> None:
-        self.losses = losses
-
-    async def receive(self, context: GrainCell) -> Any:
-        match context.message:
-            case Started():
-                self.count = RedisGrainState(context, int, default=0)
-                await self.count.load()
-            case Increment():
-                assert self.count.value is not None
-                value = self.count.value + 1
-                try:
-                    await self.count.save(value)
-                except StateLostError as lost:
-                    self.losses.append((lost.found, lost.known))
-                    await self.count.load()
-                    await self.count.save(value)
-                return value
-        return None
 
 
 def flush(database: SimulatedDatabase, before: MemorySnapshot) -> None:
@@ -122,17 +91,6 @@ def test_grain_continues_from_stored_state(lose, seed):
     if counts[3] == "found 0, known 3":  # the write came before the member's own check
         del counts[3]
     assert counts == [1, 2, 3, 1, *range(2, len(counts) - 2)]
-
-
-@pytest.mark.parametrize("lose", thorough_after_first([flush, restart]))
-@pytest.mark.parametrize("seed", thorough_after_first(range(5)))
-def test_saving_grain_survives_data_loss(lose, seed):
-    losses: list[tuple[int, int]] = []
-
-    counts = counts_around(lose, ClusterKind("counter", Props.from_producer(lambda: RestoringCounter(losses))), seed)
-
-    assert counts == list(range(1, len(counts) + 1))
-    assert losses == [(0, 3)]
 
 
 def test_failed_check_is_retried():

@@ -26,7 +26,6 @@ from dbgrains import (
     OneForOne,
     Props,
     PublishingErrorDecision,
-    RedisGrainState,
     RemoteConfig,
     RoundRobinStrategy,
     TlsConfig,
@@ -111,7 +110,6 @@ WRONG: list[tuple[Callable[[], Any], str]] = [
     (lambda: Props.from_producer(WithMessage), "expected (self, context), and the message is `context.message`"),
     (lambda: Props.from_producer(Cart), "Cart is a kind itself; pass it: kinds=[Cart]"),
     (lambda: Cart.kind(provider=dict), "kind 'cart': got the class dict as its provider; expected an instance of it"),
-    (lambda: RedisGrainState(Cart(), int), "expected the context of a grain, as in RedisGrainState(self.context, int)"),
     (lambda: PROPS.with_supervisor(OneForOne), "Props.with_supervisor: got the class OneForOne; expected an object"),
     (
         lambda: PROPS.with_receive_middleware("a"),

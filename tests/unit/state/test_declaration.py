@@ -25,7 +25,6 @@ from dbgrains import (
     InMemoryAgent,
     InMemoryProvider,
     PartitionIdentityLookup,
-    RedisGrainState,
     RedisProvider,
     RemoteConfig,
     SingleNodeIdentityLookup,
@@ -164,9 +163,7 @@ class Counter(Grain):
 
 
 class OldCounter(Grain, kind="counter"):
-    async def on_started(self) -> None:
-        self.state = RedisGrainState(self.context, int, default=0)
-        await self.state.load()
+    state = State(int, default=0, name="")  # stored as by the former RedisGrainState
 
     async def increment(self) -> int:
         await self.state.save(self.state.value + 1)

@@ -20,7 +20,6 @@ from dbgrains import (
     Grain,
     GrainError,
     Outcome,
-    RedisGrainState,
     State,
     StateError,
     StateList,
@@ -796,14 +795,3 @@ async def test_unserializable_mutation_stores_nothing(bank):
         await bank.wallet.decorated(body(mutate))
     assert (await bank.wallet.details())[0] == Book()
     assert await bank.stored() == (0, 100)
-
-
-@in_virtual_time
-async def test_reload_raises_instead_of_deadlocking(bank):
-    async def reload(self):
-        legacy = RedisGrainState(self.context, int, default=0)
-        async with transaction(self):
-            await legacy.load()
-
-    with pytest.raises(GrainError, match=r"inside a transaction. Call `load\(\)` before it"):
-        await bank.run(reload)

@@ -191,20 +191,20 @@ class TestSentinel:
 
     async def test_write_confirmation_requires_replica(self, servers: SentinelServers):
         [replica] = [server for server in servers.servers if server is not servers.primary()]
-        async with storage_on(servers.url, timeout_s=1.0) as storage:
+        async with storage_on(servers.url, timeout_s=1.0, durability="replicated") as storage:
             [granted] = await claim(storage, ("k/a", 1))
             assert isinstance(granted, Claimed)
 
-            saved = await storage.write_replicated(0, "k/a", "a", granted.token, 0, Write({"": b"one"}))
+            saved = await storage.write(0, "k/a", "a", granted.token, 0, Write({"": b"one"}))
             there = replica.reply_to("HGET", "{dg:shop:0}:S:k/a", "d")
             replica.pause()
             try:
                 write = Write({"": b"two"})
                 with pytest.raises(StorageUnavailableError, match="no replica has confirmed"):
-                    await storage.write_replicated(0, "k/a", "a", granted.token, 1, write)
-                async with storage_on(servers.url, timeout_s=1.0) as on_new_connection:
+                    await storage.write(0, "k/a", "a", granted.token, 1, write)
+                async with storage_on(servers.url, timeout_s=1.0, durability="replicated") as on_new_connection:
                     with pytest.raises(StorageUnavailableError, match="no replica has confirmed"):
-                        await on_new_connection.write_replicated(0, "k/a", "a", granted.token, 1, write)
+                        await on_new_connection.write(0, "k/a", "a", granted.token, 1, write)
             finally:
                 replica.resume()
 

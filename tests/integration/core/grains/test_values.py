@@ -18,9 +18,9 @@ from dbgrains import (
     Cluster,
     ConfigError,
     Grain,
-    RedisGrainState,
     SerializationError,
     SingleNodeIdentityLookup,
+    State,
     UnknownMessageTypeError,
     oneway,
 )
@@ -171,9 +171,7 @@ async def test_models_may_hold_references(caller: Cluster):
 
 async def test_state_may_hold_references():
     class Reader(Grain):
-        async def on_started(self) -> None:
-            self.books = RedisGrainState(self.context, dict[str, Book], default={})
-            await self.books.load()
+        books = State(dict[str, Book], default={})
 
         async def lend(self, book: Book) -> None:
             await self.books.save({"last": book})

@@ -22,11 +22,11 @@ from typing import Any, NamedTuple
 import msgspec
 import structlog
 
+import dbgrains
 from dbgrains import (
     Cluster,
     DbIdentityLookup,
     Grain,
-    RedisGrainState,
     RedisIdentityStorage,
     RedisProvider,
     RemoteConfig,
@@ -96,7 +96,7 @@ def saver(number: int) -> type[Any]:
 
     class Saver(Grain, kind=f"kind-{number}"):
         async def save(self) -> bool:
-            state = RedisGrainState(self.context, annotation)
+            state = dbgrains.RedisGrainState(self.context, annotation)
             was_there = await state.load() == value
             await state.save(value)
             return was_there

@@ -22,11 +22,11 @@ from dbgrains import (
     ClusterConfig,
     DbIdentityLookup,
     Grain,
-    RedisGrainState,
     RedisIdentityStorage,
     RedisProvider,
     RedisSubscriberStore,
     RemoteConfig,
+    State,
     TlsConfig,
     Topics,
     run,
@@ -55,9 +55,7 @@ class Stock(Grain):
 class Stall(Grain):
     """Counts its sales in Redis."""
 
-    async def on_started(self) -> None:
-        self.sold = RedisGrainState(self.context, int, default=0)
-        await self.sold.load()
+    sold = State(int, default=0)
 
     async def sell(self) -> int:
         goods = await self.context.grain(Stock, self.context.identity, timeout=15).take(self.context.identity)
@@ -69,9 +67,9 @@ class Stall(Grain):
 class Ledger(Grain):
     """Keeps the number of each stall's last sale. Sales arrive in order, and may arrive twice."""
 
+    last = State(dict[str, int], default={})
+
     async def on_started(self) -> None:
-        self.last = RedisGrainState(self.context, dict[str, int], default={})
-        await self.last.load()
         await self.context.cluster.subscribe(SALES, self, guarantee="at_least_once")
 
     async def open(self) -> None:
