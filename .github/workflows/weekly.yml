@@ -30,7 +30,6 @@ jobs:
           - { target: deposits, args: --store postgres, minutes: 30 }
           - { target: workflows, minutes: 60 }
           - { target: workflows, args: --store postgres, minutes: 60 }
-          - { target: workflows, args: --jobs, minutes: 60 }
           - { target: reminders, minutes: 60 }
           - { target: migration, minutes: 60 }
           - { target: repairs, minutes: 60 }

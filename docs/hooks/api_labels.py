@@ -1,4 +1,4 @@
-"""A griffe extension that labels each entry of the API reference as core, advanced or older."""
+"""A griffe extension that labels each entry of the API reference as core or advanced."""
 
 from __future__ import annotations
 
@@ -13,12 +13,7 @@ API = Path(__file__).parents[1] / "api.yml"
 def labels() -> dict[str, str]:
     """The label of each name in docs/api.yml."""
     pages = yaml.safe_load(API.read_text(encoding="utf-8"))
-    found = {
-        name: "older" if title == "older" else "advanced"
-        for title, page in pages.items()
-        for names in page["sections"].values()
-        for name in names
-    }
+    found = {name: "advanced" for page in pages.values() for names in page["sections"].values() for name in names}
     core = [name for names in pages["essentials"]["summaries"].values() for name in names]
     return found | dict.fromkeys([*core, *pages["essentials"]["reached"]], "core")
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import yaml
 
-from tests.architecture.markdown import anchor, wrapped
+from tests.architecture.markdown import anchor
 from tests.architecture.source import ROOT
 
 PAGE = ROOT / "docs" / "reference" / "api" / "essentials.md"
@@ -19,22 +19,18 @@ INTRODUCTION = """# Core API
 
 <!-- Generated from docs/api.yml by `make docs`. -->
 
-Each public name has one of three labels. The [compatibility promise](../../operations/upgrades.md) covers all three.
+Each public name has one of two labels. The [compatibility promise](../../operations/upgrades.md) covers both.
 
 - **Core:** the names in the tables below, and the objects that they give you, such as a grain's `outbox`. Most
   applications need no others.
 - **Advanced:** all names that this page does not list, such as actors, gossip, placement, simulation and custom stores.
-{older}
 
 Import them from `dbgrains`, or from the submodule that is shown. `make site` builds the full reference. Some parts have
 [run only against imitations](../../explanation/guarantees.md#what-the-tests-do-not-show)."""
 
-OLDER = "- **Older:** {names}. New code should use their [replacements](../../../UPGRADING.md#older-apis)."
-
 
 def render() -> str:
-    older = ", ".join(f"`{name}`" for names in API["older"]["sections"].values() for name in names)
-    return "\n\n".join([INTRODUCTION.format(older=wrapped(OLDER.format(names=older))), *_tables()]) + "\n"
+    return "\n\n".join([INTRODUCTION, *_tables()]) + "\n"
 
 
 def _tables() -> Iterator[str]:

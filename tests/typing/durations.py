@@ -18,7 +18,6 @@ class Cart(Grain):
     async def schedule(self, duration: float | timedelta, target: PID) -> None:
         await self.reminders.set("expire", self.expire, after=duration, every=duration)
         await self.outbox.call_later(duration, self.expire)
-        await self.outbox.sleep(duration)
         self.context.timers.send_repeatedly(duration, target, "tick", delay_s=duration)
 
     @workflow(keep=60, keep_failed=MINUTE)

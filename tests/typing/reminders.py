@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, assert_type
+from typing import assert_type
 
 from dbgrains import (
     Cluster,
@@ -44,14 +44,6 @@ class Subscription(Grain):
     async def report(self, due: datetime) -> None: ...
 
 
-async def charge(card: str, amount: int) -> str:
-    return f"receipt of {card} for {amount}"
-
-
-def weigh(parcel: str) -> float:
-    return len(parcel)
-
-
 class Order(Grain):
     parcel = State(str, default="")
 
@@ -65,18 +57,7 @@ class Order(Grain):
         await self.outbox.call(self.fulfil, 5)  # type: ignore[call-arg]  # pyright: ignore
 
     async def fulfil(self, card: str, amount: int) -> None:
-        assert_type(await self.outbox.step("charge", charge, card, amount), str)
         assert_type(self.outbox.call_id, str)
-        assert_type(await self.outbox.step("weigh", weigh, "parcel"), float)
-        assert_type(await self.outbox.step("again", lambda: charge(card, amount)), str)
-        await self.outbox.step("weigh", weigh, 5)  # type: ignore[call-overload]  # pyright: ignore
-        day = timedelta(days=1)
-        assert_type(await self.outbox.wait("approval", bool, timeout=day), bool)
-        assert_type(await self.outbox.wait("items", list[str], timeout=day), list[str])
-        assert_type(await self.outbox.wait("ready", timeout=day), None)
-        _: Any = await self.outbox.wait("note", str | None, timeout=day)
-        await self.outbox.sleep(day)
-        await self.outbox.signal("approval", True)
 
     @transaction
     async def cancel(self, why: str) -> int:

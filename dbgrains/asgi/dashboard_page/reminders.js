@@ -49,11 +49,6 @@ const methodLabel = (row) => [
   row.name === row.method ? null : h("div", { class: "name quiet" }, row.name),
 ];
 
-const waitStatus = (row) =>
-  row.waits_for === null
-    ? null
-    : h("div", { class: "name quiet" }, row.waits_for ? `waiting for ${row.waits_for}` : "sleeping");
-
 const schedule = (row) => row.cron || (row.every_us ? `every ${duration(row.every_us / 1e6)}` : "once");
 
 const retryButton = (row) =>
@@ -77,7 +72,7 @@ const reminderTable = (key, rows, canRetry) =>
     table(
       [
         ["grain", (row) => grain(row.kind, row.identity)],
-        ["method", (row) => [methodLabel(row), waitStatus(row)]],
+        ["method", methodLabel],
         ["schedule", schedule, { extra: true }],
         ["due", (row) => when(row.due_us), { number: true }],
       ],

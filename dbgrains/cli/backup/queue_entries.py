@@ -15,7 +15,7 @@ from dbgrains.model.identity import ClusterIdentity, from_key_form, key_form
 from dbgrains.reminders.calls import CallId
 from dbgrains.reminders.store import StoredReminder
 from dbgrains.state.reader import StateReader
-from dbgrains.state.receipts.job_journal import PREFIX, parse_name
+from dbgrains.state.receipts.job_journal import DONE, PREFIX, parse_name
 
 
 class EntriesInDatabase:
@@ -33,9 +33,9 @@ class EntriesInDatabase:
                 for entry in chain(*found):
                     yield entry
 
-    async def has_records(self, job: CallId, receiver: ClusterIdentity) -> bool:
+    async def has_records(self, job: CallId, receiver: ClusterIdentity, *, of_steps: bool = False) -> bool:
         stored = await StateReader(receiver, None, self._backend.states).stored()
-        return job in _jobs_with_records(stored.values)
+        return _has_records(_records_in(stored.values), job, of_steps=of_steps)
 
 
 class EntriesInExport:
@@ -43,7 +43,7 @@ class EntriesInExport:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._jobs_with_records: set[CallId] | None = None
+        self._records: set[tuple[CallId, bool]] | None = None
 
     async def __aiter__(self) -> AsyncIterator[StoredReminder]:
         for grain in read_export(self._path):
@@ -52,12 +52,16 @@ class EntriesInExport:
                     key_form(grain.kind, grain.identity), one.name, 0, one.due_us, one.plan, one.progress
                 )
 
-    async def has_records(self, job: CallId, receiver: ClusterIdentity) -> bool:
-        if self._jobs_with_records is None:
-            grains = read_export(self._path)
-            self._jobs_with_records = {job for grain in grains for job in _jobs_with_records(grain.values)}
-        return job in self._jobs_with_records
+    async def has_records(self, job: CallId, receiver: ClusterIdentity, *, of_steps: bool = False) -> bool:
+        if self._records is None:
+            self._records = {record for grain in read_export(self._path) for record in _records_in(grain.values)}
+        return _has_records(self._records, job, of_steps=of_steps)
 
 
-def _jobs_with_records(value_names: Collection[str]) -> set[CallId]:
-    return {parse_name(name)[0] for name in value_names if name.startswith(PREFIX)}
+def _records_in(value_names: Collection[str]) -> set[tuple[CallId, bool]]:
+    """Each job, and whether its record is that of a step."""
+    return {(job, key != DONE) for job, key in (parse_name(name) for name in value_names if name.startswith(PREFIX))}
+
+
+def _has_records(records: Collection[tuple[CallId, bool]], job: CallId, *, of_steps: bool) -> bool:
+    return (job, True) in records or (not of_steps and (job, False) in records)

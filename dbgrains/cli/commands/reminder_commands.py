@@ -15,7 +15,7 @@ from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, console, counted, say, show_json, table
 from dbgrains.errors import ConfigError
-from dbgrains.management.client.reminders import ask_about_failed, ask_about_reminders, read_reminders, waiting_text
+from dbgrains.management.client.reminders import ask_about_failed, ask_about_reminders, read_reminders
 from dbgrains.reminders.job_entries import parse_job_id
 from dbgrains.reminders.messages import GiveUpReminder, ReminderGivenUp, ReminderRetried, ReminderRow, RetryReminder
 from dbgrains.reminders.schedule import from_us
@@ -36,7 +36,7 @@ An ENTRY is a job's id, or a listed grain and name in quotes: 'KIND/ID NAME'.
 name it in --retry.
 
 The list omits internal entries that have no error. --kind adds that kind's forget_after deadlines, or a workflow's
-timers and expiries. A job that waits in the older outbox.wait shows its signal, and its deadline as the due time.
+timers and expiries.
 
 Exits with 1 if the list has failed entries, or if --retry or --give-up finds no such entry.
 """
@@ -213,8 +213,6 @@ def _state(row: ReminderRow) -> str:
         return f"failed, passed to on_failure: {row.error}"
     if row.failed:
         return f"failed: {row.error}"
-    if row.waits_for is not None:
-        return waiting_text(row)
     return f"retrying: {row.error}" if row.error else ""
 
 
@@ -231,6 +229,4 @@ def _as_json(row: ReminderRow) -> dict[str, object]:
         "attempts": row.failures,
         "error": row.error or None,
         "failed": row.failed,
-        "waiting": row.waits_for is not None,
-        "signal": row.waits_for or None,
     }

@@ -40,7 +40,7 @@ _HEADINGS: Final[dict[CheckOutcome, str]] = {
 
 _ENTRY_HEADINGS: Final[dict[EntryOutcome, str]] = {
     "missing": "would have no method or workflow",
-    "started": "cannot become a run, because of recorded steps or commits",
+    "started": "must finish on the deployed code, because of recorded steps or commits",
     "unhosted": "could not be checked, because the program lacks the kind",
 }
 

@@ -171,7 +171,7 @@ def _stream_task_of(turn: Turn) -> _Task | None:
 
 def _priority_of(turn: Turn) -> int:
     """Jobs, reminders and streams are background work. A call has priority 1, and each level of nesting adds 1."""
-    is_background = turn.job is not None or REMINDER_HEADER in (turn.headers or ()) or _stream_task_of(turn)
+    is_background = turn.is_job or REMINDER_HEADER in (turn.headers or ()) or _stream_task_of(turn)
     return BACKGROUND if is_background and turn.cause is None else _priority_of_call(turn.cause)
 
 

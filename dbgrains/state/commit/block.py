@@ -429,10 +429,7 @@ class Block:
 
     async def _prepare_commit(self) -> None:
         """Do what must succeed before the write. An error fails the block, as if its body had raised."""
-        job = None if self._turn is None else self._turn.job
         try:
-            if job is not None and self._changes.size:
-                job.before_commit("transaction")  # raises if the running job may have no more effects
             if self._changes.external:  # changes in other databases, which cannot be part of the write
                 await self._changes.apply_external()
         except BaseException:

@@ -27,7 +27,6 @@ from dbgrains.model.identity import key_form, shard_of
 from dbgrains.pubsub.slot import PUBSUB
 from dbgrains.reminders.calls import CallId, calling_outbox
 from dbgrains.reminders.job_entries import drop_later_successor, find_job, remove_job, without_later_successor
-from dbgrains.reminders.job_steps.cleanup import requested_cleanup
 from dbgrains.reminders.rules import Plan
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.reminders.store import Place, ReminderStore, StoredReminder
@@ -60,15 +59,12 @@ async def forget_inactive(context: GrainCell, cls: type | None, headers: Headers
     """Delete an inactive grain, or its expired data, without decoding its state or running its code.
 
     `cls` is the grain's class, if that declares state. An operator's request deletes the whole grain. With `if_unused`
-    the request comes from one of three internal reminders instead, and `headers` identify which.
+    the request comes from one of two internal reminders instead, and `headers` identify which.
     """
     if not if_unused:  # an operator's request
         await _Deletion(context, cls).run(await _open_session(context, cls))
     elif is_key_sweep(headers):  # the reminder that expires idempotency keys
         await _delete_expired_idempotency_keys(context, cls)
-    elif (ended_job := requested_cleanup(headers)) is not None:  # the reminder that deletes an ended job's records
-        if (session := await _open_session(context, cls)) is not None:
-            await session.journal.clean_up(ended_job)
     else:  # the reminder of `forget_after`
         await _delete_if_expired(context, cls, headers)
 
@@ -78,8 +74,8 @@ async def _delete_if_expired(context: GrainCell, cls: type | None, headers: Head
     if not await confirm_expiry(context, headers):
         return
     session = await _open_session(context, cls)
-    # `confirm_expiry` sees only the jobs that are stored with this grain. Another grain's job may be waiting here too.
-    if session is not None and await session.job_steps.waiting_jobs():
+    # `confirm_expiry` sees only the jobs that are stored with this grain. Another grain's job may have steps here.
+    if session is not None and await session.journal.has_unfinished_steps():
         await postpone_expiry(context)
     else:
         await _Deletion(context, cls).run(session)

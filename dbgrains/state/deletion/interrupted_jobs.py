@@ -28,14 +28,11 @@ async def find_interrupted_jobs(session: StateSession) -> InterruptedJobs:
     deleting_job = calling_outbox(context)  # None unless a job has called `forget`
 
     unfinished = _running_jobs(session)
-    unfinished.update(await session.job_steps.waiting_jobs())  # these are suspended in a wait or a sleep
+    unfinished.update(filter(session.journal.has_steps, session.journal.records))  # or they would start over
     interrupted = [job for job in unfinished if job != deleting_job]  # the deleting job runs to its end
     sent_by_others = sorted(job for job in interrupted if job.grain != this_grain)
 
-    # The results of steps are deleted with the state. So a job that this grain sent is also removed if it has started
-    # a step, even if it is between two attempts or is the deleting job.
-    with_steps = session.job_steps.started_jobs()
-    sent_by_self = {job for job in (*interrupted, *with_steps) if job.grain == this_grain}
+    sent_by_self = {job for job in interrupted if job.grain == this_grain}
     sent_by_self = await _still_in_outbox(session, this_grain, sent_by_self)
 
     _warn_of_dropped_jobs(session, [job for job in (*sent_by_self, *sent_by_others) if job != deleting_job])

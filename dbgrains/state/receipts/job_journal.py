@@ -2,7 +2,7 @@
 
 A job is delivered at least once. So its transaction also stores the value `@call <grain> <number>`, and a duplicate
 that finds this record is skipped. `grain` is the one with which the job is stored. A job can have more records, named
-`@call <grain> <number> <key>`. Only `job_steps` interprets those.
+`@call <grain> <number> <key>`. Those are the steps of 0.10.0 or earlier: see `Journal.has_steps`.
 
 Records are fenced writes of the activation. They are pruned some time after their job has left the outbox. A duplicate
 that arrives even later finds no stored job, and so commits nothing.
@@ -21,7 +21,7 @@ import msgspec
 from dbgrains.actor.cells.urgent import run_later
 from dbgrains.errors import DbgrainsError
 from dbgrains.reminders.calls import CallId
-from dbgrains.reminders.job_entries import ended_jobs, find_job
+from dbgrains.reminders.job_entries import ended_jobs
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.commit.changes import Changes
 from dbgrains.util.backoff import backoff_s
@@ -91,6 +91,14 @@ class Journal:
         """The changes that write these records. None deletes one."""
         return self._changes({record_name(job, key): value for key, value in records.items()})
 
+    def has_steps(self, job: CallId) -> bool:
+        """True if the job is half-way through the former `outbox.step`. Running it would repeat finished steps."""
+        return bool(self.records.get(job, {}).keys() - {DONE})
+
+    async def has_unfinished_steps(self) -> bool:
+        jobs = list(filter(self.has_steps, self.records))
+        return bool(jobs) and len(await ended_jobs(self._store, jobs)) < len(jobs)
+
     async def is_done(self, job: tuple[str, str]) -> bool:
         """True if the job has committed. StateConflictError if the database has lost that commit."""
         job = CallId(*job)
@@ -131,17 +139,10 @@ class Journal:
                 records[key] = value
             if not records:
                 del held.by_job[job]
-            if session.loaded_job_steps is not None:
-                session.loaded_job_steps.index(job, key, value)
         if held.by_job and not held.has_prune_timer:
             self._prune_later(held, PRUNE_S, attempt=1)
 
     # --- pruning ------------------------------------------------------------------------------------------
-
-    async def clean_up(self, job: CallId) -> None:
-        """Delete the records of a job, unless it is still stored."""
-        if await find_job(self._store, job) is None:
-            await self._delete(job)
 
     async def _delete(self, *jobs: CallId) -> None:
         """Delete the records of jobs that are no longer stored."""

@@ -23,8 +23,8 @@ Role: TypeAlias = Literal["reminder", "job", "failure handler"]
 class StoredEntries(Protocol):
     def __aiter__(self) -> AsyncIterator[StoredReminder]: ...
 
-    async def has_records(self, job: CallId, receiver: ClusterIdentity) -> bool:
-        """True if the job has recorded a step or a wait with its receiver, or has committed there."""
+    async def has_records(self, job: CallId, receiver: ClusterIdentity, *, of_steps: bool = False) -> bool:
+        """True if the job has recorded a step or a wait with its receiver. Unless `of_steps`, a commit counts too."""
 
 
 class EntryProblem(msgspec.Struct, frozen=True):
@@ -80,7 +80,8 @@ class EntryChecker:
             return full_name, "unhosted"  # this program lacks the whole kind
         contract = self._kinds[kind].contract
         if contract is not None and call.method in contract.methods:
-            return None
+            has_steps = call.job is not None and await self._entries.has_records(call.job, call.receiver, of_steps=True)
+            return (full_name, "started") if has_steps else None
         if full_name not in self._workflows:
             return full_name, "missing"  # the method was removed or renamed
         # The method is a workflow, or has become one. If the job has already started, a run would repeat its work.
@@ -91,9 +92,9 @@ class EntryChecker:
 def _calls_in(entry: StoredReminder, plan: Plan) -> Iterator[_Call]:
     """The calls of application code that a stored reminder or job may lead to. `plan` is its definition."""
     if plan.call is None:  # a reminder
-        # Skip those that call no application code: an unreadable entry (no method), the library's own deletion of
-        # expired data (`FORGET`), and the wake-up of a waiting job (`wakes`).
-        if plan.method not in ("", FORGET) and plan.wakes is None:
+        # Skip those that call no application code: an unreadable entry (no method), and the library's own deletion of
+        # expired data (`FORGET`).
+        if plan.method not in ("", FORGET):
             yield _Call("reminder", from_key_form(entry.grain), plan.method)
         return
     if not is_publish(plan.call):  # a job that publishes calls only the library's topic

@@ -23,7 +23,7 @@ from dbgrains.reminders.calls import CallId
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
-from tests.conformance.support.accounts import CHARGED, Account, on_redis
+from tests.conformance.support.accounts import Account, on_redis
 from tests.support.waiting import until
 
 NAMES = "abcdef"
@@ -61,18 +61,6 @@ class OutboxSuite:
         await until(has_all, 30)
 
         assert await bob.noted() == list(range(60))
-
-    @pytest.mark.gate
-    async def test_retried_external_call_skips_finished_steps(self, cluster: Cluster) -> None:
-        CHARGED.clear()
-        ada = cluster.grain(Account, "ada")
-
-        await cluster.outbox.call(ada.buy)
-
-        async with asyncio.timeout(30):
-            while not await ada.bought():
-                await asyncio.sleep(0.05)
-        assert set(CHARGED.values()) == {1}
 
     async def test_failed_jobs_leave_room_for_pending_ones(self, cluster: Cluster, monkeypatch) -> None:
         monkeypatch.setattr("dbgrains.reminders.capacity.PENDING_MAX", 3)

@@ -29,6 +29,7 @@ from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.support.accounts import on_redis
+from tests.support.old_steps import fail_after_a_step
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -75,13 +76,11 @@ class Customer(Grain):
         await self.forget()
 
     async def fulfil(self, friend: Friend) -> None:
-        async def charge() -> str:
-            await friend.hear("charged")
-            return "receipt"
-
-        await self.outbox.step("charge", charge)
-        await friend.hear("not sent")
-        raise GrainError("no answer from the carrier")
+        await friend.hear("charged")
+        try:
+            await fail_after_a_step(self)
+        finally:
+            await friend.hear("not sent")
 
     async def delete_and_save(self) -> None:
         await self.forget()

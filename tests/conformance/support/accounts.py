@@ -60,10 +60,7 @@ class Account(Grain):
         return self.notes.value
 
     async def buy(self) -> None:
-        receipt = await self.outbox.step("charge", charge, self.outbox.call_id)
-        if CHARGED[self.context.identity] < 1:
-            CHARGED[self.context.identity] += 1
-            raise GrainError("the shop is closed")
+        receipt = await charge(self.outbox.call_id)
         await self.receipt.save(receipt)
 
     async def bounce(self) -> None:

@@ -14,6 +14,7 @@ from dbgrains.testing import EmbeddedRedis
 from dbgrains.testing.waiting import until
 from dbgrains.workflows.checks.check import RunChecker
 from dbgrains.workflows.checks.entry_check import EntryChecker
+from tests.support.old_steps import fail_after_a_step
 
 DAY = timedelta(days=1)
 
@@ -40,7 +41,7 @@ class Billing(Grain):
         raise NonRetryableError("no")
 
     async def dun(self) -> None:
-        await self.outbox.sleep(DAY)
+        await fail_after_a_step(self)
 
 
 class Emptied(Grain, kind="billing"):
@@ -72,10 +73,11 @@ async def store_entries(url):
     async with Cluster("shop", kinds=[Billing], redis=url) as cluster:
         billing, outbox = cluster.grain(Billing, "ada"), cluster.outbox
         await billing.schedule()
-        failed, waiting = [await outbox.options().call(method) for method in (billing.refuse, billing.dun)]
+        failed, _ = [await outbox.options().call(method) for method in (billing.refuse, billing.dun)]
 
         async def have_settled():
-            return (await outbox.status(failed), await outbox.status(waiting)) == ("failed", "waiting")
+            errors = [one.read()[1].error for one in await cluster.reminders.store.of_grain("billing/ada")]
+            return await outbox.status(failed) == "failed" and any("next step" in error for error in errors)
 
         await until(have_settled)
 
@@ -96,7 +98,7 @@ async def test_entries_are_checked_against_program(tmp_path):
             with ExportWriter(tmp_path / "shop.jsonl", Head(1, "shop")) as writer:
                 await export_grains(backend, writer, "billing", on_progress=lambda _: None)
             for entries in (EntriesInDatabase(backend, ()), EntriesInExport(tmp_path / "shop.jsonl")):
-                assert await problems_with(Billing, entries) == []
+                assert await problems_with(Billing, entries) == [("started", "job", "billing.dun")]
                 assert await problems_with(AllWorkflows, entries) == [("started", "job", "billing.dun")]
                 assert await problems_with(Emptied, entries) == [
                     ("missing", "failure handler", "billing.apologize"),

@@ -30,8 +30,6 @@ from dbgrains.remote.transport.http2 import connection as h2
 from dbgrains.serialization.exceptions.failure_copy import decode_failure
 from dbgrains.serialization.exceptions.recorder import encode_failure
 from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
-from dbgrains.state.job_steps.records import OpenWait
-from dbgrains.state.job_steps.signal_inbox import Signal
 from dbgrains.workflows import records
 from dbgrains.workflows.runs.store import decode_entry
 from tests.long.fuzz.shop import Cart, Customer, Line, Order
@@ -177,8 +175,6 @@ DECISION = records.Decision(at_us=9, started=[records.Started(ATTEMPT, "call", b
 
 @target(
     b"e" + msgspec.msgpack.encode(records.Entry(7, records.AttemptEnded(ATTEMPT, "retry", backoff_s=0.5), DECISION)),
-    b"w" + OpenWait("approval", since_us=1, until_us=2, job_version=3).as_record(),
-    b"s" + msgspec.msgpack.encode(Signal(sent_us=1, payload=b"yes")),
     b"x" + encode_failure(GrainError("declined", code="declined")),
     b"x" + encode_failure(BlockingIOError(11, "busy", 3)),
     b"x" + encode_failure(UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid")),
@@ -190,10 +186,6 @@ def journals(data):
     match data[:1]:
         case b"e":
             decode_entry(data[1:], "order.fulfil/17/1", 0)
-        case b"w":
-            OpenWait.from_record(data[1:], "wait")
-        case b"s":
-            Signal.from_record(data[1:], "signal")
         case _:
             assert isinstance(decode_failure(data[1:]), Exception)
 

@@ -61,10 +61,10 @@ class Account(Grain):
         self.balance.value -= 1
         await self.outbox.call(to.credit, 1)
 
+    @transaction
     async def lend(self) -> None:
-        await self.outbox.step("pay out", self.credit, 1)
-        await self.outbox.sleep(timedelta(seconds=2))
-        await self.outbox.step("pay back", self.credit, -1)
+        await self.credit(1)
+        await self.outbox.call_later(timedelta(seconds=2), self.credit, -1)
 
     @transaction
     async def on_receive(self, interest: int) -> None:

@@ -1,8 +1,6 @@
-"""Leaves a job in each state, for the next release.
+"""Runs on 0.10.0, the last release with steps in jobs, and leaves a job half-way in each state.
 
-python -m tests.multiprocess.jobs.stored_jobs REDIS_URL POSTGRES_DSN
-
-It runs on 0.3.0, and waits to be killed.
+python -m tests.multiprocess.jobs.stored_jobs REDIS_URL POSTGRES_DSN store|serve
 """
 
 from __future__ import annotations
@@ -12,44 +10,35 @@ import sys
 from datetime import timedelta
 from functools import partial
 
-import dbgrains
-from dbgrains import (
-    Cluster,
-    ClusterConfig,
-    Grain,
-    NonRetryableError,
-    PostgresStateStore,
-    Reminders,
-    State,
-    reentrant,
-    run,
-)
+from dbgrains import Cluster, ClusterConfig, Grain, GrainOutbox, LeaseConfig, State, reentrant, run
 from dbgrains.testing.member_process import announce, parent_gone
 
-RELEASE = "old" if dbgrains.__version__ == "0.3.0" else "new"
-
-STATUSES = {"running": "pending", "retrying": "pending", "waiting": "waiting", "failed": "failed", "refunded": "failed"}
+STATUSES = {"running": "pending", "retrying": "pending", "sleeping": "waiting", "waiting": "waiting"}
 
 
 class Sale(Grain):
     history = State(list[str], default_factory=list)
 
     async def fulfil(self) -> None:
+        if not hasattr(GrainOutbox, "step"):  # the steps were removed in place, so a run would charge again
+            await self.record("charged")
+            return
         await self.outbox.step("charge", self.record, "charged")
         if self.context.identity == "waiting":
             await self.outbox.wait("approval", timeout=timedelta(days=1))
+        if self.context.identity == "sleeping":
+            await self.outbox.sleep(3)
         await self.outbox.step("ship", self.ship)
 
     async def ship(self) -> None:
-        if RELEASE == "old":
-            if self.context.identity == "running":
-                await self.record("packed")
-                await asyncio.Event().wait()
-            raise (ConnectionError if self.context.identity == "retrying" else NonRetryableError)("no carrier")
+        if "store" in sys.argv:
+            if self.context.identity == "retrying":
+                raise ConnectionError("no carrier")
+            await asyncio.Event().wait()
         await self.record("shipped")
 
     async def record(self, event: str) -> None:
-        await self.history.save([*self.history.value, f"{event} by {RELEASE}"])
+        await self.history.save([*self.history.value, event])
 
     async def approve(self) -> None:
         await self.outbox.signal("approval")
@@ -60,26 +49,23 @@ class Sale(Grain):
 
 
 def sales(redis: str, postgres: str) -> Cluster:
-    states = PostgresStateStore(postgres) if postgres else None
-    extensions = [] if states is None else [states, Reminders(states.reminder_store())]
-    config = ClusterConfig(request_timeout_s=60)
-    return Cluster("sales", kinds=[Sale], redis=redis, config=config, extensions=extensions)
+    config = ClusterConfig(request_timeout_s=60, lease=LeaseConfig(ttl_s=10.0, margin_s=3.0, quarantine_s=10.0))
+    return Cluster("sales", kinds=[Sale], redis=redis, postgres=postgres or None, config=config)
 
 
 async def store(cluster: Cluster) -> None:
     for name, status in STATUSES.items():
         sale = cluster.grain(Sale, name)
-        handler = partial(sale.record, "refunded") if name == "refunded" else None
-        job = await cluster.outbox.options(key="sale", on_failure=handler).call(sale.fulfil)
-        while (
-            await cluster.outbox.status(job) != status
-            or len(await sale.events()) < (2 if name in ("running", "refunded") else 1)
-            or await cluster.reminders.store.count(f"sale/{name}") > 1  # the handler has not ended
-        ):
+        job = await cluster.outbox.options(on_failure=partial(sale.record, "refunded")).call(sale.fulfil)
+        while await cluster.outbox.status(job) != status or not await sale.events():
             await asyncio.sleep(0.05)
+    await serve(cluster)
+
+
+async def serve(cluster: Cluster) -> None:
     announce(member_id=cluster.system.id)
     await parent_gone()
 
 
 if __name__ == "__main__":
-    sys.exit(run(sales(*sys.argv[1:]), until=store))
+    sys.exit(run(sales(*sys.argv[1:3]), until=store if "store" in sys.argv else serve))

@@ -10,8 +10,8 @@ import pytest
 
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_server import EmbeddedRedis
-from tests.multiprocess.jobs.job_orders import Order
 from tests.multiprocess.workflows.campaign import shop
+from tests.multiprocess.workflows.workflow_orders import Account
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
 
@@ -24,9 +24,9 @@ async def test_many_jobs_are_stored_concurrently(store):
         client = await stack.enter_async_context(shop(redis.url, client=True))
 
         for cluster in (member, client):
-            orders = [cluster.grain(Order, str(number % 1500)) for number in range(2000)]
+            orders = [cluster.grain(Account, str(number % 1500)) for number in range(2000)]
             options = cluster.outbox.options(key="nightly")
-            jobs = await asyncio.gather(*(options.call_later(timedelta(hours=1), one.place) for one in orders))
+            jobs = await asyncio.gather(*(options.call_later(timedelta(hours=1), one.add, 1) for one in orders))
 
             assert len(set(jobs)) == 1500
             assert await cluster.outbox.status(jobs[0]) == "pending"

@@ -1,9 +1,9 @@
 """Workflows on member processes that are killed, redeployed and disconnected:
 
-    python -m tests.multiprocess.workflows.campaign [--count 10000] [--store redis|postgres] [--jobs]
+    python -m tests.multiprocess.workflows.campaign [--count 10000] [--store redis|postgres]
     python -m tests.multiprocess.workflows.campaign --idle       # the cost of waiting runs, compared with that of 100
 
-The load and its checks are in `workflow_orders`, or with `--jobs` in `job_orders`.
+The load and its checks are in `workflow_orders`.
 """
 
 from __future__ import annotations
@@ -33,12 +33,11 @@ from dbgrains import (
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_server import EmbeddedRedis
-from tests.multiprocess.jobs.job_orders import Customers, Order, Shop
 from tests.multiprocess.support.announce import announce_and_stay
 from tests.multiprocess.workflows.order_load import Load
 from tests.multiprocess.workflows.workflow_orders import Account, Sale, Sales
 
-KINDS: Final = (Order, Shop, Account, Sale)
+KINDS: Final = (Account, Sale)
 TIMEOUT_S: Final = 120.0
 IDLE_WINDOW_S: Final = 15.0
 RESETS: Final = 20
@@ -150,7 +149,6 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--count", type=int, default=10_000)
     parser.add_argument("--store", default="redis", choices=("redis", "postgres"))
-    parser.add_argument("--jobs", dest="load", action="store_const", const=Customers, default=Sales)
     parser.add_argument("--idle", action="store_true")
     parser.add_argument("--member", help=argparse.SUPPRESS)
     parser.add_argument("--postgres", default="", help=argparse.SUPPRESS)
@@ -159,10 +157,10 @@ def main() -> int:
     if options.member:
         return run(shop(options.member, options.postgres), until=announce_and_stay)
     if options.idle:
-        asyncio.run(report_idle_cost(options.load, [100, options.count], options.store))
+        asyncio.run(report_idle_cost(Sales, [100, options.count], options.store))
         return 0
     began = time.monotonic()
-    wrong = asyncio.run(experiment(options.load, options.count, options.store))
+    wrong = asyncio.run(experiment(Sales, options.count, options.store))
     seconds = time.monotonic() - began
     sys.stdout.write(f"{options.count:,} workflows in {seconds:.0f} s: {len(wrong)} wrong {wrong[:3]}\n")
     return 1 if wrong else 0

@@ -9,7 +9,7 @@ pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(120)]
 
 PROGRAM = """
 import asyncio, threading, time
-from dbgrains import Cluster, ClusterConfig, Grain, State, run
+from dbgrains import Cluster, ClusterConfig, Grain, State, run, workflow
 
 started = threading.Event()
 
@@ -21,8 +21,9 @@ def convert() -> None:
 class Video(Grain):
     status = State(str, default="new")
 
+    @workflow
     async def process(self) -> None:
-        await self.outbox.step("convert", convert)
+        await workflow.step("convert", convert)
 
 async def upload(cluster):
     await cluster.outbox.call(cluster.grain(Video, "cats").process)

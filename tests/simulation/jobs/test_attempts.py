@@ -32,10 +32,6 @@ class Worker(Grain):
     async def work(self, name: str) -> None:
         await note(name)
 
-    async def work_in_steps(self) -> None:
-        for name in "abcde":
-            await self.outbox.step(name, note, name)
-
     async def report(self) -> None:
         SEEN.append(self.outbox.failure)
 
@@ -46,9 +42,6 @@ class Worker(Grain):
     @transaction
     async def credit(self) -> None:
         self.credits.value += 1
-
-    async def credit_in_step(self) -> None:
-        await self.outbox.step("credit", self.credit)
 
     async def read(self) -> int:
         return self.credits.value
@@ -130,24 +123,8 @@ def test_crashes_count_without_await(kind):
     simulate(scenario, [kind], members=1)
 
 
-@pytest.mark.gate
-def test_finished_steps_reset_crash_count():
-    async def scenario(sim, client):
-        ada = client.cluster.grain(Worker, "ada")
-        await client.process.run(client.cluster.outbox.options(attempts=1).call(ada.work_in_steps))
-
-        for name in "bcde":
-            await sim.until(lambda name=name: name in SEEN, timeout_s=60)
-            await crash(sim)
-        await sim.until(lambda: not entries(sim), timeout_s=400)
-
-    simulate(scenario, [Worker], members=1)
-
-    assert "".join(SEEN) == "abbccddee"
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["credit", "credit_in_step"])
+@pytest.mark.parametrize("method", ["credit"])
 @pytest.mark.parametrize("timeout", [None, timedelta(seconds=0.2)])
 @pytest.mark.parametrize("outage_s", thorough_after_first([0.1, 10]))
 def test_lost_commit_reply_skips_failure_handler(method, timeout, outage_s):

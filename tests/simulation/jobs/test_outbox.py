@@ -210,34 +210,3 @@ def test_order_survives_lapsed_lease():
     Simulation(Stage(kinds=lambda _: [Book], config=ClusterConfig(), extensions=lambda _: [Reminders()])).run(scenario)
 
     assert list(dict.fromkeys(lines)) == list(range(100))
-
-
-@pytest.mark.gate
-def test_waiting_step_does_not_outlive_its_attempt():
-    attempts, charges = [], []
-
-    async def reserve() -> None:
-        raise ConnectionError("no answer")
-
-    async def charge() -> None:
-        charges.append(len(attempts))
-        await asyncio.sleep(60)
-        raise ConnectionError("no answer")
-
-    class Order(Grain):
-        paid = State(bool, default=False)
-
-        async def fulfil(self) -> None:
-            attempts.append(None)
-            if len(attempts) < 3:
-                await asyncio.gather(self.outbox.step("reserve", reserve), self.outbox.step("charge", charge))
-
-    async def scenario(simulation):
-        await simulation.open_database()
-        member = await simulation.add_member("a")
-        await member.process.run(member.cluster.outbox.call(member.cluster.grain(Order, "one").fulfil))
-        await simulation.sleep(100)
-
-    Simulation(Stage(kinds=lambda _: [Order], config=ClusterConfig(), extensions=lambda _: [Reminders()])).run(scenario)
-
-    assert (len(attempts), charges) == (3, [1])

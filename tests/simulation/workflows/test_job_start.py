@@ -8,6 +8,7 @@ import pytest
 from dbgrains import Grain, Reminders, State, transaction, workflow
 from dbgrains.testing import Simulation, Stage
 from tests.simulation.jobs.cluster import entries
+from tests.support.old_steps import fail_after_a_step
 
 SEEN = []
 LATER = timedelta(seconds=20)
@@ -31,8 +32,8 @@ class Order(Grain):
     async def ship(self, way: str) -> None:
         SEEN.append(f"method {way}")
         if way == "step":
-            await self.outbox.step("label", note, "label")
-            await self.outbox.sleep(LATER)
+            await note("label")
+            await fail_after_a_step(self)
         elif way == "successor":
             await self.place("next", LATER, "ship")
             raise ConnectionError

@@ -28,12 +28,6 @@ class Order(Grain):
     async def work(self, seconds: float = 1000) -> None:
         await asyncio.sleep(seconds)
 
-    async def wait(self) -> None:
-        await self.outbox.wait("approval", timeout=timedelta(minutes=30))
-
-    async def sleep(self) -> None:
-        await self.outbox.sleep(timedelta(days=1))
-
 
 class OldOrder(Grain, kind="order"):
     async def renamed(self) -> None: ...
@@ -95,7 +89,7 @@ def test_problems_are_counted_and_named():
 def test_only_queued_jobs_are_overdue():
     async def scenario():
         async with Cluster("shop", kinds=[Order]) as cluster:
-            for method in ("wait", "sleep", "work"):
+            for method in ("work",):
                 await cluster.outbox.call(getattr(cluster.grain(Order, method), method))
             await asyncio.sleep(400)
             assert await scraped(cluster) == NONE
@@ -123,7 +117,7 @@ def test_jobs_awaiting_slot_are_overdue():
 def test_started_jobs_are_no_backlog():
     async def scenario():
         async with Cluster("shop", kinds=[Order]) as cluster:
-            for method in ("wait", "sleep", "work", "fail"):
+            for method in ("work", "fail"):
                 await cluster.outbox.call(getattr(cluster.grain(Order, method), method))
             await asyncio.sleep(100)
             assert await backlog_age_s(cluster) == 0

@@ -38,7 +38,7 @@ async def test_key_is_reusable_after_awaited_job():
     assert indexed == ["draft", "final"]
 
 
-@pytest.mark.parametrize("way", ["plain", "cluster", "transaction", "step"])
+@pytest.mark.parametrize("way", ["plain", "cluster", "transaction"])
 async def test_job_with_successor_is_retried(way):
     rounds, jobs = [], []
 
@@ -55,11 +55,7 @@ async def test_job_with_successor_is_retried(way):
             return await self.plan(-1)
 
         async def check(self, number: int) -> None:
-            if way == "step":
-                jobs.append(await self.outbox.step("plan", self.commit, number + 1))
-                await self.outbox.sleep(timedelta(seconds=1))
-            else:
-                jobs.append(await (self.commit if way == "transaction" else self.plan)(number + 1))
+            jobs.append(await (self.commit if way == "transaction" else self.plan)(number + 1))
             assert await self.outbox.status(jobs[-1]) == "pending"
             rounds.append(number)
             if rounds == [1, 2]:

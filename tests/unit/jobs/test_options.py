@@ -231,31 +231,3 @@ async def test_one_backlog_cannot_take_all_slots():
         await cluster.reminders.pass_time(HOUR)
 
     assert [number for number in started if number != 100] == list(range(100))
-
-
-async def test_finished_step_resets_attempts():
-    asked, errors = [], []
-
-    async def fetch(page: int) -> None:
-        asked.append(page)
-        if page == 3 or asked.count(page) == 1:
-            raise ConnectionError(f"no page {page}")
-
-    class Import(Grain):
-        status = State(str, default="")
-
-        async def run(self) -> None:
-            assert self.outbox.failure is None
-            for page in range(4):
-                await self.outbox.step(f"page {page}", fetch, page)
-
-        async def report(self) -> None:
-            errors.append(self.outbox.failure)
-
-    async with Cluster("test", kinds=[Import]) as cluster:
-        grain = cluster.grain(Import, "all")
-        await cluster.outbox.options(attempts=2, on_failure=grain.report).call(grain.run)
-        await cluster.reminders.pass_time(HOUR)
-
-    assert asked == [0, 0, 1, 1, 2, 2, 3, 3]
-    assert ["no page 3" in error for error in errors] == [True]

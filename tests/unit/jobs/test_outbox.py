@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial, wraps
@@ -16,7 +15,6 @@ from pydantic import SecretStr
 from dbgrains import transaction
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.grain import Grain
-from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.grain import oneway, reentrant
 from dbgrains.errors import (
     ClusterNotRunningError,
@@ -33,7 +31,6 @@ from dbgrains.reminders.calls import headers_for
 from dbgrains.reminders.messages import REMINDERS_ID, CallReminded, GiveUpReminder
 from dbgrains.reminders.rules import Progress
 from dbgrains.reminders.service import ReminderService
-from dbgrains.state.receipts import job_journal
 from dbgrains.state.value import State
 from tests.support.waiting import until
 
@@ -333,114 +330,10 @@ async def test_changed_parameters_are_not_mixed_up(changed: type[Grain], given: 
     assert text in kept.read()[1].error
 
 
-RUNS: list[Any] = []
-
-
-async def double(number: int) -> int:
-    RUNS.append(number)
-    return 2 * number
-
-
-async def large() -> bytes:
-    RUNS.append("large")
-    return bytes(2_000_000)
-
-
-async def wrong_type() -> int:
-    RUNS.append("wrong type")
-    return "text"  # type: ignore[return-value]
-
-
-@dataclass
-class Receipt:
-    number: int
-
-    def __post_init__(self):
-        if "receipt" in RUNS:
-            raise RuntimeError("can't be made twice \udc80")
-        RUNS.append("receipt")
-
-
-async def unreadable() -> Receipt:
-    return Receipt(1)
-
-
-async def fails_once() -> int:
-    RUNS.append("fails once")
-    if RUNS.count("fails once") == 1:
-        raise ConnectionError("no answer")
-    return 1
-
-
-async def slow(may_end: asyncio.Event) -> int:
-    RUNS.append("slow")
-    await may_end.wait()
-    return 2
-
-
-class Worker(Grain):
-    """Runs steps as `asked`, and fails until it has run `attempts` times."""
-
-    result = State(list[int], default_factory=list)
-    tries = 0
-
-    def __init__(self):
-        self.may_end = asyncio.Event()
-
-    async def begin(self, asked: str, attempts: int = 1) -> None:
-        await self.outbox.call(self.work, asked, attempts)
-
-    async def work(self, asked: str, attempts: int) -> None:
-        self.tries += 1
-        match asked:
-            case "twice":
-                found = [await self.outbox.step(name, double, 2) for name in ("one", "two")]
-                if self.tries < attempts:
-                    raise GrainError("not yet")
-                await self.result.save(found)
-            case "large":
-                await self.outbox.step("one", large)
-            case "wrong type":
-                await self.outbox.step("one", wrong_type)
-            case "unreadable":
-                await self.outbox.step("one", unreadable)
-            case "together":
-                if self.tries == attempts:
-                    asyncio.get_running_loop().call_later(0.01, self.may_end.set)
-                steps = self.outbox.step("one", fails_once), self.outbox.step("two", slow, self.may_end)
-                await self.result.save(list(await asyncio.gather(*steps)))
-            case "atomic":
-                async with transaction(self):
-                    await self.outbox.step("one", double, 2)
-
-    async def work_alone(self) -> None:
-        await self.outbox.step("one", double, 2)
-
-    async def found(self) -> list[int]:
-        return self.result.value
-
-
 @pytest.fixture
 async def workers() -> AsyncIterator[Cluster]:
-    RUNS.clear()
-    async with Cluster("test", kinds=[Worker, Journal]) as cluster:
+    async with Cluster("test", kinds=[Journal]) as cluster:
         yield cluster
-
-
-async def test_steps_run_once_across_retries(workers: Cluster):
-    worker = workers.grain(Worker, "x")
-    await worker.begin("twice", 4)
-    await workers.reminders.pass_time(timedelta(minutes=1))
-
-    assert (await worker.found(), RUNS) == ([4, 4], [2, 2])
-
-
-async def test_step_outlasting_attempt_runs_once(workers: Cluster):
-    worker = workers.grain(Worker, "x")
-    await worker.begin("together", 2)
-    await workers.reminders.pass_time(timedelta(minutes=5))
-
-    assert (await worker.found(), RUNS.count("slow")) == ([1, 2], 1)
 
 
 async def test_unhosted_kind_waits_and_warns(workers: Cluster, caplog):
@@ -448,55 +341,6 @@ async def test_unhosted_kind_waits_and_warns(workers: Cluster, caplog):
 
     await until(lambda: "job waits for a member that hosts its kind" in caplog.text)
     assert len(await workers.reminders.store.of_grain("account/ada")) == 1
-
-
-async def test_results_are_deleted_after_job(workers: Cluster, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(job_journal, "PRUNE_S", 0.01)
-    worker = workers.grain(Worker, "x")
-    await worker.begin("twice")
-    await workers.reminders.pass_time(SECOND)
-
-    [record] = internals(workers).own_states._records.values()
-    await until(lambda: not any(name.startswith(job_journal.PREFIX) for name in record.values))
-    assert await worker.found() == [4, 4]
-
-
-async def test_failed_jobs_do_not_block_pruning(workers: Cluster, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(job_journal, "PRUNE_S", 0.01)
-    monkeypatch.setattr(job_journal, "PAGE_MAX", 1)
-    worker = workers.grain(Worker, "x")
-    await worker.begin("large")
-    await workers.reminders.pass_time(timedelta(days=1))
-    await worker.begin("twice")
-    await workers.reminders.pass_time(SECOND)
-
-    [record] = internals(workers).own_states._records.values()
-    await until(lambda: len([name for name in record.values if name.startswith(job_journal.PREFIX)]) == 1)
-    assert await worker.found() == [4, 4]
-
-
-@pytest.mark.parametrize(
-    ("asked", "text", "runs"),
-    [
-        ("large", "2,000,0.. bytes; expected at most 1,000,000. The step has run, and is not repeated", ["large"]),
-        ("wrong type", "must be int, got str.* is not repeated", ["wrong type"]),
-        ("unreadable", "can't be made twice.* is not repeated", ["receipt"]),
-        ("atomic", "inside a transaction or `atomic` block", []),
-    ],
-)
-async def test_unstorable_result_fails_without_rerun(workers: Cluster, asked: str, text: str, runs: list[Any]):
-    await workers.grain(Worker, "x").begin(asked)
-    await workers.reminders.pass_time(timedelta(days=1))
-
-    [kept] = [one for one in await workers.reminders.store.of_grain("worker/x") if one.read()[0].call]
-    assert kept.read()[1].failed
-    assert re.search(text, kept.read()[1].error)
-    assert runs == RUNS
-
-
-async def test_step_requires_job(workers: Cluster):
-    with pytest.raises(GrainError, match="only available in a job"):
-        await workers.grain(Worker, "x").work_alone()
 
 
 class Friend(Grain):
@@ -623,24 +467,6 @@ async def test_alias_does_not_run_override():
         await cluster.reminders.pass_time(3 * SECOND)
 
     assert SEEN == ["later", "now"]
-
-
-async def test_step_may_return_coroutine():
-    def doubling(number: int) -> Coroutine[Any, Any, int]:
-        return double(number)
-
-    class Job(Grain):
-        result = State(int, default=0)
-
-        async def work(self) -> None:
-            SEEN.append(await self.outbox.step("one", doubling, 2))
-
-    SEEN.clear()
-    async with Cluster("test", kinds=[Job]) as cluster:
-        await cluster.outbox.call(cluster.grain(Job, "one").work)
-        await cluster.reminders.pass_time(SECOND)
-
-    assert SEEN == [4]
 
 
 @dataclass

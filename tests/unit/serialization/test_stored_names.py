@@ -24,7 +24,6 @@ from dbgrains.serialization.messages import message_codec
 from dbgrains.serialization.stand_ins import with_stand_ins
 from dbgrains.state.encoding.codec import StateCodec
 from dbgrains.state.encoding.renamed_fields import renamed_fields
-from tests.support.waiting import until
 
 T = TypeVar("T")
 
@@ -250,25 +249,6 @@ async def test_wrong_type_is_rejected():
     async with Cluster("shop", kinds=[Till]) as cluster:
         with pytest.raises(SerializationError, match="Expected `int`"):
             await cluster.grain(Till, "a").echo(Receipt("500"))
-
-
-async def test_signal_to_a_job_keeps_its_value():
-    received = []
-
-    class Order(Grain):
-        total = State(int, default=0)
-
-        async def place(self) -> None:
-            await self.outbox.call(self.await_payment)
-            await self.outbox.signal("paid", Receipt(500))
-
-        async def await_payment(self) -> None:
-            received.append(await self.outbox.wait("paid", Receipt, timeout=60))
-
-    async with Cluster("shop", kinds=[Order]) as cluster:
-        await cluster.grain(Order, "a").place()
-
-        assert await until(lambda: received) == [Receipt(500)]
 
 
 async def test_web_clients_see_the_new_name():

@@ -447,25 +447,6 @@ async def test_a_class_without_state_commits_its_jobs():
         assert await cluster.grain(Shop, "main").add(0) == 3
 
 
-async def test_job_steps_need_a_reentrant_method(caplog):
-    class Stepping(Shop):
-        async def wrapped(self) -> None:
-            await self.outbox.step("add", self.add, 10)
-
-        @reentrant
-        async def unwrapped(self) -> None:
-            await self.outbox.step("add", self.add, 1)
-
-    async with open_shop(Stepping) as (cluster, shop):
-        await cluster.outbox.call(shop.wrapped)
-        await cluster.outbox.call(shop.unwrapped)
-        await cluster.pass_time(1)
-
-        assert (await stored(shop))[0] == 1
-        assert "mark the job's method @reentrant" in caplog.text
-        assert "would change again" not in caplog.text
-
-
 async def test_a_deployment_adds_and_removes_the_option_and_keeps_unknown_fields(monkeypatch):
     @dataclass
     class Noted(Voucher):

@@ -14,7 +14,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ReplyTo
 from dbgrains.core.activation.grain_timers import timer_of
 from dbgrains.core.activation.turns.effects import has_effects
-from dbgrains.core.activation.turns.job_attempt import current_attempt, is_suspension
+from dbgrains.core.activation.turns.job_attempt import is_suspension
 from dbgrains.core.activation.turns.outage import reported_error
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.method import GrainMethod, InvalidValue
@@ -105,10 +105,6 @@ def grain_error(
         )
         if isinstance(reported, StorageUnavailableError):
             name_driver_error(wrapped, reported._driver_type_name)
-    attempt = current_attempt(cell)
-    job_steps = attempt.replay.describe() if attempt and attempt.replay else ""
-    if job_steps:
-        wrapped.args = (f"[{job_steps}] {wrapped}",)  # in front, because the job's queue truncates the message
     wrapped.__cause__ = error
     wrapped.follow(reported)  # takes over whether the outcome is unknown, and whether and when to retry
     if wrapped.retryable and not is_repeatable and has_effects(CURRENT_TURN.get() or cell._mailbox_turn):

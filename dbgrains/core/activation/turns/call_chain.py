@@ -149,8 +149,6 @@ def begin_call(
         if isinstance(requested_s, _NUMBERS) and left_s < requested_s:  # the request itself rejects other types
             is_shortened = True
             timeout = left_s
-    if turn.job is not None:
-        turn.job.check_not_suspended()
     number = turn.cell.hosted.activator.next_call_number()
     if turn.calls is None:
         turn.calls = {number: receiver}

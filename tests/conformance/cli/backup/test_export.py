@@ -40,7 +40,7 @@ from dbgrains.cli.backup.file_format import (
 from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.model.identity import key_form, shard_of
 from dbgrains.reminders.calls import FORGET
-from dbgrains.reminders.rules import Plan, Progress, Waiting
+from dbgrains.reminders.rules import Plan, Progress
 from dbgrains.reminders.store import Place, StoredReminder
 from dbgrains.state.session import IMPORTED, is_partial
 from dbgrains.testing.cluster_fixture import open_storage
@@ -718,7 +718,7 @@ async def test_interrupted_import_lists_failed_call(tmp_path: Path, valkey: Redi
 
 async def test_imported_job_waits_for_its_deadline(tmp_path: Path, valkey: RedisServer, name: str):
     path, until_us = tmp_path / "carts.jsonl", int(time.time() + 3600) * 1_000_000
-    progress = Progress(waiting=Waiting("paid", until_us, job_version=1)).as_text()
+    progress = Progress(waiting={"signal": "paid", "until_us": until_us, "job_version": 1}).as_text()
     with ExportWriter(path, Head(FORMAT, "shop")) as writer:
         job = ExportedReminder("1", 3, Plan("remind").as_text(), progress)
         writer.write(ExportedGrain("cart", "ada", 1, reminders=[job]))
