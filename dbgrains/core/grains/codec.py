@@ -336,9 +336,7 @@ class Parameter:
     def check(self) -> str:
         """Validate the annotation and the default. Returns a warning if a constraint is not enforced, or else "".
 
-        For example, the default of `count: PositiveInt = 0` violates its constraint. Version 0.1.0 accepted that, so
-        the constraint is removed from `self.annotation`. Raises TypeError if the annotation is not serializable, or the
-        default has another type.
+        Raises TypeError if the annotation is not serializable, or the default does not match it.
         """
         codec = AnnotationCodec(self.annotation)
         warning = codec.unchecked  # why its constraints cannot be checked; empty if they can
@@ -347,9 +345,7 @@ class Parameter:
         try:
             codec.decode(codec.pack(self.default))
         except BrokenConstraintError as error:
-            if typing.get_origin(self.annotation) is typing.Annotated:  # otherwise every call that omits it would fail
-                self.annotation = typing.get_args(self.annotation)[0]
-            return f"its default {self.default!r} breaks its constraint ({error}), which is therefore not checked"
+            raise TypeError(f"its default {self.default!r} breaks its constraint ({error})") from None
         except ValueError as error:
             raise TypeError(f"its default {self.default!r} does not match its annotation ({error})") from None
         return ""

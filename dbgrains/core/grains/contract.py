@@ -259,12 +259,7 @@ class ContractReader:
         for parameter in parameters:
             try:
                 if complaint := parameter.check():
-                    warn(
-                        cls,
-                        name,
-                        function,
-                        f"parameter {parameter.name!r}: {complaint}. A later version will reject this",
-                    )
+                    warn(cls, name, function, f"parameter {parameter.name!r}: {complaint}")
             except TypeError as error:
                 reject(cls, name, function, f"parameter {parameter.name!r}: {error}")
         marks: frozenset[str] = getattr(function, "__dbgrains__", frozenset())

@@ -43,11 +43,7 @@ def read_hooks(cls: type) -> None:
         elif name.startswith("on") and inspect.isfunction(defined) and not _is_declared(cls, name, defined):
             meant = _ELSEWHERE.get(name) or next(iter(get_close_matches(name, HOOKS, n=1, cutoff=_SIMILAR)), None)
             if meant is not None and _fits(meant, defined):
-                warn(
-                    cls, name, defined,
-                    f"dbgrains never calls this method; did you mean `{meant}`? "
-                    "A later version will reject the name",
-                )  # fmt: skip
+                warn(cls, name, defined, f"dbgrains never calls this method; did you mean `{meant}`?")
 
 
 def awaitable(function: Callable[..., object]) -> Callable[..., Awaitable[object]]:
@@ -84,9 +80,7 @@ def _check_hook(cls: type, name: str, defined: object) -> None:
             f"dbgrains calls this hook with {given}, but it is defined as {signature(defined)}; "
             "`self.context` has everything else"
         )
-        if name == "on_started":  # such a grain never starts; the others only fail later
-            reject(cls, name, defined, why)
-        warn(cls, name, defined, f"{why}. A later version will reject it")
+        reject(cls, name, defined, why)
 
 
 def _fits(hook: str, function: Callable[..., object]) -> bool:

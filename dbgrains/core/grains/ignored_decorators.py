@@ -35,8 +35,8 @@ def decorators_of(method: object) -> frozenset[str]:
 
 @lru_cache(maxsize=1024)
 def warn_of_ignored(decorator: str, cls: type, attribute: str, advice: str) -> None:
-    """Cached, so that each place is logged once. An empty `attribute` means the class itself."""
-    place = f"{cls.__module__}.{cls.__qualname__}.{attribute}".rstrip(".")
+    """Cached, so that each place is logged once."""
+    place = f"{cls.__module__}.{cls.__qualname__}.{attribute}"
     log.warning("decorator is ignored", decorator=f"@{decorator}", on=place, help=advice)
 
 

@@ -7,7 +7,6 @@ A `ClusterKind` is a name, an actor and the options of its activations. A `Grain
 from __future__ import annotations
 
 import inspect
-import warnings
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta
 from types import MethodType, UnionType
@@ -44,7 +43,7 @@ from dbgrains.model.placement import (
     MemberStrategy,
     RendezvousStrategy,
 )
-from dbgrains.util.introspection import signature, type_hints
+from dbgrains.util.introspection import type_hints
 from dbgrains.util.spelling import did_you_mean
 
 if TYPE_CHECKING:
@@ -371,15 +370,11 @@ def _kind_of(given: object) -> ClusterKind:
     """The kind that `given` describes. Raises a ConfigError that says what to pass instead."""
     if isinstance(given, GrainBase):
         cls = type(given)
-        if signature(cls).parameters.keys() - {"context"}:
-            raise ConfigError(
-                f"kinds: got an instance of {cls.__qualname__}; expected the class, because each grain is a new "
-                "object: attributes set on this one are lost. For arguments of its constructor: "
-                f"{cls.__qualname__}.kind(lambda: {cls.__qualname__}(...))"
-            )
-        text = f"kinds: got an instance of {cls.__qualname__}, which a later version will reject; pass the class"
-        warnings.warn(text, stacklevel=5)  # the call of Cluster(...)
-        given = cls
+        raise ConfigError(
+            f"kinds: got an instance of {cls.__qualname__}; expected the class, because each grain is a new "
+            "object: attributes set on this one are lost. For arguments of its constructor: "
+            f"{cls.__qualname__}.kind(lambda: {cls.__qualname__}(...))"
+        )
     kind = given.cluster_kind() if given is not ClusterKind and isinstance(given, HasClusterKind) else None
     if not isinstance(kind, ClusterKind):
         raise ConfigError(f"kinds: got {described(given)}; expected {_what_was_meant(given)}")

@@ -8,14 +8,11 @@ from typing import Final
 
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import ConfigError
-from dbgrains.logger import get_logger
 from dbgrains.remote.transport import Transport
 from dbgrains.remote.transport.health import Health
 
 TRANSPORT_VARIABLE: Final = "DBGRAINS_TRANSPORT"
 """Environment variable that selects the transport if `RemoteConfig.transport` is None."""
-
-log = get_logger(__name__)
 
 
 def select_transport(name: str | None, source: str = "remote.transport") -> str:
@@ -33,9 +30,8 @@ def create_transport(config: RemoteConfig, health: Health) -> Transport:
 
     if select_transport(config.transport) == "native":
         return Http2Transport(config, health)
-    if find_spec("grpc") is None:  # 0.2.0 accepts the setting without grpcio, and the transports are wire-compatible
-        log.warning("grpcio is not installed, using the built-in transport", remedy="pip install 'dbgrains[grpc]'")
-        return Http2Transport(config, health)
+    if find_spec("grpc") is None:
+        raise ConfigError("remote.transport: 'grpcio' is not installed; pip install 'dbgrains[grpc]'")
     from dbgrains.remote.transport.grpcio.transport import GrpcTransport  # an optional dependency
 
     return GrpcTransport(config, health)

@@ -7,7 +7,6 @@ import sys
 from typing import Any
 
 import pytest
-from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ConfigError, RemoteConfig
 from dbgrains.remote.transport.factory import create_transport
@@ -40,14 +39,11 @@ def test_unknown_transport_error_names_source(monkeypatch: pytest.MonkeyPatch):
         Cluster("shop", remote=RemoteConfig())
 
 
-def test_missing_grpcio_uses_built_in_transport(monkeypatch: pytest.MonkeyPatch):
+def test_missing_grpcio_is_rejected(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setitem(sys.modules, "grpc", None)
 
-    with capture_logs() as logs:
-        transport = create_transport(RemoteConfig(transport="grpcio"), Health())
-
-    assert type(transport) is Http2Transport
-    assert [(line["log_level"], line["remedy"]) for line in logs] == [("warning", "pip install 'dbgrains[grpc]'")]
+    with pytest.raises(ConfigError, match="pip install"):
+        create_transport(RemoteConfig(transport="grpcio"), Health())
 
 
 @pytest.mark.parametrize(

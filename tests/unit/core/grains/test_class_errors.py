@@ -326,11 +326,6 @@ def test_wrapped_method_is_inspected():
     assert [parameter.name for parameter in method.parameters] == ["sku", "count"]
 
 
-def test_default_violating_constraint_warns():
-    text = r"^Cart.add: parameter 'count': its default 0 breaks its constraint \(Input should be greater than 0\)"
-    with pytest.warns(UserWarning, match=rf"{text}.* A later version will reject this$"):
-        cart = define(
-            "    async def add(self, count: PositiveInt = 0) -> None: ...\n", PositiveInt=pydantic.PositiveInt
-        )
-
-    assert list(cart.contract().methods) == ["add"]
+def test_default_violating_constraint_is_rejected():
+    with pytest.raises(ConfigError, match=r"Cart.add: parameter 'count': its default 0 breaks its constraint"):
+        define("    async def add(self, count: PositiveInt = 0) -> None: ...\n", PositiveInt=pydantic.PositiveInt)

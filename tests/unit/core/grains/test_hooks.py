@@ -55,7 +55,7 @@ def test_fatal_hook_signature_is_rejected():
         class Cart(Grain):
             async def on_started(self, context: object) -> None: ...
 
-    with pytest.warns(UserWarning, match=r"Basket\.on_stopping: .* with no arguments.*later version will reject"):
+    with pytest.raises(ConfigError, match=r"Basket\.on_stopping: .* with no arguments"):
 
         class Basket(ServiceBase):
             async def on_stopping(self, context: object) -> None: ...

@@ -37,12 +37,12 @@ def plain(method):
 
 
 @pytest.mark.parametrize("decorator", [cancellable, idempotent, internal, oneway, readonly, reentrant])
-def test_a_decorator_on_a_class_is_logged(logs, decorator):
-    @decorator
+def test_a_decorator_on_a_class_is_rejected(decorator):
     class Feed(Grain):
         pass
 
-    assert ignored(logs) == [(f"@{decorator.__name__}", "Feed")]
+    with pytest.raises(ConfigError, match="has no effect on a class"):
+        decorator(Feed)
 
 
 @pytest.mark.parametrize("decorator", [transaction, workflow])

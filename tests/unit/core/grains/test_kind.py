@@ -54,10 +54,6 @@ def test_invalid_kind_gets_suggestion(wrong: Any, text: str) -> None:
         Cluster(name="shop", lookup=SingleNodeIdentityLookup(), kinds=[wrong])
 
 
-async def test_instance_instead_of_class_warns() -> None:
-    with pytest.warns(UserWarning, match="got an instance of Counter, which a later version will reject") as warned:
-        cluster = Cluster(name="shop", lookup=SingleNodeIdentityLookup(), kinds=[Counter()])  # type: ignore[list-item]
-
-    assert warned[0].filename == __file__
-    async with cluster:
-        assert await cluster.grain(Counter, "c").add() == 1
+def test_instance_instead_of_class_is_rejected() -> None:
+    with pytest.raises(ConfigError, match="got an instance of Counter; expected the class"):
+        Cluster(name="shop", lookup=SingleNodeIdentityLookup(), kinds=[Counter()])  # type: ignore[list-item]
