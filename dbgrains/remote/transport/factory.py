@@ -31,7 +31,10 @@ def create_transport(config: RemoteConfig, health: Health) -> Transport:
     if select_transport(config.transport) == "native":
         return Http2Transport(config, health)
     if find_spec("grpc") is None:
-        raise ConfigError("remote.transport: 'grpcio' is not installed; pip install 'dbgrains[grpc]'")
+        raise ConfigError(
+            f"the transport 'grpcio' is selected, by remote.transport or {TRANSPORT_VARIABLE}, but grpcio is not "
+            "installed; pip install 'dbgrains[grpc]', or select 'native'"
+        )
     from dbgrains.remote.transport.grpcio.transport import GrpcTransport  # an optional dependency
 
     return GrpcTransport(config, health)

@@ -15,10 +15,12 @@ from dbgrains import (
     BatchingProducerConfig,
     Cluster,
     ClusterKind,
+    ConfigError,
     Grain,
     GrainError,
     Props,
     PublishingErrorDecision,
+    RemoteConfig,
     SerializationError,
 )
 from dbgrains.testing.cluster_fixture import cluster_of
@@ -330,3 +332,21 @@ async def test_publish_snapshots_custom_model_field(pair: MemberPair):
         await one
 
     assert pair.got == [0, 1, 2]
+
+
+@pytest.mark.parametrize("half", ["encode", "decode"])
+def test_half_a_codec_is_rejected(half):
+    serializers = Cluster("shop", remote=RemoteConfig()).remote.serializers
+
+    with pytest.raises(ConfigError, match="Price: got only one of encode= and decode=; pass both"):
+        serializers.register(Price, **{half: bytes})
+
+
+def test_codec_for_a_registered_class_is_rejected():
+    class Note(NamedTuple):
+        text: str
+
+    serializers = Cluster("shop", remote=RemoteConfig(), messages=[Note]).remote.serializers
+
+    with pytest.raises(ConfigError, match=r"Note is already registered without encode=.*; remove one"):
+        serializers.register(Note, encode=lambda note: note.text.encode(), decode=lambda data: Note(data.decode()))
