@@ -305,3 +305,16 @@ def test_annotation_must_match_declaration():
 
         class Cart(Grain):
             items: int = State()
+
+
+async def test_assignment_to_state_from_init_fails_the_call():
+    class Wallet(Grain):
+        def __init__(self) -> None:
+            self.coins = State(int, default=0)
+
+        async def fill(self) -> None:
+            self.coins.value = 500
+
+    async with Cluster("shop", kinds=[Wallet]) as cluster:
+        with pytest.raises(GrainError, match="declare state in the class body, not in __init__"):
+            await cluster.grain(Wallet, "a").fill()
