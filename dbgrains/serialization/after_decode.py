@@ -182,9 +182,9 @@ class _Constraints(_Pass):
 
 
 class _Enforce(_Constraints):
-    """Rejects values that violate a constraint. In two positions it only warns, because released versions did not
-    check them, and may have stored violations: in type arguments, as in `Box[PositiveInt]`, and in a TypedDict from
-    `typing_extensions`.
+    """Rejects values that violate a constraint. In two positions it only warns, because stored jobs, signals and step
+    results may have violations there, and must load: in type arguments, as in `Box[PositiveInt]`, and in a TypedDict
+    from `typing_extensions`.
     """
 
     def _build_step(self, node: Node) -> Step | None:
@@ -245,7 +245,8 @@ def _validator(annotation: object, constraints: list[Any]) -> Any:
             return api.adapter(Annotated[(_outermost(annotation), *constraints)]).validate_python
         return api.adapter(Annotated[(Any, *constraints)]).validate_python
     except Exception as error:
-        raise UncheckedConstraintError(f"{constraints} cannot be checked: {summary_of(error)}") from error
+        text = f"{constraints} cannot be checked; remove it, or use a pydantic model: {summary_of(error)}"
+        raise UncheckedConstraintError(text) from error
 
 
 def _outermost(annotation: object) -> object:

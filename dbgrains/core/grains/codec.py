@@ -333,22 +333,22 @@ class Parameter:
         """True if a local call may pass some of its values without encoding."""
         return bool(sharing_test(self.annotation, self.name, {}))
 
-    def check(self) -> str:
-        """Validate the annotation and the default. Returns a warning if a constraint is not enforced, or else "".
-
-        Raises TypeError if the annotation is not serializable, or the default does not match it.
-        """
+    def check(self) -> None:
+        """Raise TypeError if the annotation cannot be serialized or enforced, or the default does not match it."""
         codec = AnnotationCodec(self.annotation)
-        warning = codec.unchecked  # why its constraints cannot be checked; empty if they can
-        if self.required or warning:
-            return warning
+        if codec.unchecked:
+            raise TypeError(codec.unchecked)
+        if self.required:
+            return
         try:
             codec.decode(codec.pack(self.default))
         except BrokenConstraintError as error:
-            raise TypeError(f"its default {self.default!r} breaks its constraint ({error})") from None
+            raise TypeError(
+                f"its default {self.default!r} breaks its constraint ({error}); choose a valid default, or add "
+                "`| None` to the annotation and make None the default"
+            ) from None
         except ValueError as error:
             raise TypeError(f"its default {self.default!r} does not match its annotation ({error})") from None
-        return ""
 
     def __repr__(self) -> str:
         return "..."  # what `help` shows as the default of a caller's function

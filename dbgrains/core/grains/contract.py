@@ -101,7 +101,7 @@ class GrainContract:
         known = {method: methods[method.full_name] for method in self.methods.values() if method.full_name in methods}
         if not known:
             return {}
-        # Without their types, which reveal more differences: applications that have those must still start.
+        # Without their types: a class that is redefined, as in a notebook, may differ in those (`warn_if_changed`).
         if found := differences(self._schemas_of(known), self._schemas_of(known.values())):
             raise ConfigError(
                 f"{self.owner}: kind {self.kind!r} is defined twice in this process: {'; '.join(found)} (here: this "
@@ -127,7 +127,7 @@ class GrainContract:
 
     @property
     def decorators(self) -> dict[str, str]:
-        """By method: the decorators that callers act on. The fingerprint omits them, as in earlier releases."""
+        """By method: the decorators that callers act on. The fingerprint omits them."""
         retried = {one.name: "@readonly or @idempotent" if one.repeatable else "" for one in self.methods.values()}
         return retried | dict.fromkeys(self.workflows, "@workflow")
 
@@ -184,10 +184,10 @@ def snake_case(name: str) -> str:
 class ContractReader:
     """Derives the contract of a grain class from its annotations."""
 
-    def __init__(self, cls: type, bases: tuple[type, ...], kind: str | None, names: Mapping[str, object]) -> None:
+    def __init__(self, cls: type, bases: tuple[type, ...], kind: str, names: Mapping[str, object]) -> None:
         """`bases` are the classes that every grain inherits. `names` is the scope in which the class is defined."""
         self._cls = cls
-        self._kind = snake_case(cls.__name__) if kind is None else kind
+        self._kind = kind
         at_top = names is vars(sys.modules.get(cls.__module__, inspect))
         self._names: dict[str, object] | None = None if at_top else dict(names)
         """The local scope of a class that is not at module level, in which its annotations are resolved."""
@@ -258,8 +258,7 @@ class ContractReader:
         ]
         for parameter in parameters:
             try:
-                if complaint := parameter.check():
-                    warn(cls, name, function, f"parameter {parameter.name!r}: {complaint}")
+                parameter.check()
             except TypeError as error:
                 reject(cls, name, function, f"parameter {parameter.name!r}: {error}")
         marks: frozenset[str] = getattr(function, "__dbgrains__", frozenset())

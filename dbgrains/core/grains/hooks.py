@@ -75,10 +75,10 @@ def _check_hook(cls: type, name: str, defined: object) -> None:
     except TypeError as error:
         reject(cls, name, defined, str(error))
     if not _fits(name, defined):
-        given = "the message" if name == "on_receive" else "no arguments"
+        given, parameters = ("the message", "self, message") if name == "on_receive" else ("no arguments", "self")
         why = (
             f"dbgrains calls this hook with {given}, but it is defined as {signature(defined)}; "
-            "`self.context` has everything else"
+            f"write `async def {name}({parameters})`, and take everything else from `self.context`"
         )
         reject(cls, name, defined, why)
 

@@ -1,16 +1,16 @@
-"""Warnings about method decorators that have no effect where they are written.
-
-Applying such a decorator would start to interleave programs that are correct without it, and an error would stop them.
-"""
+"""Rejects method decorators that have no effect where they are written."""
 
 from __future__ import annotations
 
-from functools import lru_cache
+import inspect
+from collections.abc import Container
 from types import FunctionType
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.core.grains.class_errors import reject
 from dbgrains.core.grains.hooks import HOOKS
 from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
 from dbgrains.serialization.references import is_grain_class
 
@@ -23,7 +23,10 @@ _IN_CONTRACT: Final = frozenset({"idempotent", "oneway", "readonly", "reentrant"
 _SCHEDULING: Final = frozenset({"cancellable", "oneway", "readonly", "reentrant"})
 """The decorators that act only when a call arrives through the mailbox."""
 
-_REPEAT_IT: Final = "declare it on both the interface (or in the .proto file) and the implementation"
+_WITHOUT_TRANSACTION: Final = frozenset({"readonly", "reentrant"})
+"""The decorators that also exempt a method from `transactional=True`."""
+
+_REPEAT_IT: Final = "declare it on both the interface (or in the .proto file) and the implementation, or on neither"
 
 log = get_logger(__name__)
 
@@ -33,33 +36,39 @@ def decorators_of(method: object) -> frozenset[str]:
     return getattr(method, "__dbgrains__", frozenset())
 
 
-@lru_cache(maxsize=1024)
-def warn_of_ignored(decorator: str, cls: type, attribute: str, advice: str) -> None:
-    """Cached, so that each place is logged once."""
-    place = f"{cls.__module__}.{cls.__qualname__}.{attribute}"
-    log.warning("decorator is ignored", decorator=f"@{decorator}", on=place, help=advice)
+def reject_class(decorator: str, decorated: object) -> None:
+    """Raise ConfigError if a method decorator is applied to a class."""
+    if isinstance(decorated, type):
+        raise ConfigError(f"{decorated.__qualname__}: @{decorator} has no effect on a class; decorate each method")
 
 
-def check_class_body(cls: type) -> None:
-    """Check the methods that a new grain class defines."""
-    public = {id(defined) for name, defined in vars(cls).items() if not name.startswith("_")}
-    for name, defined in vars(cls).items():
-        if not (type(defined) is FunctionType or hasattr(type(defined), "__dbgrains__")):  # a method or a workflow
-            continue
+def check_class_body(cls: type, *, is_transactional: bool, same_kind: Container[type] = ()) -> None:
+    """Check the methods that a new grain class defines. `same_kind` has the base classes that share its kind."""
+    methods = {
+        name: defined
+        for name, defined in vars(cls).items()
+        if type(defined) is FunctionType or hasattr(type(defined), "__dbgrains__")  # a method or a workflow
+    }
+    public = {name: defined for name, defined in methods.items() if not name.startswith("_") and name not in HOOKS}
+    # A hook or a private method may be public under another name, and its decorators then apply to those calls.
+    called = {inspect.unwrap(defined) for defined in public.values()}
+    for name, defined in methods.items():
         decorators = decorators_of(defined)
-        if name in HOOKS:
-            ignored = decorators & _SCHEDULING
+        if name in public and "workflow" in decorators and len(decorators) > 1:
+            advice = "a workflow runs outside its grain; decorate the methods that it calls instead"
+            _reject_any(cls, name, decorators - {"workflow", "internal"}, advice)
+        elif name in public:
+            _compare_with_interface(cls, name, same_kind)
+        elif inspect.unwrap(defined) in called:
+            continue
+        elif name in HOOKS:
             advice = "a hook always holds the mailbox; move the work to a method, which `self.timers` can call"
-        elif id(defined) not in public:
-            ignored = decorators & _SCHEDULING
-            advice = "a private method runs in its caller's turn; decorate the public method"
-        elif "workflow" in decorators and len(decorators) > 1:
-            ignored = decorators - {"workflow", "internal"}
-            advice = "a workflow runs outside its grain; decorate the methods that it calls"
+            exempting = decorators & _WITHOUT_TRANSACTION if is_transactional and name == "on_receive" else frozenset()
+            _reject_any(cls, name, (decorators & _SCHEDULING) - exempting, advice)
+            _warn_of_each(cls, name, exempting, f"it only exempts the hook from the transaction, because {advice}")
         else:
-            ignored, advice = _differences_from_interface(cls, name), _REPEAT_IT
-        for decorator in sorted(ignored):
-            warn_of_ignored(decorator, cls, name, advice)
+            advice = "a private method runs in its caller's turn; decorate the public method instead"
+            _reject_any(cls, name, decorators & _SCHEDULING, advice)
 
 
 def check_implementation(cls: type, method: GrainMethod) -> None:
@@ -70,9 +79,8 @@ def check_implementation(cls: type, method: GrainMethod) -> None:
         "readonly": method.mode is TurnMode.SHARED,
         "reentrant": method.mode is TurnMode.FREE,
     }
-    for decorator in sorted(decorators_of(getattr(cls, method.attribute))):
-        if not is_applied.get(decorator, True):
-            warn_of_ignored(decorator, cls, method.attribute, _REPEAT_IT)
+    ignored = frozenset(one for one in decorators_of(getattr(cls, method.attribute)) if not is_applied.get(one, True))
+    _reject_any(cls, method.attribute, ignored, _REPEAT_IT)
 
 
 def is_abstract(method: object) -> bool:
@@ -80,8 +88,24 @@ def is_abstract(method: object) -> bool:
     return any(getattr(one, "__isabstractmethod__", False) for one in (method, getattr(method, "_function", None)))
 
 
-def _differences_from_interface(cls: type, name: str) -> frozenset[str]:
+def _compare_with_interface(cls: type, name: str, same_kind: Container[type]) -> None:
     owner = next((base for base in cls.__mro__[1:] if name in vars(base)), None)
     if owner is None or not (is_grain_class(owner) and is_abstract(vars(owner)[name])):
-        return frozenset()
-    return (decorators_of(vars(cls)[name]) ^ decorators_of(vars(owner)[name])) & _IN_CONTRACT
+        return
+    differing = (decorators_of(vars(cls)[name]) ^ decorators_of(vars(owner)[name])) & _IN_CONTRACT
+    if owner not in same_kind:  # the base class may only share code, and have no callers
+        _warn_of_each(cls, name, differing, _REPEAT_IT)
+    elif differing:
+        why = f"it differs from its interface {owner.__qualname__} in @{min(differing)}; {_REPEAT_IT}"
+        reject(cls, name, vars(cls)[name], why)
+
+
+def _reject_any(cls: type, name: str, ignored: frozenset[str], advice: str) -> None:
+    if ignored:
+        reject(cls, name, inspect.getattr_static(cls, name), f"@{min(ignored)} has no effect here: {advice}")
+
+
+def _warn_of_each(cls: type, name: str, ignored: frozenset[str], advice: str) -> None:
+    place = f"{cls.__module__}.{cls.__qualname__}.{name}"
+    for decorator in sorted(ignored):
+        log.warning("decorator is ignored", decorator=f"@{decorator}", on=place, help=advice)

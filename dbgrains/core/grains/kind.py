@@ -30,6 +30,7 @@ from typing import (
 from dbgrains.actor.props import Props
 from dbgrains.config import check_count, check_flag, check_list, check_part, described
 from dbgrains.config.durations import check_seconds, timedelta_or_none
+from dbgrains.core.grains.class_errors import reject
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.factory import maker
 from dbgrains.core.grains.identity import Identity, identity_text
@@ -273,15 +274,13 @@ class GrainKind(ClusterKind):
         self.make = maker(contract.kind, factory, base, provider)
         self.classes: list[type[GrainBase]] = [factory] if isinstance(factory, type) else []
         """The grain classes seen so far. A factory function reveals its classes only when it returns instances."""
+        for cls in self.classes:  # not when the class is defined, because a subclass may add the state
+            _check_transactions(cls)
 
     def check_states(self, cluster: HostCluster) -> None:
         """Check at startup that `cluster` can store this kind's state, and has the reminders for `forget_after`."""
         if self._base.__dbgrains_states__ is not None:
             self._base.__dbgrains_states__.check_cluster(self._base, cluster)
-        elif self._base in self.classes:
-            # A `@transaction` fails without state. Warn only if grains are known to have exactly this class, because a
-            # factory function may return a subclass that has state.
-            _warn_of_transactions(self._base)
         if self.forget_after is not None and not cluster._stores_reminders():
             raise ConfigError(f"kind {self.name!r}: forget_after needs reminders")
         if self.forget_after is not None and self.idle_timeout_s is None:
@@ -318,15 +317,17 @@ class GrainKind(ClusterKind):
         return next((cls for cls in (self._base, *self.classes) if cls.__dbgrains_states__ is not None), None)
 
 
-def _warn_of_transactions(stateless: type[GrainBase]) -> None:
-    """Report methods that would fail at their first call, which may be the last step of a saga."""
-    for name, method in inspect.getmembers_static(stateless, inspect.isfunction):
+def _check_transactions(cls: type[GrainBase]) -> None:
+    """Reject a method that would fail at each call."""
+    if cls.__dbgrains_states__ is not None:
+        return
+    for name, method in inspect.getmembers_static(cls, inspect.isfunction):
         if hasattr(method, TRANSACTION_TYPE):
-            log.warning(
-                "a @transaction method will fail, because its class declares no state",
-                method=f"{stateless.__qualname__}.{name}",
-                help="add a State, StateMap or StateList attribute",
+            why = (
+                "it is a @transaction, but its class declares no state; add a State, StateMap or StateList attribute, "
+                "or transactional=True"
             )
+            reject(cls, name, inspect.unwrap(method), why)
 
 
 def _check_duration(what: str, given: object) -> timedelta | None:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Cluster, Grain, GrainError, State, StateList, StateMap, transaction
+from dbgrains import Cluster, ConfigError, Grain, GrainError, State, StateList, StateMap, transaction
 
 
 @dataclass
@@ -98,7 +98,7 @@ async def test_read_and_rewrite_do_not_warn():
     assert await warnings_of(body) == []
 
 
-async def test_stateless_transaction_is_reported(caplog):
+async def test_stateless_transaction_is_rejected():
     class Announcer(Grain):
         @transaction
         async def announce(self) -> None:
@@ -107,10 +107,13 @@ async def test_stateless_transaction_is_reported(caplog):
     class Counting(Announcer):
         count = State(int, default=0)
 
-    async with Cluster("shop", kinds=[Announcer.kind(lambda context: Counting()), Counting]):
-        assert "declares no state" not in caplog.text
+    class Transactional(Announcer, transactional=True):
+        pass
 
-    async with Cluster("shop", kinds=[Announcer]) as cluster:
-        assert "declares no state" in caplog.text
-        with pytest.raises(GrainError, match="needs a State"):
-            await cluster.grain(Announcer, "a").announce()
+    kinds = [Announcer.kind(lambda context: Counting()), Counting, Transactional]
+    async with Cluster("shop", kinds=kinds) as cluster:
+        for cls in (Announcer, Counting, Transactional):
+            await cluster.grain(cls, "a").announce()
+
+    with pytest.raises(ConfigError, match=r"Announcer.announce: .* declares no state; add a State"):
+        Cluster("shop", kinds=[Announcer])

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
-from typing import Any, Generic, TypeVar
+from typing import Annotated, Any, Generic, TypeVar
 
 import pydantic
 import pytest
@@ -329,3 +329,10 @@ def test_wrapped_method_is_inspected():
 def test_default_violating_constraint_is_rejected():
     with pytest.raises(ConfigError, match=r"Cart.add: parameter 'count': its default 0 breaks its constraint"):
         define("    async def add(self, count: PositiveInt = 0) -> None: ...\n", PositiveInt=pydantic.PositiveInt)
+
+
+def test_constraint_that_cannot_be_checked_is_rejected():
+    name = Annotated[str, pydantic.Field(pattern="^(?!admin)")]  # pydantic's regular expressions have no look-ahead
+
+    with pytest.raises(ConfigError, match=r"Cart.add: parameter 'name': .* cannot be checked; remove it"):
+        define("    async def add(self, name: Name) -> None: ...\n", Name=name)

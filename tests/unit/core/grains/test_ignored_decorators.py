@@ -1,4 +1,4 @@
-"""A decorator that has no effect is logged."""
+"""A decorator that has no effect is rejected. One that may have an effect is logged."""
 
 from abc import ABC, abstractmethod
 
@@ -9,7 +9,10 @@ from dbgrains import (
     Cluster,
     ConfigError,
     Grain,
+    GrainError,
+    State,
     cancellable,
+    group_commit,
     idempotent,
     internal,
     oneway,
@@ -36,12 +39,14 @@ def plain(method):
     return method
 
 
-@pytest.mark.parametrize("decorator", [cancellable, idempotent, internal, oneway, readonly, reentrant])
+@pytest.mark.parametrize("decorator", [cancellable, group_commit, idempotent, internal, oneway, readonly, reentrant])
 def test_a_decorator_on_a_class_is_rejected(decorator):
     class Feed(Grain):
         pass
 
-    with pytest.raises(ConfigError, match="has no effect on a class"):
+    with pytest.raises(
+        ConfigError, match=f"Feed: @{decorator.__name__} has no effect on a class; decorate each method"
+    ):
         decorator(Feed)
 
 
@@ -54,56 +59,109 @@ def test_a_wrapping_decorator_rejects_a_class(decorator):
         decorator(Feed)
 
 
-def test_hooks_private_methods_and_workflows_are_logged_once(logs):
-    class Feed(Grain):
-        @reentrant
-        async def on_receive(self, message: object) -> None: ...
-
-        @readonly
-        async def _helper(self) -> None: ...
-
-        @oneway
-        @workflow
-        async def publish(self) -> None: ...
-
-        @reentrant
-        async def _load(self) -> None: ...
-
-        load = _load
-
-    class Derived(Feed):
-        async def load(self) -> None: ...
-
-    assert ignored(logs) == [
-        ("@reentrant", "Feed.on_receive"),
-        ("@readonly", "Feed._helper"),
-        ("@oneway", "Feed.publish"),
-    ]
-
-
+@pytest.mark.parametrize("decorator", [cancellable, oneway, readonly, reentrant])
 @pytest.mark.parametrize(
-    ("declared", "implemented", "expected"),
-    [
-        (reentrant, plain, ["@reentrant"]),
-        (plain, readonly, ["@readonly"]),
-        (plain, workflow, ["@workflow"]),
-        (workflow, plain, ["@workflow"]),
-        (workflow, workflow, []),
-        (oneway, oneway, []),
-        (plain, cancellable, []),
-    ],
+    ("name", "fix"),
+    [("on_receive", "move the work to a method"), ("on_started", "move the work"), ("_load", "decorate the public")],
 )
-def test_an_implementation_is_compared_with_its_base_class(logs, declared, implemented, expected):
-    class Interface(Grain, ABC):
+def test_a_decorator_on_a_hook_or_private_method_is_rejected(decorator, name, fix):
+    async def method(self, message: object = None) -> None: ...
+
+    with pytest.raises(ConfigError, match=rf"\.py:\d+: Feed.{name}: @{decorator.__name__} has no effect here: .*{fix}"):
+        type("Feed", (Grain,), {name: decorator(method)})
+
+
+def test_a_decorator_on_a_workflow_is_rejected():
+    with pytest.raises(ConfigError, match=r"Feed.publish: @oneway has no effect here: .*the methods that it calls"):
+
+        class Feed(Grain):
+            @oneway
+            @workflow
+            async def publish(self) -> None: ...
+
+
+async def test_a_hook_or_private_method_may_be_public_under_another_name(logs):
+    class Feed(Grain):
+        loads = State(int, default=0)
+
+        @reentrant
+        async def _load(self) -> int:
+            self.loads.value += 1
+            return self.loads.value
+
+        load = transaction(_load)
+
+        @reentrant
+        async def refresh(self) -> None:
+            await self.load()
+
+        on_started = refresh
+
+    async with Cluster("test", kinds=[Feed]) as cluster:
+        assert await cluster.grain(Feed, "a").load() == 2
+
+    assert ignored(logs) == []
+
+
+async def test_on_receive_can_be_exempted_from_the_transaction(logs):
+    class Meter(Grain, transactional=True):
+        draft = State(int, default=0)
+
+        @reentrant
+        async def on_receive(self, message: object) -> None:
+            self.draft.value = 7
+            await self.draft.save()
+            raise GrainError("after the save")
+
+        async def read(self) -> int:
+            return self.draft.value
+
+    async with Cluster("test", kinds=[Meter]) as cluster:
+        with pytest.raises(GrainError, match="after the save"):
+            await cluster.request("a", "meter", "tick")
+
+        assert await cluster.grain(Meter, "a").read() == 7
+
+    assert ignored(logs) == [("@reentrant", "Meter.on_receive")]
+
+
+def implement(declared, implemented, kind):
+    class Interface(Grain, ABC, kind="feed"):
         @declared
         @abstractmethod
         async def load(self) -> None: ...
 
-    class Feed(Interface):
+    class Feed(Interface, kind=kind):
         @implemented
         async def load(self) -> None: ...
 
-    assert ignored(logs) == [(one, "Feed.load") for one in expected]
+
+DIFFERENCES = [
+    (reentrant, plain, "@reentrant"),
+    (plain, readonly, "@readonly"),
+    (plain, workflow, "@workflow"),
+    (workflow, plain, "@workflow"),
+]
+
+
+@pytest.mark.parametrize(("declared", "implemented", "decorator"), DIFFERENCES)
+def test_an_implementation_that_differs_from_its_interface_is_rejected(declared, implemented, decorator):
+    with pytest.raises(ConfigError, match=f"Feed.load: it differs from .*Interface in {decorator}; declare it on both"):
+        implement(declared, implemented, kind="feed")
+
+
+@pytest.mark.parametrize(("declared", "implemented", "decorator"), DIFFERENCES)
+def test_a_subclass_of_another_kind_may_differ(logs, declared, implemented, decorator):
+    implement(declared, implemented, kind="news")
+
+    assert ignored(logs) == [(decorator, "Feed.load")]
+
+
+@pytest.mark.parametrize(("declared", "implemented"), [(workflow, workflow), (oneway, oneway), (plain, cancellable)])
+def test_an_implementation_may_repeat_its_interface(logs, declared, implemented):
+    implement(declared, implemented, kind="feed")
+
+    assert ignored(logs) == []
 
 
 class Shop(Grain):
@@ -129,14 +187,14 @@ class ShippingInterface(Grain, ABC, kind="shop"):
     async def ship(self) -> None: ...
 
 
-async def test_a_class_under_another_contract_is_logged(logs):
+def test_a_class_under_another_contract_is_rejected():
     class Fake(Shop):
         @reentrant
         async def stock(self) -> int:
             return 2
 
-    async with Cluster("test", kinds=[Shop.kind(Fake)]):
-        assert ignored(logs) == [("@reentrant", "Fake.stock")]
+    with pytest.raises(ConfigError, match=r"Fake.stock: @reentrant has no effect here: declare it on both"):
+        Cluster("test", kinds=[Shop.kind(Fake)])
 
 
 @pytest.mark.parametrize("is_remote", [False, True])

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from google.protobuf.wrappers_pb2 import StringValue
 
-from dbgrains import Cluster, ConfigError, SingleNodeIdentityLookup
+from dbgrains import Cluster, ConfigError, SingleNodeIdentityLookup, readonly
 from dbgrains.api import generated
 
 
@@ -158,3 +158,11 @@ async def test_class_with_sync_methods_works_as_kind():
 def test_function_is_rejected_as_cluster():
     with pytest.raises(ConfigError, match=r"ClockClient: got the function .*; expected a cluster, or a context"):
         ClockClient(test_function_is_rejected_as_cluster, "wall")  # type: ignore[arg-type]
+
+
+def test_decorator_that_the_proto_lacks_is_rejected_with_the_class():
+    with pytest.raises(ConfigError, match=r"Clock.reset: @readonly has no effect here: .*\.proto file"):
+
+        class Clock(Good):
+            @readonly
+            async def reset(self) -> None: ...

@@ -136,10 +136,12 @@ async def test_unmarked_method_may_call_after_a_marked_helper(poll):
         (True, "_vote", None, "needs a transactional method"),
         (True, "on_started", None, "needs a transactional method"),
         (True, "vote", cancellable, "@cancellable"),
+        (True, "vote", oneway, "@oneway method cannot share a write; remove @group_commit"),
+        (True, "on_receive", None, "messages cannot share a write; remove @group_commit"),
     ],
 )
 def test_invalid_use_is_rejected_with_the_class(is_transactional, name, decorator, text):
-    async def method(self) -> None: ...
+    async def method(self, option: str = "") -> None: ...
 
     marked = group_commit(method if decorator is None else decorator(method))
 
@@ -150,31 +152,16 @@ def test_invalid_use_is_rejected_with_the_class(is_transactional, name, decorato
 async def test_method_that_always_commits_alone_is_logged_once():
     with capture_logs() as logs:
 
-        class Counter(Grain, transactional=True):
-            count = State(int, default=0)
-
-            @oneway
-            @group_commit
-            async def add(self) -> None:
-                self.count.value += 1
-
-            @group_commit
-            async def on_receive(self, message: int) -> None: ...
-
         class Timed(Grain, transactional=True):
             @group_commit
             async def add(self) -> None: ...
 
         for _ in range(2):
-            async with Cluster("polls", kinds=[Counter, Timed.kind(turn_timeout_s=5)]) as cluster:
+            async with Cluster("polls", kinds=[Timed.kind(turn_timeout_s=5)]) as cluster:
                 await cluster.grain(Timed, "a").add()
 
     lone = [entry for entry in logs if entry["event"] == "a @group_commit method always commits alone"]
-    assert sorted(entry["method"].partition("<locals>.")[2] for entry in lone) == [
-        "Counter.add",
-        "Counter.on_receive",
-        "Timed.add",
-    ]
+    assert sorted(entry["method"].partition("<locals>.")[2] for entry in lone) == ["Timed.add"]
 
 
 def test_contract_is_unchanged():
