@@ -24,8 +24,7 @@ ALWAYS = (
     # Rolling upgrades, rollbacks and stored data
     "tests/multiprocess/extensions/versioning/",
     "tests/integration/cli/migrate/",
-    # Released programs and encodings
-    "tests/architecture/test_corrected_behavior.py",
+    # Released encodings
     "tests/architecture/test_released_encodings.py",
     "tests/architecture/test_released_generated_code.py",
     # The first day's pages

@@ -651,6 +651,51 @@ class Turns(Case):
             self.run_in_turn(partial(query, sql))
             assert worker.sql("SELECT current_setting('app.tenant', true)") is None
 
+    def create_extensions(self, *names):
+        for name in names:
+            query(f'CREATE EXTENSION "{name}"')
+            self.addCleanup(query, f'DROP EXTENSION "{name}"')
+
+    def connections_of_eight_turns(self, call):
+        worker = self.shop.grain(Worker, "one")
+        return len({worker.sql(f"SELECT pg_backend_pid(), {call}") for _ in range(8)})
+
+    def test_connection_is_reused_after_state_that_a_reset_clears(self):
+        self.create_extensions("uuid-ossp", "fuzzystrmatch", "citext", "pg_trgm", "pgcrypto")
+
+        for call in (
+            "uuid_generate_v4()",
+            '"public"."uuid_generate_v4"()',
+            "levenshtein('tea', 'pot')",
+            "translate('tea', 'e', 'a')",  # citext overloads this built-in function
+            "public.pgp_sym_encrypt('tea', 'pot')",
+            "set_limit(0.5)",
+            "set_config('search_path', 'north', false)",
+            "setseed(0.5)",
+        ):
+            with self.subTest(call):
+                assert self.connections_of_eight_turns(call) < 8
+
+    def test_connection_is_closed_after_state_that_outlasts_a_reset(self):
+        self.create_extensions("dblink", "isn", "fuzzystrmatch")
+        query("CREATE FUNCTION levenshtein(int) RETURNS void AS 'SET app.tenant = north' LANGUAGE sql")
+        self.addCleanup(query, "DROP FUNCTION levenshtein(int)")
+
+        for call in (
+            "dblink_get_connections()",
+            "isn_weak(true)",
+            "levenshtein(1)",
+            "public.levenshtein(1)",
+            "set_config('app.tenant', 'north', false)",
+        ):
+            with self.subTest(call):
+                assert self.connections_of_eight_turns(call) == 8
+
+    def test_conn_max_age_keeps_a_connection_with_a_custom_setting(self):
+        connection.settings_dict["CONN_MAX_AGE"] = 60
+
+        assert self.connections_of_eight_turns("set_config('app.tenant', 'north', false)") < 8
+
     def test_function_with_the_name_of_a_builtin_leaves_state(self):
         query("CREATE FUNCTION initcap(int) RETURNS text STABLE RETURN set_config('search_path', 'north', false)")
         self.addCleanup(query, "DROP FUNCTION initcap(int)")
@@ -763,6 +808,14 @@ class Starts(TransactionTestCase):
                 assert async_to_sync(start_and_read)() == TENANTS * 5
 
         call_command(Command())
+
+    def test_turns_under_async_to_sync_share_no_thread_data(self):
+        @async_to_sync
+        async def command():
+            async with Cluster("test", kinds=[Worker]) as cluster:
+                return [await cluster.grain(Worker, tenant).swap_thread_data(tenant) for tenant in TENANTS]
+
+        assert command() == ["", ""]
 
     def test_turn_that_waits_in_async_to_sync_lends_no_connection(self):
         def wait_as_tenant():

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from tests.multiprocess.cli.application_releases import application
 from tests.released.packages import PREVIOUS, environment_of, unpack
-from tests.released.programs._migrations import application
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.thorough, pytest.mark.timeout(240)]
 

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from dbgrains import Cluster, ClusterConfig, Grain
 from dbgrains.testing import EmbeddedRedis
 from dbgrains.testing.redis_server import free_port
 from tests.multiprocess.cli.run_process import running
+from tests.support.pid1 import as_pid1
 
 pytestmark = pytest.mark.multiprocess
 
@@ -40,6 +42,15 @@ async def test_exit_code_shows_a_lost_hook(tmp_path, workers, stop_s, expected):
             code, output = command.ended()
 
     assert code == expected, output
+
+
+def test_sigterm_ends_pid_1_while_it_loads_the_application(tmp_path):
+    (tmp_path / "shop.py").write_text("import signal; signal.raise_signal(signal.SIGTERM); raise SystemExit(3)")
+    command = [*as_pid1("from dbgrains.cli import main; main()"), "run", "shop"]
+
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    assert done.returncode in (143, -signal.SIGTERM), done.stderr  # an imitated PID 1 dies of the signal
 
 
 SLOW_REPLACEMENT = """

@@ -598,9 +598,9 @@ def test_plain_writes_behind_a_concurrent_wait_fail_immediately():
     run(scenario)
 
 
-@pytest.mark.parametrize("key", [None, "greeting"])
-def test_job_whose_reply_is_lost_runs_once(key):
-    """The database and the job's queue stay available, so the job runs before its request could be resent."""
+@pytest.mark.parametrize(("key", "after_s"), [(None, 0), ("greeting", 0), ("greeting", 10)])
+def test_job_whose_reply_is_lost_runs_once(key, after_s):
+    """The database and the job's queue stay available, so the job can run before its request is resent."""
 
     async def scenario(sim, cluster):
         meter = cluster.grain(Meter, "a")
@@ -609,7 +609,7 @@ def test_job_whose_reply_is_lost_runs_once(key):
         sim.link("a").deaf_to.update(("set reminder", "add reminder"))
         asyncio.get_running_loop().call_later(4, sim.link("a").heal)
         with pytest.raises(GrainError) as raised:
-            await meter.announce("hello", key=key)
+            await meter.announce("hello", after_s, key)
         await asyncio.sleep(30)
 
         assert (raised.value.raised, raised.value.outcome) == (StorageUnavailableError, Outcome.MAY_HAVE_RUN)

@@ -202,6 +202,14 @@ def findings_after(old, values, new):
     return sorted(finding.name.rpartition(".")[2] for finding in check.report.findings)
 
 
+def test_field_that_moves_into_the_items_of_a_new_list_is_a_finding():
+    old = dataclasses.make_dataclass("Data", [("sku", str, "")])
+    line = dataclasses.make_dataclass("Line", [("sku", str, "")])
+    new = dataclasses.make_dataclass("Data", [("lines", list[line], dataclasses.field(default_factory=list))])
+
+    assert findings_after(grain_with(data=State(old)), {"data": old("tea")}, grain_with(data=State(new))) == ["sku"]
+
+
 @pytest.mark.gate
 @pytest.mark.parametrize("first_seed", [0, 50])
 def test_random_moves(first_seed):

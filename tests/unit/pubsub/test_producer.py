@@ -992,6 +992,8 @@ async def test_unhandled_batch_fails_delivery_wait():
             assert await producer.produce("good") == 1
             with pytest.raises(DeliveryFailedError, match=r"1 of 2 subscribers .* at #2: ValueError: cannot") as failed:
                 await producer.produce("bad")
+            with pytest.raises(ProducerStoppedError):
+                await producer.produce("good")
 
         assert failed.value.outcome is Outcome.RAN
         assert [failure.sequence for failure in failed.value.result.failures] == [2]

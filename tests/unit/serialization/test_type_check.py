@@ -4,6 +4,7 @@ import datetime as dt
 import enum
 import random
 from contextlib import suppress
+from dataclasses import make_dataclass
 from decimal import Decimal
 from typing import Annotated, Any, Literal
 from uuid import UUID
@@ -218,3 +219,27 @@ def test_other_enum_that_overrides_value_is_rejected_if_it_would_not_load():
 
     with pytest.raises(TypeError, match="must be Parcel"):
         StateCodec("state", model).encode(model(weight=Weight.LIGHT))
+
+
+class Status(int, enum.Enum):
+    OPEN = 0, "Open"
+    PAID = 1, "Paid"
+
+    def __new__(cls, value, label):
+        member = int.__new__(cls)  # each member is the int 0
+        member._value_ = value
+        return member
+
+
+@pytest.mark.parametrize("member", [Status.PAID, Labelled.RED])
+def test_enum_is_stored_as_its_value_and_not_as_the_content_of_its_mixin(member):
+    cls = type(member)
+    line, bill = make_dataclass("Line", [("status", cls | None)]), create_model("Bill", status=(cls, ...))
+
+    def reloaded(annotation, value):
+        codec = StateCodec("state", annotation)
+        return codec.decode(codec.encode(value))
+
+    assert reloaded(cls, member) is member
+    assert reloaded(line, line(member)).status is member
+    assert reloaded(bill, bill(status=member)).status is member

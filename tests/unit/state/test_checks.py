@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import tracemalloc
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from datetime import timedelta
@@ -437,3 +438,25 @@ async def test_a_job_of_on_started_needs_a_key(reported, key):
             await cluster.grain(Plan, identity).bill()
 
     assert reported() == ([] if key else [("Plan.on_started", mistakes.JOB_AT_EACH_ACTIVATION.event)])
+
+
+@pytest.mark.parametrize(("width", "depth"), [(50_000, 1), (40, 3)])
+async def test_checks_do_not_walk_all_of_a_large_attribute(cluster, width, depth):
+    def catalog_of(depth):
+        return [catalog_of(depth - 1) for _ in range(width)] if depth else []
+
+    async def inject(self):
+        self.catalog = catalog_of(depth)
+
+    wallet = cluster.grain(Wallet, "ada", timeout=60)
+    await wallet.run(body(inject))
+
+    tracemalloc.start()
+    try:
+        for _ in range(3):
+            await wallet.run(body(lambda self: self.cards.get("a")))
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak_bytes < 1_000_000

@@ -7,7 +7,7 @@ import operator
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Generic, TypeVar
@@ -533,3 +533,40 @@ async def test_moved_object_leaves_state_that_gets_equal_value():
         await page.edit("archive")
 
         assert await stored(page) == [[["hello"]], [["hello"]], [["hello", "archive"]]]
+
+
+@pytest.mark.parametrize("is_rejected", [False, True])
+async def test_mutation_through_an_attribute_from_an_earlier_call_commits_or_rolls_back(is_rejected):
+    async def keep(self):
+        self.kept = self.tags.value
+        self.kept.append("tea")
+
+    async def mutate(self):
+        self.kept.append("knife")
+        assert self.tags.value[-1] == "knife"
+        if is_rejected:
+            raise GrainError("rejected")
+
+    async with open_shop() as (_, shop):
+        for _ in range(2):
+            await shop.run(body(keep))
+
+        with pytest.raises(GrainError, match="rejected") if is_rejected else nullcontext():
+            await shop.run(body(mutate))
+
+        assert (await stored(shop))[1] == (["tea", "tea"] if is_rejected else ["tea", "tea", "knife"])
+
+
+async def test_repeated_assignment_does_not_tie_two_states_together():
+    class Blog(Page):
+        async def publish_draft(self) -> None:
+            self.published.value[0] = self.draft.value[0]
+
+    async with open_shop(Blog) as (_, blog):
+        await blog.publish()
+
+        for _ in range(2):
+            await blog.publish_draft()
+        await blog.edit("draft")
+
+        assert await stored(blog) == [[["hello"]], [["hello", "draft"]], []]

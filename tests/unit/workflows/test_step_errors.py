@@ -171,3 +171,28 @@ async def test_error_that_prints_an_object_replays_with_its_class(cluster):
     await run.signal("continue")
 
     assert await run.result() == [True, repr(UUID(int=7))]
+
+
+async def test_caught_error_replays_with_its_class_after_that_has_moved(cluster):
+    class MovedDeclineError(GrainError, keep_class=True):
+        __module__ = "wallets"
+        code = "declined"
+
+    async def charge():
+        raise MovedDeclineError
+
+    async def script(_):
+        try:
+            await workflow.options(attempts=1).step("charge", charge)
+        except MovedDeclineError:
+            await workflow.wait("paid")
+        return "by invoice"
+
+    run = await start(cluster, script)
+    await reaches(run, "waiting")
+    await evict(cluster)
+
+    MovedDeclineError.__module__ = "errors"
+    await run.signal("paid")
+
+    assert await run.result() == "by invoice"

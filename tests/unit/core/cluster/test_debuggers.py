@@ -1,7 +1,9 @@
 """Only a debugger's prompt counts as a stop."""
 
+import builtins
 import io
 import pdb
+import runpy
 import threading
 
 from dbgrains.core.cluster import debuggers
@@ -28,3 +30,15 @@ def test_program_that_continues_under_pdb_is_not_stopped():
     thread.join()
 
     assert seen == {"at the prompt": True, "running": False}
+
+
+def test_import_of_pdb_is_no_stop():
+    seen = set()
+
+    def watched_import(*arguments):
+        seen.add(is_stopped())
+        return __import__(*arguments)
+
+    runpy.run_path(pdb.__file__, {"__builtins__": vars(builtins) | {"__import__": watched_import}}, "pdb_copy")
+
+    assert seen == {False}

@@ -9,6 +9,8 @@ import time
 
 import pytest
 
+from tests.support.pid1 import as_pid1
+
 pytestmark = pytest.mark.slow
 
 SCRIPT = """
@@ -69,6 +71,14 @@ def test_blocked_loop_is_killed_before_lease_expires(busy: str):
     assert code == -signal.SIGALRM
     assert output == ""
     assert took_s < 15
+
+
+def test_blocked_loop_ends_pid_1_of_a_container():
+    script = SCRIPT.replace("{then}", "time.sleep(30)").replace("{lease}", SHORT)
+
+    done = subprocess.run(as_pid1(script), capture_output=True, text=True, timeout=50, check=False)
+
+    assert (done.returncode, done.stderr) == (14, "")
 
 
 def test_process_fenced_in_time_survives():

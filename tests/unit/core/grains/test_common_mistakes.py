@@ -114,6 +114,26 @@ async def test_state_field_that_leaves_its_method(method):
     assert str(raised.value).count("did you forget .value") == 1
 
 
+async def test_assignment_without_value_is_rejected_only_for_a_field_of_the_state():
+    @dataclass
+    class Profile:
+        age: int = 0
+
+    class Person(Grain, transactional=True):
+        profile = State(Profile, default=Profile())
+
+        async def assign(self, name: str) -> int:
+            setattr(self.profile, name, 3)
+            return getattr(self.profile, name)
+
+    async with Cluster("shop", kinds=[Person]) as cluster:
+        with pytest.raises(GrainError, match=r"Use `self\.profile\.value\.age`") as raised:
+            await cluster.grain(Person, "ada").assign("age")
+
+        assert raised.value.type_name == "AttributeError"
+        assert await cluster.grain(Person, "ada").assign("cache") == 3
+
+
 async def test_error_of_the_application_gets_no_hint():
     class Parcel(Account):
         async def insure(self) -> None:

@@ -27,6 +27,10 @@ class User(Grain):
         return self.context.identity
 
     @workflow
+    async def compare_in_run(self, other: User) -> list[bool]:
+        return [self == other, other == self, other in [self]]
+
+    @workflow
     async def greet(self) -> list[str]:
         try:
             users = [self.context.grain(User, number) for number in (7, 8)]
@@ -109,6 +113,13 @@ async def test_a_grain_equals_its_reference_unless_it_defines_eq(cluster, cls, i
     assert await ada.compare(ada) == [is_equal] * 3
     assert await ada.compare(cluster.grain(cls, "bob")) == [False] * 3
     assert await ada.compare(cluster.grain(Club, "ada")) == [False] * 3
+
+
+async def test_a_run_equals_the_reference_of_its_grain(cluster):
+    ada = cluster.grain(User, "ada")
+
+    assert await ada.compare_in_run(ada) == [True] * 3
+    assert await ada.compare_in_run(cluster.grain(User, "bob")) == [False] * 3
 
 
 async def test_dataclass_objects_still_compare_their_fields(cluster):

@@ -27,6 +27,7 @@ from dbgrains import (
     StorageUnavailableError,
     SyncCluster,
 )
+from dbgrains.asgi import http_status
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.core.cluster.internals import internals
 from dbgrains.interfaces.state_index import END_OF_VALUE
@@ -253,8 +254,9 @@ async def test_unindexed_writer_prevents_search():
         assert await paid() == ["a"]
         older = await site.add_member([EarlierOrder])
         await site.agreed()
-        with pytest.raises(ClusterStateError, match=f"member {older.member_id} hosts them with a version that doesn't"):
+        with pytest.raises(ClusterStateError, match=f"member {older.member_id} hosts them with a version") as raised:
             await paid()
+        assert (raised.value.retryable, http_status(raised.value)) == (True, 503)
         names = [f"o{number}" for number in range(20)]
         for name in names:
             await older.grain(EarlierOrder, name).fill("paid", 1.0)
