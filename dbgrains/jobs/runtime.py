@@ -12,11 +12,13 @@ from dbgrains.jobs.outbox import Outbox
 from dbgrains.reminders.calls import parse_job_header
 from dbgrains.reminders.job_entries import ended_jobs
 from dbgrains.reminders.runtime import ReminderRuntime
+from dbgrains.state.receipts.job_journal import has_stored_steps
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.turns.turn import Turn
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.core.grains.context import ActivationContext, GrainBase
+    from dbgrains.model.identity import ClusterIdentity
     from dbgrains.reminders.store import ReminderStore
 
 
@@ -28,7 +30,7 @@ class JobRuntime(ReminderRuntime):
     ) -> None:
         super().__init__(cluster, store, call_timeout_s=call_timeout_s, calls_max=calls_max)
         if store is not None:
-            JOB_TRACKER.fill(cluster, _JobTracker(store))
+            JOB_TRACKER.fill(cluster, _JobTracker(cluster, store))
 
     @property
     def outbox(self) -> Outbox:
@@ -41,8 +43,8 @@ class JobRuntime(ReminderRuntime):
 
 
 class _JobTracker:
-    def __init__(self, store: ReminderStore) -> None:
-        self._store = store
+    def __init__(self, cluster: CoreCluster, store: ReminderStore) -> None:
+        self._cluster, self._store = cluster, store
 
     def run_attempt(self, grain: GrainBase, turn: Turn, attempt: Callable[[], Awaitable[object]]) -> Awaitable[object]:
         return record_attempt(self._store, grain, turn, attempt)
@@ -50,3 +52,6 @@ class _JobTracker:
     async def ended_jobs(self, headers: Sequence[str]) -> set[str]:
         by_job = {parse_job_header(header): header for header in headers}
         return {by_job[job] for job in await ended_jobs(self._store, list(by_job))}
+
+    async def has_steps(self, job: tuple[str, str], receiver: ClusterIdentity) -> bool:
+        return await has_stored_steps(self._cluster, job, receiver)

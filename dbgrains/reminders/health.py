@@ -25,6 +25,7 @@ from dbgrains.reminders.queue import QueueActor
 from dbgrains.reminders.rules import PAUSE_MAX_S
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.sending import jobs_max_of
+from dbgrains.reminders.stepped_jobs import HAS_STEPS
 from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ _BACKOFF_MAX_US: Final = round(1.25 * PAUSE_MAX_S * SECOND_US)
 """The longest backoff with its jitter. No entry that is being retried comes after one that is due later than this."""
 
 _NO_METHOD: Final = re.compile(r"kind '.*' has no method|no member hosts kind")
-"""Matches the stored error of such a job. Released versions store no error type, only this text."""
+"""Matches the stored error of such a job. An entry stores no error type, only this text."""
 
 
 class JobHealth:
@@ -92,7 +93,7 @@ class JobHealth:
             problem = self._problem_of(row)
             # An entry that has failed is late because of its error, which says nothing about the member's capacity.
             awaits_first_attempt = problem in (None, JobProblem.OVERDUE) and not row.failures
-            if awaits_first_attempt:
+            if awaits_first_attempt and row.error != HAS_STEPS:
                 report.include_backlog((self._reminders.store.now_us - row.due_us) // SECOND_US)
             if problem is not None:
                 report.counts[problem] += 1
@@ -157,7 +158,6 @@ class JobHealth:
             return JobProblem.FAILED
         if _NO_METHOD.match(row.error):
             return JobProblem.NO_METHOD
-        # The due time of a job that waits or sleeps is its deadline.
         return JobProblem.OVERDUE if row.due_us < self._reminders.store.now_us - OVERDUE_S * SECOND_US else None
 
     def _actor_of(self, queue: int) -> QueueActor | None:

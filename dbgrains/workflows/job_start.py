@@ -11,13 +11,12 @@ from typing import TYPE_CHECKING
 from dbgrains.actor.process import passed_on
 from dbgrains.errors import ConfigError
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.reminders.calls import CallId, MethodMissingError, job_of
+from dbgrains.reminders.calls import MethodMissingError, job_of
 from dbgrains.reminders.job_entries import find_job
 from dbgrains.reminders.sending import job_call
 from dbgrains.reminders.slot import REMINDERS
-from dbgrains.state.reader import StateReader
-from dbgrains.state.receipts.job_journal import DONE, PREFIX, parse_name
-from dbgrains.state.store_selection import declared_state_store
+from dbgrains.reminders.stepped_jobs import HAS_STEPS
+from dbgrains.state.receipts.job_journal import read_job_records
 from dbgrains.workflows.starting import start_run
 
 if TYPE_CHECKING:
@@ -37,18 +36,18 @@ async def start_run_of_job(cluster: CoreCluster, request: CallReminded, workflow
     if await _may_run_former_method(cluster, receiver, workflow, request.timeout_s):
         raise _not_started(workflow, "some members still have the method. It starts when they have left")
 
-    # Read the job's recorded steps first, and then check that it still exists. In the other order, it could finish and
+    # Read the job's records first, and then check that it still exists. In the other order, it could finish and
     # have its records pruned in between, and would look like a job that has never started.
     try:
-        records = await _record_keys(cluster, receiver, job)
+        records = await read_job_records(cluster, receiver)
     except ConfigError as error:
-        raise _not_started(workflow, f"its steps cannot be read ({error}). Restore the method") from error
+        raise _not_started(workflow, f"its records cannot be read ({error}). Restore the method") from error
     if await find_job(REMINDERS.require(cluster).store, job) is None:
         return  # the former method has finished it since the queue read it, or it was cancelled
-    if DONE in records:
+    if job in records.steps:
+        raise _not_started(workflow, HAS_STEPS)
+    if job in records.committed:
         raise _not_started(workflow, "it has already committed its transaction. Cancel the job")
-    if records:
-        raise _not_started(workflow, "it has recorded steps. Restore the method, or cancel the job")
 
     job_ulid = job.number.rpartition(".")[2]
     key = f"job-{job_ulid}"  # the same in each retry of the job, so it starts only one run
@@ -67,13 +66,6 @@ async def _may_run_former_method(
     # A leaving member is no longer listed as a host, but its grains finish their calls.
     activation = await cluster.get(receiver.identity, receiver.kind, timeout_s)
     return activation.address not in upgraded
-
-
-async def _record_keys(cluster: CoreCluster, receiver: ClusterIdentity, job: CallId) -> set[str]:
-    """The keys of the job's records in its receiver's journal. The class may no longer declare any state."""
-    stored = await StateReader(receiver, cluster.system, declared_state_store(cluster)).stored()
-    records = (parse_name(name) for name in stored.values if name.startswith(PREFIX))
-    return {key for recorded_job, key in records if recorded_job == job}
 
 
 def _not_started(workflow: GrainMethod, reason: str) -> MethodMissingError:

@@ -12,10 +12,9 @@ from dbgrains.cli.backup.export import BATCH_SIZE
 from dbgrains.cli.backup.file_format import read_export
 from dbgrains.cli.backup.throttle import throttled
 from dbgrains.model.identity import ClusterIdentity, from_key_form, key_form
-from dbgrains.reminders.calls import CallId
 from dbgrains.reminders.store import StoredReminder
 from dbgrains.state.reader import StateReader
-from dbgrains.state.receipts.job_journal import DONE, PREFIX, parse_name
+from dbgrains.state.receipts.job_journal import JobRecords, job_records_among
 
 
 class EntriesInDatabase:
@@ -33,9 +32,9 @@ class EntriesInDatabase:
                 for entry in chain(*found):
                     yield entry
 
-    async def has_records(self, job: CallId, receiver: ClusterIdentity, *, of_steps: bool = False) -> bool:
+    async def records_of(self, receiver: ClusterIdentity) -> JobRecords:
         stored = await StateReader(receiver, None, self._backend.states).stored()
-        return _has_records(_records_in(stored.values), job, of_steps=of_steps)
+        return job_records_among(stored.values)
 
 
 class EntriesInExport:
@@ -43,7 +42,7 @@ class EntriesInExport:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._records: set[tuple[CallId, bool]] | None = None
+        self._records: JobRecords | None = None
 
     async def __aiter__(self) -> AsyncIterator[StoredReminder]:
         for grain in read_export(self._path):
@@ -52,16 +51,8 @@ class EntriesInExport:
                     key_form(grain.kind, grain.identity), one.name, 0, one.due_us, one.plan, one.progress
                 )
 
-    async def has_records(self, job: CallId, receiver: ClusterIdentity, *, of_steps: bool = False) -> bool:
+    async def records_of(self, receiver: ClusterIdentity) -> JobRecords:
+        """The records of all grains, because a job has only one receiver."""
         if self._records is None:
-            self._records = {record for grain in read_export(self._path) for record in _records_in(grain.values)}
-        return _has_records(self._records, job, of_steps=of_steps)
-
-
-def _records_in(value_names: Collection[str]) -> set[tuple[CallId, bool]]:
-    """Each job, and whether its record is that of a step."""
-    return {(job, key != DONE) for job, key in (parse_name(name) for name in value_names if name.startswith(PREFIX))}
-
-
-def _has_records(records: Collection[tuple[CallId, bool]], job: CallId, *, of_steps: bool) -> bool:
-    return (job, True) in records or (not of_steps and (job, False) in records)
+            self._records = job_records_among(name for grain in read_export(self._path) for name in grain.values)
+        return self._records

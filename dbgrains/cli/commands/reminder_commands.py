@@ -19,6 +19,7 @@ from dbgrains.management.client.reminders import ask_about_failed, ask_about_rem
 from dbgrains.reminders.job_entries import parse_job_id
 from dbgrains.reminders.messages import GiveUpReminder, ReminderGivenUp, ReminderRetried, ReminderRow, RetryReminder
 from dbgrains.reminders.schedule import from_us
+from dbgrains.reminders.stepped_jobs import HAS_STEPS
 
 SHOWN: int = 100
 
@@ -213,6 +214,8 @@ def _state(row: ReminderRow) -> str:
         return f"failed, passed to on_failure: {row.error}"
     if row.failed:
         return f"failed: {row.error}"
+    if row.error == HAS_STEPS:
+        return f"held: {row.error}"
     return f"retrying: {row.error}" if row.error else ""
 
 

@@ -19,6 +19,7 @@ from dbgrains.cli.commands.export_commands import backend_for, progress_reporter
 from dbgrains.cli.observer import Address
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, counted, say, show_json
 from dbgrains.errors import ConfigError
+from dbgrains.reminders.stepped_jobs import REMEDY
 from dbgrains.workflows.checks.check import CheckOutcome, Prediction, RunChecker, RunCopy, UnreadableRun
 from dbgrains.workflows.checks.entry_check import EntryChecker, EntryOutcome, EntryProblem, StoredEntries
 from dbgrains.workflows.replay.probe import check_python
@@ -40,7 +41,8 @@ _HEADINGS: Final[dict[CheckOutcome, str]] = {
 
 _ENTRY_HEADINGS: Final[dict[EntryOutcome, str]] = {
     "missing": "would have no method or workflow",
-    "started": "must finish on the deployed code, because of recorded steps or commits",
+    "started": "cannot become a run, because of a commit",
+    "has_steps": "would never run again, because of unfinished steps, waits or sleeps",
     "unhosted": "could not be checked, because the program lacks the kind",
 }
 
@@ -136,7 +138,8 @@ def print_report(report: RunReport) -> None:
         _print_runs([run for run in report.runs if run.outcome == outcome and not run.undecodable_signals], heading)
     _print_runs([run for run in report.runs if run.undecodable_signals], "would skip an unread signal")
     for entry_outcome, heading in _ENTRY_HEADINGS.items():
-        _print_entries([entry for entry in report.entries if entry.outcome == entry_outcome], heading)
+        entries = [entry for entry in report.entries if entry.outcome == entry_outcome]
+        _print_entries(entries, heading, len(entries) if entry_outcome == "has_steps" else LISTED_MAX)
     if report.partly_checked:
         say(
             f"{counted(report.partly_checked, 'run')} could only be partly checked, because dbgrains 0.4.0 did not "
@@ -146,7 +149,10 @@ def print_report(report: RunReport) -> None:
     say(f"Checked {counted(report.checked, 'unfinished run')}: {failed} would become blocked or have no workflow.")
     if report.with_undecodable_signals:
         say("Some unread signals would not decode. Give the new fields of their types a default.")
-    if report.failed_entries:
+    outcomes = {entry.outcome for entry in report.entries}
+    if "has_steps" in outcomes:
+        say(f"This release keeps a job with steps, and does not run it. {REMEDY}.")
+    if outcomes & {"missing", "started"}:
         say("Some reminders or jobs would not run. Keep their old methods until they have ended, or cancel them.")
     if report.unreadable:
         say("The check is incomplete. Repeat it, or the export, if a run kept changing; restore a damaged run.")
@@ -160,17 +166,17 @@ def _print_runs(runs: Sequence[Prediction], heading: str) -> None:
         warnings = (f"warning: {warning}" for warning in run.warnings)
         for line in (*run.detail.splitlines()[:1], *run.undecodable_signals, *warnings):
             say(f"    {line}")
-    _print_rest(len(runs))
+    _print_rest(len(runs) - LISTED_MAX)
 
 
-def _print_entries(entries: Sequence[EntryProblem], heading: str) -> None:
+def _print_entries(entries: Sequence[EntryProblem], heading: str, listed_max: int) -> None:
     if entries:
         say(f"{counted(len(entries), 'stored call')} {heading}:")
-    for entry in entries[:LISTED_MAX]:
+    for entry in entries[:listed_max]:
         say(f"  {entry.id}: the {entry.role} calls {entry.calls}")
-    _print_rest(len(entries))
+    _print_rest(len(entries) - listed_max)
 
 
 def _print_rest(count: int) -> None:
-    if count > LISTED_MAX:
-        say(f"  and {count - LISTED_MAX:,} more; --json lists all")
+    if count > 0:
+        say(f"  and {count:,} more; --json lists all")

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from dbgrains.core.activation.turns.turn import Turn
     from dbgrains.core.grains.context import GrainBase
     from dbgrains.core.grains.method import CallMessage
+    from dbgrains.model.identity import ClusterIdentity
 
 
 class JobTracker(Protocol):
@@ -22,6 +23,10 @@ class JobTracker(Protocol):
 
     async def ended_jobs(self, headers: Sequence[str]) -> set[str]:
         """Take values of `PUBLISHER_HEADER`, and return those whose jobs are no longer stored."""
+        ...
+
+    async def has_steps(self, job: tuple[str, str], receiver: ClusterIdentity) -> bool:
+        """True if the receiver's stored journal has steps of the job: see `reminders/stepped_jobs`."""
         ...
 
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Iterator
-from typing import TYPE_CHECKING, Literal, NamedTuple, Protocol, TypeAlias
+import asyncio
+from collections.abc import AsyncIterator, Collection, Iterator, Sequence
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
 from dbgrains.model.identity import ClusterIdentity, from_key_form
 from dbgrains.reminders.calls import FORGET, CallId, id_of, is_publish
+from dbgrains.reminders.stepped_jobs import WAKE_UP, shows_steps
+from dbgrains.reminders.store import PAGE_MAX
+from dbgrains.state.receipts.job_journal import JobRecords
 from dbgrains.workflows.names import RunName
 
 if TYPE_CHECKING:
@@ -16,15 +20,18 @@ if TYPE_CHECKING:
     from dbgrains.reminders.rules import Plan
     from dbgrains.reminders.store import StoredReminder
 
-EntryOutcome: TypeAlias = Literal["missing", "started", "unhosted"]
+EntryOutcome: TypeAlias = Literal["missing", "started", "has_steps", "unhosted"]
 Role: TypeAlias = Literal["reminder", "job", "failure handler"]
+
+_NO_RECORDS: Final = JobRecords()
 
 
 class StoredEntries(Protocol):
     def __aiter__(self) -> AsyncIterator[StoredReminder]: ...
 
-    async def has_records(self, job: CallId, receiver: ClusterIdentity, *, of_steps: bool = False) -> bool:
-        """True if the job has recorded a step or a wait with its receiver. Unless `of_steps`, a commit counts too."""
+    async def records_of(self, receiver: ClusterIdentity) -> JobRecords:
+        """The stored journal of a grain."""
+        ...
 
 
 class EntryProblem(msgspec.Struct, frozen=True):
@@ -59,16 +66,35 @@ class EntryChecker:
         self._kinds, self._workflows, self._entries = program.kinds, workflows, entries
 
     async def problems(self) -> AsyncIterator[EntryProblem]:
-        """Omits the entries that would not be called anyway: those that have failed, or have no due time left."""
+        page: list[StoredReminder] = []
         async for entry in self._entries:
-            plan, progress = entry.read()
-            if progress.failed or progress.over:
-                continue
-            for call in _calls_in(entry, plan):
-                if (found := await self._problem_of(call)) is not None:
-                    yield EntryProblem(str(id_of(entry.grain, entry.name, plan.call)), call.role, *found)
+            page.append(entry)
+            if len(page) == PAGE_MAX:
+                for problem in await self._problems_in(page):
+                    yield problem
+                page = []
+        for problem in await self._problems_in(page):
+            yield problem
 
-    async def _problem_of(self, call: _Call) -> tuple[str, EntryOutcome] | None:
+    async def _problems_in(self, entries: Sequence[StoredReminder]) -> list[EntryProblem]:
+        """Of an entry that has failed or has no due time left, only steps are reported: it would not be called."""
+        calls = [(entry, call) for entry in entries for call in _calls_in(entry, entry.read()[0])]
+        receivers = list({call.receiver for _, call in calls if call.job is not None})
+        records = dict(zip(receivers, await asyncio.gather(*map(self._entries.records_of, receivers)), strict=True))
+        problems = []
+        for entry, call in calls:
+            plan, progress = entry.read()
+            job, journal = id_of(entry.grain, entry.name, plan.call), records.get(call.receiver, _NO_RECORDS)
+            found: tuple[str, EntryOutcome] | None = None
+            if call.job == job and (shows_steps(plan, progress) or job in journal.steps):
+                found = f"{call.receiver.kind}.{call.method}", "has_steps"
+            elif not (progress.failed or progress.over):
+                found = self._problem_of(call, has_committed=call.job in journal.committed)
+            if found is not None:
+                problems.append(EntryProblem(str(job), call.role, *found))
+        return problems
+
+    def _problem_of(self, call: _Call, *, has_committed: bool) -> tuple[str, EntryOutcome] | None:
         """Return the name of what is called, and why this program could not call it. None if the call would work."""
         kind = call.receiver.kind
         full_name = f"{kind}.{call.method}"
@@ -80,21 +106,18 @@ class EntryChecker:
             return full_name, "unhosted"  # this program lacks the whole kind
         contract = self._kinds[kind].contract
         if contract is not None and call.method in contract.methods:
-            has_steps = call.job is not None and await self._entries.has_records(call.job, call.receiver, of_steps=True)
-            return (full_name, "started") if has_steps else None
+            return None
         if full_name not in self._workflows:
             return full_name, "missing"  # the method was removed or renamed
-        # The method is a workflow, or has become one. If the job has already started, a run would repeat its work.
-        has_started = call.job is not None and await self._entries.has_records(call.job, call.receiver)
-        return (full_name, "started") if has_started else None
+        # The method is a workflow, or has become one. If the job has already committed, a run would repeat its work.
+        return (full_name, "started") if has_committed else None
 
 
 def _calls_in(entry: StoredReminder, plan: Plan) -> Iterator[_Call]:
     """The calls of application code that a stored reminder or job may lead to. `plan` is its definition."""
     if plan.call is None:  # a reminder
-        # Skip those that call no application code: an unreadable entry (no method), and the library's own deletion of
-        # expired data (`FORGET`).
-        if plan.method not in ("", FORGET):
+        # Skip those that call no application code: an unreadable entry (no method), and the library's own entries.
+        if plan.method not in ("", FORGET, WAKE_UP):
             yield _Call("reminder", from_key_form(entry.grain), plan.method)
         return
     if not is_publish(plan.call):  # a job that publishes calls only the library's topic

@@ -98,18 +98,19 @@ async def test_entries_are_checked_against_program(tmp_path):
             with ExportWriter(tmp_path / "shop.jsonl", Head(1, "shop")) as writer:
                 await export_grains(backend, writer, "billing", on_progress=lambda _: None)
             for entries in (EntriesInDatabase(backend, ()), EntriesInExport(tmp_path / "shop.jsonl")):
-                assert await problems_with(Billing, entries) == [("started", "job", "billing.dun")]
-                assert await problems_with(AllWorkflows, entries) == [("started", "job", "billing.dun")]
+                assert await problems_with(Billing, entries) == [("has_steps", "job", "billing.dun")]
+                assert await problems_with(AllWorkflows, entries) == [("has_steps", "job", "billing.dun")]
                 assert await problems_with(Emptied, entries) == [
+                    ("has_steps", "job", "billing.dun"),
                     ("missing", "failure handler", "billing.apologize"),
                     ("missing", "job", "billing.charge"),
-                    ("missing", "job", "billing.dun"),
                     ("missing", "job", "billing.mail"),
                     ("missing", "reminder", "billing.charge"),
                     ("missing", "reminder", "billing.remind"),
                 ]
                 assert [one for one in await problems_with(Other, entries) if one[0] != "unhosted"] == [
-                    ("missing", "job", "billing.charge")
+                    ("has_steps", "job", "billing.dun"),
+                    ("missing", "job", "billing.charge"),
                 ]
         finally:
             await backend.close()

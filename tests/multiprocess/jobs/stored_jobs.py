@@ -10,10 +10,16 @@ import sys
 from datetime import timedelta
 from functools import partial
 
-from dbgrains import Cluster, ClusterConfig, Grain, GrainOutbox, LeaseConfig, State, reentrant, run
+from dbgrains import Cluster, ClusterConfig, Grain, GrainOutbox, LeaseConfig, NonRetryableError, State, reentrant, run
 from dbgrains.testing.member_process import announce, parent_gone
 
-STATUSES = {"running": "pending", "retrying": "pending", "sleeping": "waiting", "waiting": "waiting"}
+STATUSES = {
+    "failed": "failed",
+    "running": "pending",
+    "retrying": "pending",
+    "waiting": "waiting",
+    "sleeping": "waiting",
+}
 
 
 class Sale(Grain):
@@ -34,6 +40,8 @@ class Sale(Grain):
         if "store" in sys.argv:
             if self.context.identity == "retrying":
                 raise ConnectionError("no carrier")
+            if self.context.identity == "failed":
+                raise NonRetryableError("no such address")
             await asyncio.Event().wait()
         await self.record("shipped")
 
@@ -54,16 +62,18 @@ def sales(redis: str, postgres: str) -> Cluster:
 
 
 async def store(cluster: Cluster) -> None:
+    jobs = {}
     for name, status in STATUSES.items():
         sale = cluster.grain(Sale, name)
-        job = await cluster.outbox.options(on_failure=partial(sale.record, "refunded")).call(sale.fulfil)
+        refund = None if status == "failed" else partial(sale.record, "refunded")
+        job = jobs[name] = await cluster.outbox.options(on_failure=refund).call(sale.fulfil)
         while await cluster.outbox.status(job) != status or not await sale.events():
             await asyncio.sleep(0.05)
-    await serve(cluster)
+    await serve(cluster, jobs=jobs)
 
 
-async def serve(cluster: Cluster) -> None:
-    announce(member_id=cluster.system.id)
+async def serve(cluster: Cluster, **facts: object) -> None:
+    announce(member_id=cluster.system.id, **facts)
     await parent_gone()
 
 

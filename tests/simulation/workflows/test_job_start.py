@@ -147,8 +147,7 @@ def test_a_job_with_a_step_stays_stored():
         await sim.sleep(30)
 
         [job] = jobs(sim)
-        assert "order.ship is now a workflow" in job.read()[1].error
-        assert "has recorded steps" in job.read()[1].error
+        assert "half-way through `outbox.step`" in job.read()[1].error
         assert SEEN == ["method step", "label"]
 
     simulate(scenario)
