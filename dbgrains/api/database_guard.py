@@ -12,7 +12,7 @@ Members that use different databases may never meet, so a handshake cannot detec
 A Redis without the mark may also be a replacement, or have lost its data. Running members therefore renew the record
 and restore the mark. A new member waits until the mark appears, or the renewals have stopped.
 
-Members that pass their own state store are never rejected.
+Members that pass their own state store are rejected only for `unmoved_values`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from dbgrains.api.unmoved_values import check_values_are_moved
 from dbgrains.backends.postgres.cluster_record import ClusterRecord, ClusterRecords
 from dbgrains.backends.redis.data_mark import DataMark
 from dbgrains.backends.redis.identity import RedisIdentityStorage
@@ -90,6 +91,8 @@ def install_database_guard(cluster: CoreCluster, postgres: PostgresPool | None) 
             await _PostgresGuard(cluster, postgres).check(mark)
         elif mark is not None:
             await _check_without_postgres(cluster, mark)
+        if isinstance(storage, RedisIdentityStorage):
+            await check_values_are_moved(cluster, storage)
         is_checked = True
 
     internals(cluster).hooks.on_open.insert(0, check)
