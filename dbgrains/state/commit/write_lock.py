@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from dbgrains.core.activation.turns.call_chain import calls_in
-from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.core.activation.turns.turn import Turn, method_turn
 from dbgrains.errors import StateError, StorageUnavailableError
 
@@ -155,9 +154,7 @@ def deadlock_of(lock: WriteLock, context: GrainCell) -> str | None:
 
 def _wait_limit_s(lock: WriteLock, context: GrainCell) -> float:
     """How long the running code may wait behind a transaction. Raises StateError if that wait would deadlock."""
-    turn, grain = context.current_turn(), context.cluster_identity
-    if lock.is_in_transaction and transaction_of(context) is not None:
-        raise StateError(f"Cannot reload the state of {grain} inside a transaction. Call `load()` before it")
+    turn = context.current_turn()
     if (deadlock := deadlock_of(lock, context)) is not None:
         raise StateError(deadlock)
     deadline = None if turn is None else turn.waits_until

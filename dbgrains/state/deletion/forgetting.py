@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.grains.context import GrainBase
-    from dbgrains.state.commit.block import Block
+    from dbgrains.state.commit.transaction import Transaction
 
 
 async def forget(grain: GrainBase) -> None:
@@ -174,7 +174,7 @@ class _Deletion:
             maps[KEYS] = MapWrite(clears=True)
         return Changes(maps=maps, forgets=True, saved=partial(self._deactivate, session))
 
-    async def _drop_later_successors(self, transaction: Block | None, final_write: Changes) -> None:
+    async def _drop_later_successors(self, transaction: Transaction | None, final_write: Changes) -> None:
         """Make `final_write` delete the successors that are not due yet, except those that `transaction` has stored.
 
         The entry of a due job survives the deletion. A successor inside it would survive too, and recreate the grain.
@@ -196,7 +196,7 @@ class _Deletion:
                 # So its entry gets a separate write.
                 final_write.external.append(partial(drop_later_successor, store, job.grain, job.name))
 
-    async def _replace_job_with_successor(self, transaction: Block | None) -> dict[str, ReminderWrite]:
+    async def _replace_job_with_successor(self, transaction: Transaction | None) -> dict[str, ReminderWrite]:
         """Return the outbox change that ends the calling job in the final write, if that job has a successor.
 
         Normally such a job stays in the outbox until its method returns, and a record in the grain's state rejects a
@@ -221,7 +221,7 @@ class _Deletion:
         due_us, progress = successor.due_us, successor.progress.as_text()
         return {stored.name: ReminderWrite(due_us, due_us, successor.plan.as_text(), progress, before=stored.version)}
 
-    async def _acknowledged_keyed_job(self, transaction: Block | None) -> StoredReminder | None:
+    async def _acknowledged_keyed_job(self, transaction: Transaction | None) -> StoredReminder | None:
         """The entry of the calling job, if `transaction` marks it as done, and it has a key in this grain's outbox."""
         job, store = calling_outbox(self._context), self._reminder_store
         if transaction is None or not transaction._has_acknowledged or store is None:
@@ -302,7 +302,7 @@ class _Deletion:
                 value.discard_pending_save()
         deactivate_deleted(self._context)
 
-    def _warn_if_not_exactly_once(self, transaction: Block) -> None:
+    def _warn_if_not_exactly_once(self, transaction: Transaction) -> None:
         """Warn if a transaction both deletes the grain and sends jobs ("outbox calls"), and may not run exactly once.
 
         For example, a topic handler sends a refund job and calls `forget()`. That also deletes the record that the

@@ -23,10 +23,12 @@ from dbgrains.state.receipts.receipt import Receipt
 if TYPE_CHECKING:
     from dbgrains.core.activation.turns.turn import Turn
     from dbgrains.core.grains.context import GrainBase
-    from dbgrains.state.commit.block import Block
+    from dbgrains.state.commit.transaction import Transaction
 
 
-def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]) -> Callable[..., Awaitable[object]]:
+def in_block(
+    function: Callable[..., Awaitable[object]], block_type: type[Transaction]
+) -> Callable[..., Awaitable[object]]:
     """Implement the decorator `@transaction`: run the method `function` in a block of `block_type`.
 
     If the call may be delivered twice, the block also commits a *receipt*: a record that this call was applied. A
@@ -50,7 +52,7 @@ def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]
                     block._attach(receipt)
                     duplicate = await receipt.find()
                     # `find` may have added changes. Count them, so that the commit can tell if `function` made any.
-                    receipt.size = block._changes.size
+                    receipt.size = block._outermost._changes.size
                     if duplicate is not None:
                         return duplicate.result
 
@@ -59,7 +61,7 @@ def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]
                 result = await function(self, *args, **kwargs)
                 if has_group_commit:
                     block._method_returned(result)
-                if receipt is not None and deduplicates and not block._changes.forgets:  # a deletion stores no result
+                if receipt is not None and deduplicates and not block.forgets:  # a deletion stores no result
                     receipt.record(result)
                 return result
         except BaseException as error:
@@ -77,7 +79,7 @@ def in_block(function: Callable[..., Awaitable[object]], block_type: type[Block]
     return method
 
 
-def _receipt_for(block: Block, grain: object, method: Callable[..., object], arguments: object) -> Receipt | None:
+def _receipt_for(block: Transaction, grain: object, method: Callable[..., object], arguments: object) -> Receipt | None:
     """Choose how to recognize a duplicate of this call: by its topic message, job or reminder, or idempotency key.
 
     None if the call has none of these. Also None if `method` is only a helper of the method that was called: a receipt

@@ -31,7 +31,7 @@ from dbgrains.state.receipts.handled_ranges import HandledRanges
 from dbgrains.state.receipts.receipt import Duplicate, Receipt
 
 if TYPE_CHECKING:
-    from dbgrains.state.commit.block import Block
+    from dbgrains.state.commit.transaction import Transaction
     from dbgrains.state.session import StateSession
 
 PREFIX: Final = "@topic "
@@ -79,7 +79,7 @@ class MessageReceipt(Receipt):
             self._locked.unlock()
 
 
-def handles_message(block: Block) -> bool:
+def handles_message(block: Transaction) -> bool:
     """True if `block`, or one around it, records that a topic message is handled."""
     return any(isinstance(one._receipt, MessageReceipt) for one in block._open_blocks())
 

@@ -5,7 +5,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from dbgrains.state.commit.block import Block
+from dbgrains.state.commit.transaction import Transaction
 from dbgrains.workflows.records import ChildEnded
 from dbgrains.workflows.replay.execution import Execution
 from dbgrains.workflows.replay.matching import StepMatcher
@@ -54,14 +54,14 @@ def ignore_the_ends_of_children(execution: Execution, received, accept=Execution
         accept(execution, received)
 
 
-async def commit_only_journals(block: Block, commit=Block._commit):
+async def commit_only_journals(block: Block, commit=Transaction._commit):
     if block._session.context.kind != "ledger":
         await commit(block)
 
 
 ABLATIONS = {
     "applied twice": ("workflows.steps.call_step.IDEMPOTENCY_HEADER", "ignored"),
-    "acknowledged but not applied": ("state.commit.block.Block._commit", commit_only_journals),
+    "acknowledged but not applied": ("state.commit.transaction.Transaction._commit", commit_only_journals),
     "another branch": ("workflows.replay.execution.Execution._run", run_at_the_time_of_the_replay),
     "blocked": ("workflows.replay.matching.StepMatcher.match", match_without_the_journal),
     "result discarded": ("workflows.steps.step._Step._attempt", abandon_when_cancelled),

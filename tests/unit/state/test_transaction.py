@@ -765,7 +765,7 @@ async def test_too_many_changes_store_nothing(bank, monkeypatch):
         for number in range(4):
             await self.holds.put(str(number), 1)
 
-    monkeypatch.setattr("dbgrains.state.commit.block.CHANGES_MAX", 3)
+    monkeypatch.setattr("dbgrains.state.commit.transaction.CHANGES_MAX", 3)
 
     with pytest.raises(GrainError, match="more than 3 changes in one transaction"):
         await bank.wallet.decorated(body(hold_many))

@@ -1,6 +1,6 @@
 """The `transaction` block that the running code is in.
 
-`state/commit/block.py` implements it. This interface lets reminders, topics and streams find the block without
+`state/commit/transaction.py` implements it. This interface lets reminders, topics and streams find the block without
 importing state.
 """
 
