@@ -54,7 +54,7 @@ def ignore_the_ends_of_children(execution: Execution, received, accept=Execution
         accept(execution, received)
 
 
-async def commit_only_journals(block: Block, commit=Transaction._commit):
+async def commit_only_journals(block: Transaction, commit=Transaction._commit):
     if block._session.context.kind != "ledger":
         await commit(block)
 
