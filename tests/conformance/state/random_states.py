@@ -12,11 +12,19 @@ import asyncio
 import itertools
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
-from dbgrains import Grain, State, StateList, StateMap, StorageUnavailableError, reentrant, transaction
+from dbgrains import (
+    Grain,
+    State,
+    StateConflictError,
+    StateList,
+    StateMap,
+    StorageUnavailableError,
+    reentrant,
+    transaction,
+)
 from dbgrains.interfaces.state_store import SaveReply, StateStore, Write
 from dbgrains.state.store_selection import declared_state_store
 
@@ -144,8 +152,7 @@ class Event:
     change: Change
     outcome: str
     """`saved`, `unknown` or `refused`."""
-    is_connected: bool = False
-    """True if the step used the connection of the database."""
+    is_transaction: bool
 
 
 class Notebook(Grain, listed=True):
@@ -162,8 +169,8 @@ class Notebook(Grain, listed=True):
         return Stored(self.count.value, tuple(self.items.value), tuple(entries), tuple(self.last))
 
     async def work(self, seed: int, first: int, connects: bool) -> list[Event]:
-        """Run a random program. The numbers that it notes begin with `first`. `connects`: steps may use the connection
-        of the database."""
+        """Run a random program. The numbers that it notes begin with `first`. `connects`: transactions may use the
+        connection of the database."""
         program = Program(self, random.Random(seed), itertools.count(first), connects)
         for _ in range(program.random.randint(1, 6)):
             self.visits.value += 1  # is never saved
@@ -172,7 +179,7 @@ class Notebook(Grain, listed=True):
 
     @reentrant
     async def note(self, key: str) -> None:
-        """Count in place, beside other calls, and note `key` in the same step."""
+        """Count in place, beside other calls, and note `key` in the same transaction."""
         async with asyncio.timeout(patience_s(random.Random(key))), transaction(self):
             self.count.value += 1
             await self.count.save()
@@ -203,37 +210,31 @@ class Program:
         self.random = rng
         self.numbers = numbers
         self.connects = connects
-        self.is_connected = False
         self.events: list[Event] = []
 
     async def save(self) -> None:
         """Save a change, inside or outside a transaction, and record the outcome."""
-        change = Change()
-        outcome, self.is_connected = "saved", False
+        change, outcome, is_transaction = Change(), "saved", self.random.random() < 0.5
         try:
             async with asyncio.timeout(patience_s(self.random)):
-                await self._step(change, 0) if self.random.random() < 0.5 else await self._one(change)
+                await self._transaction(change, 0) if is_transaction else await self._one(change)
         except (StorageUnavailableError, TimeoutError):
             outcome = "unknown"
-        except ValueError:
+        except (ValueError, StateConflictError):  # the latter: this call has read a state that was outdated
             outcome = "refused"
-        self.events.append(Event(change, outcome, self.is_connected))
+        self.events.append(Event(change, outcome, is_transaction))
 
-    async def _step(self, change: Change, depth: int) -> None:
-        async with transaction(self.grain) as step:
+    async def _transaction(self, change: Change, depth: int) -> None:
+        async with transaction(self.grain) as block:
             for _ in range(self.random.randint(1, 3)):
                 if self.connects and self.random.random() < 0.3:
-                    connection = await step.connection()
-                    self.is_connected = True
+                    connection = await block.connection()
                     await connection.execute("SELECT 1")
                 if depth < 2 and self.random.random() < 0.3:
-                    part = Change()
-                    with suppress(ValueError):
-                        await self._step(part, depth + 1)
-                        change.add(part)
+                    await self._transaction(change, depth + 1)
                 else:
                     await self._one(change)
-            if self.random.random() < 0.2:
+            if self.random.random() < 0.15:
                 raise ValueError("changed its mind")
 
     async def _one(self, change: Change) -> None:
@@ -294,6 +295,8 @@ class Model:
                 self.candidates = [after for candidate in self.candidates for after in _saved(candidate, event)]
             elif event.outcome == "unknown":
                 self.candidates = [after for candidate in self.candidates for after in _unknown(candidate, event)]
+            else:
+                self.candidates += [replace(candidate, was_asked=True) for candidate in self.candidates]
 
     def check(self, seen: Stored) -> None:
         """Compare the state that a call sees with the model, and continue from that state."""
@@ -305,8 +308,9 @@ class Model:
 def _saved(candidate: Candidate, event: Event) -> Iterator[Candidate]:
     """The stored state after a successful change."""
     change = event.change
-    if candidate.has_arrived and event.is_connected:
-        return  # rejected while acquiring the connection
+    if event.is_transaction:  # it settles the lost change before it starts
+        yield Candidate(change.on(candidate.stored))
+        return
     if candidate.has_arrived and change == candidate.lost:
         yield Candidate(candidate.stored)  # a retried change is applied once
         if not candidate.was_asked:

@@ -25,7 +25,7 @@ def test_unacknowledged_writes_apply_once(ledger, count: int, arrives: bool):
 
 
 @pytest.mark.parametrize("arrives", [False, True])
-def test_unacknowledged_nested_blocks_apply_once(block, ledger, arrives: bool):
+def test_unacknowledged_nested_blocks_apply_once(ledger, arrives: bool):
     class Together(ledger):
         async def on_receive(self, text: str) -> None:
             async with transaction(self):
@@ -36,7 +36,7 @@ def test_unacknowledged_nested_blocks_apply_once(block, ledger, arrives: bool):
 
 
 @pytest.mark.parametrize("is_one_block", [False, True])
-def test_reordered_blocks_apply_once(block, ledger, is_one_block: bool):
+def test_reordered_blocks_apply_once(ledger, is_one_block: bool):
     errors = {"a": ValueError("this part is attempted again"), "abc": ValueError("the message comes again")}
 
     class Late(ledger):
@@ -63,7 +63,7 @@ def test_reordered_blocks_apply_once(block, ledger, is_one_block: bool):
 
 @pytest.mark.parametrize("late_s", [0.001, 2])
 @pytest.mark.parametrize("has_own_block", [False, True])
-def test_task_of_failed_block_saves_nothing(block, ledger, late_s, has_own_block, caplog):
+def test_task_of_failed_block_saves_nothing(ledger, late_s, has_own_block, caplog):
     errors = [ValueError("the message comes again")]
 
     class Gathers(ledger):

@@ -111,11 +111,12 @@ class Hall(Grain):
             await self.book(seat, name)
         except StorageUnavailableError as error:
             outcomes.append(type(error).__name__)
-        await self.note.save(name)
+        async with transaction(self):
+            self.note.value = name
         return [*outcomes, "noted"]
 
     async def book_two(self, first: str, second: str) -> None:
-        """Book one seat, and then another one, with a count from before its transaction."""
+        """Book one seat, and then another one, with a count that it reads before it takes the connection."""
         with suppress(StorageUnavailableError):
             await self.book(first, "Ada")
         async with transaction(self) as step:
@@ -230,10 +231,9 @@ async def test_uncertain_commit_is_not_partly_undone(
         assert await hall.count() == (0, 0)
 
         lose_commit()
-        with pytest.raises(GrainError, match="Check whether the change is already applied"):
-            await hall.book_two("A1", "A2")
+        await hall.book_two("A1", "A2")
 
-        assert await hall.count() == (1, 1)
+        assert await hall.count() == (2, 2)
 
 
 async def test_save_is_not_taken_for_sql_transaction_retry(

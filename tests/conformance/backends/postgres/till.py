@@ -29,7 +29,7 @@ class Till(Grain):
         return self.total.value
 
     async def sell(self, event: str) -> int:
-        """Write to the application's own table, and read and set whatever there is, in one step."""
+        """Write to the application's own table, and read and set whatever there is, in one transaction."""
         async with transaction(self) as step:
             connection = await step.connection()
             await connection.execute("INSERT INTO outbox VALUES ($1)", event)

@@ -214,7 +214,7 @@ def test_array_like_struct_may_gain_optional_fields():
 @pytest.mark.thorough
 def test_runs_are_compatible_with_previous_release(tmp_path):
     program = (
-        "import json; from dbgrains.workflows.run_grain import run_class;"
+        "import json; from dbgrains.workflows.runs.run_grain import run_class;"
         "print(json.dumps(run_class('order.fulfil').contract().shape.plain()))"
     )
     printed = subprocess.check_output([sys.executable, "-c", program], env=environment_of(unpack(PREVIOUS, tmp_path)))
