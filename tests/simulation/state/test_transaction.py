@@ -374,3 +374,67 @@ def test_rejected_save_reports_possible_commit():
             await waiting
 
     assert stored_after(work, Mutates) == ("ab", 1)
+
+
+def test_concurrent_failures_leave_nothing(ledger):
+    class Declines(ledger):
+        @reentrant
+        @transaction
+        async def add_slowly(self, text: str, takes_s: float) -> None:
+            await self.add(text)
+            await asyncio.sleep(takes_s)
+            raise GrainError("declined")
+
+    async def work(cluster):
+        add = cluster.grain(Declines, "x").add_slowly
+        errors = await asyncio.gather(add("a", 1), add("b", 0.2), return_exceptions=True)
+        assert ["declined" in str(error) for error in errors] == [True, True]
+
+    assert stored_after(work, Declines) == ("", 0)
+
+
+def test_concurrent_transaction_preserves_discovered_write():
+    class Slow(Ledger):
+        @reentrant
+        async def add_slowly(self) -> None:
+            store_is_back(self)
+            async with transaction(self):
+                await self.add("b")
+                await asyncio.sleep(1)
+
+    async def work(cluster):
+        grain = cluster.grain(Slow, "x")
+        await lose_a_write(grain)
+        assert (await grain.read())[0] == ""
+        await grain.add_slowly()
+        await grain.close()
+
+    assert stored_after(work, Slow) == ("ab", 2)
+
+
+@pytest.mark.parametrize("flushes_again", [False, True])
+def test_unacknowledged_flush_keeps_later_items(flushes_again):
+    class Collects(Ledger):
+        async def collect(self, text: str) -> None:
+            self.seen.value.append(text)
+
+        async def flush(self) -> None:
+            with suppress(StorageUnavailableError):
+                async with transaction(self):
+                    await self.seen.save()
+                    await self.counts.put("all", len(self.seen.value))
+
+        async def on_stopping(self) -> None:
+            await self.flush()
+
+    async def work(cluster):
+        grain = cluster.grain(Collects, "x")
+        await grain.collect("a")
+        await grain.fail_writes(1, arrives=True)
+        await grain.flush()
+        await grain.collect("b")
+        if flushes_again:
+            await grain.flush()
+        await grain.close()
+
+    assert stored_after(work, Collects) == ("ab", 2)

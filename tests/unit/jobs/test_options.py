@@ -231,3 +231,28 @@ async def test_one_backlog_cannot_take_all_slots():
         await cluster.reminders.pass_time(HOUR)
 
     assert [number for number in started if number != 100] == list(range(100))
+
+
+async def test_failure_does_not_revive_cancelled_job():
+    may_fail = asyncio.Event()
+
+    class Import(Grain):
+        async def run(self) -> None:
+            SEEN.append(self.outbox.failure)
+            await may_fail.wait()
+            raise ConnectionError("no answer")
+
+        async def report(self) -> None:
+            SEEN.append("handler")
+
+    SEEN.clear()
+    async with Cluster("test", kinds=[Import]) as cluster:
+        grain = cluster.grain(Import, "all")
+        job = await cluster.outbox.options(attempts=2, on_failure=grain.report).call(grain.run)
+        await until(lambda: SEEN)
+
+        assert await cluster.outbox.cancel(job)
+        may_fail.set()
+        await cluster.reminders.pass_time(DAY)
+
+        assert (SEEN, await cluster.outbox.status(job)) == ([None], None)

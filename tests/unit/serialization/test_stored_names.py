@@ -14,7 +14,7 @@ import pytest
 from pydantic import AliasChoices, BaseModel, Field
 from structlog.testing import capture_logs
 
-from dbgrains import Cluster, ConfigError, Grain, SerializationError, State
+from dbgrains import Cluster, ConfigError, Grain, SerializationError, State, workflow
 from dbgrains.asgi import gateway
 from dbgrains.core.grains.codec import Parameter, TypedArguments, shape_of
 from dbgrains.core.messaging.digest import digest_of
@@ -249,6 +249,19 @@ async def test_wrong_type_is_rejected():
     async with Cluster("shop", kinds=[Till]) as cluster:
         with pytest.raises(SerializationError, match="Expected `int`"):
             await cluster.grain(Till, "a").echo(Receipt("500"))
+
+
+async def test_signal_keeps_its_value():
+    class Order(Grain):
+        @workflow
+        async def await_payment(self) -> Receipt:
+            return await workflow.wait("paid", Receipt, timeout=60)
+
+    async with Cluster("shop", kinds=[Order]) as cluster:
+        run = await cluster.grain(Order, "a").await_payment.start()
+        await run.signal("paid", Receipt(500))
+
+        assert await run.result() == Receipt(500)
 
 
 async def test_web_clients_see_the_new_name():

@@ -1,10 +1,13 @@
 """The metrics, traces and request context of workflow runs."""
 
+import asyncio
+
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import ParentBasedTraceIdRatio
+from opentelemetry.trace import StatusCode
 
 from dbgrains import Cluster, Grain, workflow
 from dbgrains.core.cluster.internals import internals
@@ -16,10 +19,16 @@ from tests.support.orders_workflow import Order, run_in
 from tests.support.waiting import until
 
 
+class Trial(Grain):
+    @workflow
+    async def end(self) -> None:
+        await asyncio.sleep(3600)
+
+
 def traced(ratio=1.0, **options):
     provider, exporter = TracerProvider(ParentBasedTraceIdRatio(ratio)), InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
-    return Cluster("shop", kinds=[Order], extensions=[Tracing(provider, **options)]), exporter.get_finished_spans
+    return Cluster("shop", kinds=[Order, Trial], extensions=[Tracing(provider, **options)]), exporter.get_finished_spans
 
 
 def traces(spans, name):
@@ -50,6 +59,17 @@ async def test_run_is_sampled_as_whole():
             await run_in(cluster, "blocked")
 
     assert traces(spans, "order/reserve") == traces(spans, "order.fulfil/start")
+
+
+async def test_suspension_is_not_error():
+    cluster, spans = traced()
+    async with cluster:
+        run = await cluster.grain(Trial, "ada").end.start()
+        await until(cluster.runs(Trial.end, state="waiting").count)
+        await cluster.reminders.pass_time(7200)
+        await run.result()
+
+    assert {span.status.status_code for span in spans()} == {StatusCode.UNSET}
 
 
 @pytest.mark.parametrize("identities", [True, False])

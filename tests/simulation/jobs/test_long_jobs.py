@@ -1,0 +1,75 @@
+"""Jobs that run for long, and the limit of those that run together."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from datetime import timedelta
+
+import pytest
+
+from dbgrains import Grain
+from tests.simulation.jobs.cluster import entries, simulate
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("jobs_max", [None, 1])
+def test_job_may_outlast_call_timeout(jobs_max):
+    events = Counter()
+
+    class Progress(Grain):
+        async def report(self) -> None:
+            events["report"] += 1
+
+    class Import(Grain):
+        async def run(self) -> None:
+            events["start"] += 1
+            for _ in range(7):
+                await asyncio.sleep(4.7)
+                await self.context.grain(Progress, "all").report()
+
+    async def scenario(sim, client):
+        for number in range(4):
+            job = client.cluster.outbox.options(attempts=1).call(client.cluster.grain(Import, str(number)).run)
+            await client.process.run(job)
+        await sim.until(lambda: not entries(sim), timeout_s=200)
+
+    simulate(scenario, [Import.kind(jobs_max=jobs_max), Progress], members=2, call_timeout_s=10)
+
+    assert events == {"start": 4, "report": 28}
+
+
+def test_jobs_max_is_per_member_and_kind():
+    running, peak, done = Counter(), Counter(), []
+
+    class Render(Grain):
+        async def render(self) -> None:
+            member = self.context.system.id
+            running[member] += 1
+            peak[member] = max(peak[member], running[member])
+            await asyncio.sleep(0.5)
+            running[member] -= 1
+            done.append(self.context.identity)
+
+    class Mail(Grain):
+        async def send(self) -> None:
+            done.append("mail")
+
+    async def scenario(sim, client):
+        cluster = client.cluster
+
+        async def store():
+            later = timedelta(seconds=5)
+            for number in range(150):
+                await cluster.outbox.call_later(later, cluster.grain(Render, str(number)).render)
+            await cluster.outbox.call_later(later, cluster.grain(Mail, "ada").send)
+
+        await client.process.run(store())
+        await sim.until(lambda: not entries(sim), timeout_s=200)
+
+    simulate(scenario, [Render.kind(jobs_max=3), Mail], members=2, calls_max=80)
+
+    assert list(peak.values()) == [3, 3]
+    assert len(done) == len(set(done)) == 151
+    assert done.index("mail") < 40
