@@ -111,5 +111,5 @@ stops: $(VENV)/.dev | $(BIN)/uv  ## count lost saves in 20 stops under load, in 
 twins: $(VENV)/.dev  ## compare the Lua scripts with their in-memory twin in 20,000 random operations per server
 	DBGRAINS_TWIN_OPERATIONS=20000 nice $(BIN)/python -m pytest -q --timeout 3600 tests/conformance/lookups/test_storage_model.py $(ARGS)
 
-workflows: $(VENV)/.dev  ## run 10,000 workflows through kill -9 and a rolling deploy; ARGS="--store postgres", --jobs or --idle
+workflows: $(VENV)/.dev  ## run 10,000 workflows through kill -9 and a rolling deploy; ARGS="--store postgres" or --idle
 	$(BIN)/python -m tests.multiprocess.workflows.campaign $(ARGS)

@@ -52,9 +52,8 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize("version", [PREVIOUS])
-def test_generated_grains_still_run(version: str, tmp_path: Path):
-    tree = unpack(version, tmp_path)
+def test_generated_grains_still_run(tmp_path: Path):
+    tree = unpack(PREVIOUS, tmp_path)
     protos, out = tree / "tests" / "typing" / "protos", tmp_path / "out"
     generate = ["-m", "dbgrains.codegen", "counter_grain.proto", "--proto-path", str(protos), "--out", str(out)]
     subprocess.run([sys.executable, *generate], env={**os.environ, **environment_of(tree)}, check=True)

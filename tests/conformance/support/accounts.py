@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import uuid
-from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 
@@ -25,17 +24,9 @@ from dbgrains.reminders.job_entries import ended_jobs
 from dbgrains.testing.cluster_fixture import open_storage
 from tests.support.waiting import until
 
-CHARGED = Counter[str]()
-
-
-async def charge(order: str) -> str:
-    CHARGED[order] += 1
-    return f"receipt of {order}"
-
 
 class Account(Grain):
     balance = State(int, default=100)
-    receipt = State(str, default="")
     notes = State(list[int], default_factory=list)
 
     async def send(self, to: Account, amount: int) -> None:
@@ -60,17 +51,13 @@ class Account(Grain):
         return self.notes.value
 
     async def buy(self) -> None:
-        receipt = await charge(self.outbox.call_id)
-        await self.receipt.save(receipt)
+        await self.balance.save(self.balance.value - 1)
 
     async def bounce(self) -> None:
         raise GrainError("no such mailbox")
 
     async def has(self) -> int:
         return self.balance.value
-
-    async def bought(self) -> str:
-        return self.receipt.value
 
     async def ended(self, jobs: list[CallId]) -> list[CallId]:
         return await ended_jobs(self.context.system.cluster.reminders.store, jobs)

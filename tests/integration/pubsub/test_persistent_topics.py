@@ -41,7 +41,7 @@ KEEP = {"kept": timedelta(hours=1)}
 
 
 class Ledger(Grain, kind="ledger"):
-    """Writes down what it gets, in one step with its count."""
+    """Writes down what it gets, in one transaction with its count."""
 
     seen = State(list[int], default=[])
     count = State(int, default=0)
@@ -164,7 +164,7 @@ async def test_crashed_topic_resumes_automatically():
                 await asyncio.sleep(0.05)
 
 
-async def test_atomic_handler_deduplicates():
+async def test_transactional_handler_deduplicates():
     async with members(MemorySubscriberStore(), 1) as cluster:
         ledger = cluster.client.grain(Ledger, "all", timeout=20)
         await ledger.begin()

@@ -91,7 +91,7 @@ async def test_on_error_can_save_after_failed_transaction():
         assert await cluster.grain(Feed, "one").send() == 1
 
 
-async def test_atomic_callback_survives_interleaved_topic():
+async def test_transactional_callback_survives_interleaved_topic():
     async def priced(order: str) -> int:
         await both_came.wait()
         return len(order)

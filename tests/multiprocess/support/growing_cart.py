@@ -1,7 +1,7 @@
 """A grain class that grows with each version of its program: by a method, an argument and a field of its state.
 
-Members of released versions can run it, too. `Buyers` are clients of one version, who call the same carts as those of
-others, and notice when a call fails or when something that was saved is gone.
+Members of the previous release can run it, too. `Buyers` are clients of one version, who call the same carts as those
+of others, and notice when a call fails or when something that was saved is gone.
 """
 
 from __future__ import annotations
@@ -12,8 +12,7 @@ from collections import defaultdict
 from itertools import count
 from typing import Any
 
-import dbgrains
-from dbgrains import DbgrainsError, Grain, GrainContext
+from dbgrains import DbgrainsError, Grain, State
 
 CARTS = 60
 CALLERS = 4
@@ -23,18 +22,10 @@ PAUSE_S = 0.004
 IDLE_TIMEOUT_S = 1.0
 """Carts end often, and start again on a member of any version."""
 
-_LOADED = """
-    state = State(Data, default=Data())
-"""
-
-_DECLARED = """
-    state = State(Data, default=Data(), version={version})
-"""
-"""Members of released versions, which would lose the new fields, leave such a state alone."""
-
 _SOURCE = """
 class Cart(Grain):
-{state}
+    state = State(Data, default=Data(), version={state_version})
+
     async def add(self, number: int{arguments}) -> int:
         await self.state.save(replace(self.state.value, added=self.state.value.added + number{sum}))
         return self.state.value.added
@@ -48,23 +39,20 @@ _METHOD = """
 """
 
 
-def cart(version: int, *, declared: bool = False) -> Any:
+def cart(version: int, *, versioned: bool = False) -> Any:
     """The class in this version. Version 0 has `add(number)`, and each later one has one more of all.
 
-    `declared`: it declares its state, and raises the version of that as well.
+    `versioned`: the version of its state rises too, so members with an older class leave that state alone.
     """
     numbers = range(1, version + 1)
     fields = [("added", int, 0), *((f"note_{number}", int, 0) for number in numbers)]
     data = dataclasses.make_dataclass("Data", fields, frozen=True)
     source = _SOURCE.format(
-        state=_DECLARED.format(version=version + 1) if declared else _LOADED,
+        state_version=version + 1 if versioned else 1,
         arguments="".join(f", more_{number}: int = 0" for number in numbers),
         sum="".join(f" + more_{number}" for number in numbers),
     ) + "".join(_METHOD.format(number=number) for number in numbers)
-    names = {
-        "Data": data, "Grain": Grain, "GrainContext": GrainContext,
-        "replace": dataclasses.replace, "__name__": __name__, "State": getattr(dbgrains, "State", None),
-    }  # fmt: skip
+    names = {"Data": data, "Grain": Grain, "State": State, "replace": dataclasses.replace, "__name__": __name__}
     exec(source, names)
     return names["Cart"]
 

@@ -124,7 +124,7 @@ def cluster_of(
     hard_fence: Literal["off", "kill"] | None = None,
     lookup: str = "db",
     version: int | None = None,
-    declared: bool = False,
+    versioned: bool = False,
 ) -> Cluster:
     """How every process of these tests builds its cluster object. `lease` is a profile of LeaseConfig, "default",
     "wide" (`WIDE_LEASE`), or "patient": no member is blocked for being slow, where the test is not about that.
@@ -143,7 +143,7 @@ def cluster_of(
         kinds=[
             ClusterKind(PROBE, Props.from_producer(Probe)),
             Keeper,
-            *([] if version is None else [cart(version, declared=declared).kind(idle_timeout_s=IDLE_TIMEOUT_S)]),
+            *([] if version is None else [cart(version, versioned=versioned).kind(idle_timeout_s=IDLE_TIMEOUT_S)]),
         ],
         remote=RemoteConfig(port=port, keepalive_timeout_s=20.0 if patient else 1.5),
         config=replace(profile, node_name=node, lease=lease_config, shutdown_timeout_s=5.0, hard_fence=hard_fence),
@@ -164,7 +164,7 @@ def main() -> int:
     parser.add_argument("--hard-fence", choices=["off", "kill"], default=None)
     parser.add_argument("--lookup", choices=LOOKUPS, default="db")
     parser.add_argument("--version", type=int, default=None, help="host this version of the growing cart")
-    parser.add_argument("--declared", action="store_true", help="the cart declares its state")
+    parser.add_argument("--versioned", action="store_true", help="each cart has its own version of the state")
     parser.add_argument("--after", type=int, default=0, metavar="PID", help="join when this process has ended")
     parser.add_argument("--loaded", type=Path, default=None, help="a file to create when everything is imported")
     options = parser.parse_args()
@@ -188,7 +188,7 @@ def main() -> int:
         hard_fence=options.hard_fence,
         lookup=options.lookup,
         version=options.version,
-        declared=options.declared,
+        versioned=options.versioned,
     )
     return run(cluster, until=until)
 

@@ -34,7 +34,6 @@ from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.support.announce import announce_and_stay
-from tests.multiprocess.workflows.order_load import Load
 from tests.multiprocess.workflows.workflow_orders import Account, Sale, Sales
 
 KINDS: Final = (Account, Sale)
@@ -66,7 +65,7 @@ async def reset_connections(redis: str, postgres: str) -> None:
         await connection.close()
 
 
-async def experiment(load: type[Load], count: int, store: str) -> list[str]:
+async def experiment(count: int, store: str) -> list[str]:
     """Run workflows on three members. Returns what is wrong.
 
     Three are killed, a rolling deploy replaces all, and their database connections are reset repeatedly.
@@ -83,7 +82,7 @@ async def experiment(load: type[Load], count: int, store: str) -> list[str]:
             return await stack.enter_async_context(member)
 
         members = [await start() for _ in range(3)]
-        customers = load(await stack.enter_async_context(shop(redis.url, client=True)), count)
+        customers = Sales(await stack.enter_async_context(shop(redis.url, client=True)), count)
 
         starting = asyncio.Lock()  # a member exits if its first connection fails
 
@@ -123,14 +122,14 @@ async def database_work(redis: str, postgres: str) -> dict[str, int]:
     return work
 
 
-async def report_idle_cost(load: type[Load], counts: Iterable[int], store: str) -> None:
+async def report_idle_cost(counts: Iterable[int], store: str) -> None:
     """Print the database work and the memory of one member, for each number of waiting workflows."""
     async with AsyncExitStack() as stack:
         redis = await stack.enter_async_context(EmbeddedRedis())
         postgres = stack.enter_context(PostgresServer()).dsn if store == "postgres" else ""
         cluster = await stack.enter_async_context(shop(redis.url, postgres, idle_s=1.0))
         for count in counts:
-            orders = load(cluster, count)
+            orders = Sales(cluster, count)
             await orders.place()
             while await orders.waiting() < count or any("dbgrains" not in one.kind for one in cluster.activations()):
                 await asyncio.sleep(2)
@@ -157,10 +156,10 @@ def main() -> int:
     if options.member:
         return run(shop(options.member, options.postgres), until=announce_and_stay)
     if options.idle:
-        asyncio.run(report_idle_cost(Sales, [100, options.count], options.store))
+        asyncio.run(report_idle_cost([100, options.count], options.store))
         return 0
     began = time.monotonic()
-    wrong = asyncio.run(experiment(Sales, options.count, options.store))
+    wrong = asyncio.run(experiment(options.count, options.store))
     seconds = time.monotonic() - began
     sys.stdout.write(f"{options.count:,} workflows in {seconds:.0f} s: {len(wrong)} wrong {wrong[:3]}\n")
     return 1 if wrong else 0

@@ -8,13 +8,18 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from datetime import timedelta
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
-from dbgrains import Grain, GrainError, State, WorkflowRun, readonly, workflow
-from tests.multiprocess.workflows.order_load import Load
+from dbgrains import Cluster, DbgrainsError, Grain, GrainError, State, WorkflowRun, readonly, workflow
 
+T = TypeVar("T")
+
+CONCURRENCY: Final = 32
+ATTEMPTS: Final = 600
 ACCOUNTS: Final = 100
 ENDINGS: Final = {
     "approve early": {"done"},
@@ -72,8 +77,17 @@ def terms_of(number: int) -> tuple[int, int, int]:
     return number % ACCOUNTS, (number + 1) % ACCOUNTS, number + 1
 
 
-class Sales(Load):
+class Sales:
+    def __init__(self, client: Cluster, count: int) -> None:
+        self.requests = 0
+        self._client, self._count = client, count
+
+    async def place(self) -> None:
+        await self._each(range(self._count), self._place)
+
     async def run(self) -> None:
+        """Place and finish all orders, with two `requests` each."""
+
         async def start(number: int) -> None:
             await self._place(number)
             if "early" in decision_of(number):
@@ -87,6 +101,7 @@ class Sales(Load):
         await self._each(range(self._count), finish)
 
     async def check(self, timeout_s: float) -> list[str]:
+        """Return what is wrong, once all orders have ended or the timeout has passed."""
         wrong, balances = list[str](), Counter[int]()
 
         async def check_run(number: int) -> None:
@@ -115,6 +130,23 @@ class Sales(Load):
 
     async def waiting(self) -> int:
         return await self._count_runs("waiting")
+
+    async def _each(self, numbers: Iterable[int], request: Callable[[int], Awaitable[None]]) -> None:
+        remaining = iter(numbers)
+
+        async def work() -> None:
+            for number in remaining:
+                await self._retried(partial(request, number))
+                self.requests += 1
+
+        await asyncio.gather(*(work() for _ in range(CONCURRENCY)))
+
+    async def _retried(self, request: Callable[[], Awaitable[T]]) -> T:
+        for _ in range(ATTEMPTS - 1):
+            with suppress(DbgrainsError):
+                return await request()
+            await asyncio.sleep(0.2)
+        return await request()
 
     async def _count_runs(self, *states: str) -> int:
         searches = [self._client.runs(method, state=state) for method in (Sale.fulfil, Sale.ship) for state in states]

@@ -35,9 +35,9 @@ class Worker(Grain):
     async def report(self) -> None:
         SEEN.append(self.outbox.failure)
 
-    async def pay(self, method: str, timeout: timedelta | None) -> None:
+    async def pay(self, timeout: timedelta | None) -> None:
         outbox = self.outbox.options(attempts=1, timeout=timeout, on_failure=self.report)
-        await outbox.call_later(SOON, getattr(self.context.grain(Worker, "bob"), method))
+        await outbox.call_later(SOON, self.context.grain(Worker, "bob").credit)
 
     @transaction
     async def credit(self) -> None:
@@ -124,13 +124,12 @@ def test_crashes_count_without_await(kind):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", ["credit"])
 @pytest.mark.parametrize("timeout", [None, timedelta(seconds=0.2)])
 @pytest.mark.parametrize("outage_s", thorough_after_first([0.1, 10]))
-def test_lost_commit_reply_skips_failure_handler(method, timeout, outage_s):
+def test_lost_commit_reply_skips_failure_handler(timeout, outage_s):
     async def scenario(sim, client):
         run, link = client.process.run, sim.members[0].link
-        await run(client.cluster.grain(Worker, "ada").pay(method, timeout))
+        await run(client.cluster.grain(Worker, "ada").pay(timeout))
 
         link.deaf_to = {"write"}
         await sim.until(lambda: "worker/bob" in sim.shard().states)

@@ -143,7 +143,7 @@ def test_no_call_is_lost_early_or_concurrent(seed: int):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("seed", thorough_after_first(range(2)))
-def test_atomic_reminder_applies_once(seed: int):
+def test_transactional_reminder_applies_once(seed: int):
     """If the database loses its latest writes, it loses both effect and acknowledgement, and the call is retried."""
     simulation, _ = alarm_simulation(seed)
 

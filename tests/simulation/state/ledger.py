@@ -1,4 +1,4 @@
-"""Grains that record texts and count them, one for each form of transaction, on a store whose writes can fail."""
+"""Grains that record texts and count them in transactions, on a store whose writes can fail."""
 
 from __future__ import annotations
 

@@ -89,8 +89,8 @@ def test_problems_are_counted_and_named():
 def test_only_queued_jobs_are_overdue():
     async def scenario():
         async with Cluster("shop", kinds=[Order]) as cluster:
-            for method in ("work",):
-                await cluster.outbox.call(getattr(cluster.grain(Order, method), method))
+            await cluster.outbox.call(cluster.grain(Order, "work").work)
+            await cluster.outbox.call_later(timedelta(days=1), cluster.grain(Order, "later").work)
             await asyncio.sleep(400)
             assert await scraped(cluster) == NONE
             assert [one.status for one in await examine_jobs(cluster)] == ["ok"]

@@ -239,7 +239,7 @@ async def test_calls_per_grain_are_limited(cluster: Cluster, monkeypatch: pytest
     await cluster.outbox.call(ada.note, "there is room again")
 
 
-async def test_atomic_duplicate_applies_once(cluster: Cluster):
+async def test_duplicate_of_transaction_applies_once(cluster: Cluster):
     """Such a duplicate is sent when the queue's member has not received the method's response."""
     system, bob = cluster.system, cluster.grain(Account, "bob")
     await cluster.grain(Account, "ada").send(bob, 30)
@@ -263,14 +263,14 @@ async def test_atomic_duplicate_applies_once(cluster: Cluster):
     assert cluster.reminders.store.table.entries == {}  # type: ignore[attr-defined]
 
 
-async def test_atomic_acks_only_its_own_call(cluster: Cluster):
+async def test_transaction_acks_only_its_own_call(cluster: Cluster):
     await cluster.outbox.call(cluster.grain(Account, "bob").receive_through_another, 1)
     await cluster.reminders.pass_time(timedelta(minutes=1))
 
     assert await balances(cluster) == [100, 103], "the outer method has failed twice, and saved each time"
 
 
-async def test_atomic_method_completes_reminder(cluster: Cluster):
+async def test_transactional_method_completes_reminder(cluster: Cluster):
     ada = cluster.grain(Account, "ada")
     await ada.ask_for_a_gift(SECOND)
     await cluster.reminders.pass_time(timedelta(minutes=1))
@@ -278,7 +278,7 @@ async def test_atomic_method_completes_reminder(cluster: Cluster):
     assert (await ada.names(), await ada.has()) == ([], 101)
 
 
-async def test_atomic_method_is_directly_callable(cluster: Cluster):
+async def test_transactional_method_is_directly_callable(cluster: Cluster):
     assert await cluster.grain(Account, "ada").receive_money(1) == 1
     assert await cluster.grain(Account, "ada").has() == 101
     assert Account.receive_money.__doc__ == "Add an amount."
@@ -330,17 +330,12 @@ async def test_changed_parameters_are_not_mixed_up(changed: type[Grain], given: 
     assert text in kept.read()[1].error
 
 
-@pytest.fixture
-async def workers() -> AsyncIterator[Cluster]:
+async def test_unhosted_kind_waits_and_warns(caplog):
     async with Cluster("test", kinds=[Journal]) as cluster:
-        yield cluster
+        await cluster.outbox.call(cluster.grain(Account, "ada").receive_money, 5)
 
-
-async def test_unhosted_kind_waits_and_warns(workers: Cluster, caplog):
-    await workers.outbox.call(workers.grain(Account, "ada").receive_money, 5)
-
-    await until(lambda: "job waits for a member that hosts its kind" in caplog.text)
-    assert len(await workers.reminders.store.of_grain("account/ada")) == 1
+        await until(lambda: "job waits for a member that hosts its kind" in caplog.text)
+        assert len(await cluster.reminders.store.of_grain("account/ada")) == 1
 
 
 class Friend(Grain):

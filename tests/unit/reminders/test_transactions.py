@@ -208,7 +208,7 @@ async def test_separate_store_is_rejected_in_block():
         assert error.value.type_name == "ConfigError"
 
 
-async def test_atomic_reminder_needs_same_database():
+async def test_transactional_reminder_needs_same_database():
     class Elsewhere(MemoryReminderStore):
         is_in_this_process = False
 

@@ -162,8 +162,8 @@ class Counter(Grain):
         return self.count.value
 
 
-class OldCounter(Grain, kind="counter"):
-    state = State(int, default=0, name="")  # stored as by the former RedisGrainState
+class UnnamedCounter(Grain, kind="counter"):
+    state = State(int, default=0, name="")
 
     async def increment(self) -> int:
         await self.state.save(self.state.value + 1)
@@ -184,7 +184,7 @@ class CounterWithMore(Grain, kind="counter"):
 async def test_old_and_new_class_share_value():
     agent = InMemoryAgent()
     results = []
-    for cls in (OldCounter, Counter, OldCounter, Counter, CounterWithMore):
+    for cls in (UnnamedCounter, Counter, UnnamedCounter, Counter, CounterWithMore):
         async with alone(cls, provider=InMemoryProvider(agent)) as cluster:
             results.append(await cluster.grain(cls, "x").increment())
 
@@ -193,8 +193,8 @@ async def test_old_and_new_class_share_value():
 
 async def test_unclaimed_stored_value_raises():
     agent = InMemoryAgent()
-    async with alone(OldCounter, provider=InMemoryProvider(agent)) as cluster:
-        await cluster.grain(OldCounter, "x").increment()
+    async with alone(UnnamedCounter, provider=InMemoryProvider(agent)) as cluster:
+        await cluster.grain(UnnamedCounter, "x").increment()
 
     async with alone(CounterWithMore, provider=InMemoryProvider(agent)) as cluster:
         with pytest.raises(Exception, match=r"Specify which one does: `other = State\(..., name=''\)`"):

@@ -636,11 +636,10 @@ async def test_redelivery_is_applied_once(bank, delivery, is_applied):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("block", [transaction])
 @pytest.mark.parametrize("receiver", ["exclusive", "concurrent", "another grain"])
 @pytest.mark.parametrize("is_lost", [False, True])
 @in_virtual_time
-async def test_outbox_call_sees_its_commit(bank, block, receiver, is_lost):
+async def test_outbox_call_sees_its_commit(bank, receiver, is_lost):
     seen = []
 
     async def look(self):
@@ -651,7 +650,7 @@ async def test_outbox_call_sees_its_commit(bank, block, receiver, is_lost):
 
     async def store(self):
         method = self.context.grain(Wallet, "bob").exclusive if receiver == "another grain" else getattr(self, receiver)
-        async with block(self):
+        async with transaction(self):
             await self.count.save(1)
             await self.outbox.call(method, body(look))
 

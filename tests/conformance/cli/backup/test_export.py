@@ -66,7 +66,7 @@ class Cart(Grain):
         await self.outbox.call_later(timedelta(days=2), self.remind)
 
     async def sell(self) -> None:
-        """Save a value, a reminder and a call in one step."""
+        """Save a value, a reminder and a call in one transaction."""
         async with transaction(self):
             await self.total.save(self.total.value + 1)
             await self.reminders.set(f"sold {self.total.value}", self.remind, after=timedelta(days=2))

@@ -173,7 +173,7 @@ async def test_default_arguments_are_not_shared(cluster: Cluster, cls: type[Quic
         assert await cluster.grain(cls, identity).collect("tea", ["milk"]) == ["milk", "tea"]
 
 
-async def test_atomic_defaults_are_fresh_and_injectable() -> None:
+async def test_defaults_of_transactions_are_fresh_and_injectable() -> None:
     def with_bag(method):
         @functools.wraps(method)
         async def wrapper(self, item):

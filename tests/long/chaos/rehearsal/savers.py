@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from dbgrains import Cluster, Outcome, RequestError
 from tests.long.chaos.rehearsal.savings import Saver
-from tests.multiprocess.workflows.order_load import ATTEMPTS
+from tests.multiprocess.workflows.workflow_orders import ATTEMPTS
 
 SIZE_STEP = 1000
 """With a multiple of this size, every cohort has the same share."""

@@ -113,8 +113,8 @@ async def rolling_deployment(lease: str, lookup: str = "db", environment: Mappin
             leaving = site.members[node]
             assert await leaving.terminate() == 0
             buyers.append(await site.buyers(version, stack))  # before any member runs their version
-            declared = ["--declared"] if environment else []
-            await site.start(node, port=port_of(leaving), options=["--version", str(version), *declared])
+            versioned = ["--versioned"] if environment else []
+            await site.start(node, port=port_of(leaving), options=["--version", str(version), *versioned])
             enough = [each.answered + 400 for each in buyers]
             await until(lambda: all(each.answered > e for each, e in zip(buyers, enough, strict=True)), timeout=60)  # noqa: B023
 

@@ -248,7 +248,7 @@ def opener(number: int) -> type[Any]:
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("released", VERSIONS)
-async def test_state_opens_in_both_directions(released, tmp_path):
+async def test_state_of_each_release_opens(released, tmp_path):
     environment = os.environ | environment_of(unpack(released, tmp_path))
     count = len(saved_states.VALUES)
 
@@ -267,7 +267,8 @@ async def test_state_opens_in_both_directions(released, tmp_path):
             opened = [await cluster.grain(kind, saved_states.IDENTITY).open() for kind in kinds]
 
         assert opened == [True] * count
-        assert await found_by_the_released_version(redis.url) == [True] * count
+        if released == PREVIOUS:  # a rollback
+            assert await found_by_the_released_version(redis.url) == [True] * count
 
 
 @pytest.mark.timeout(180)

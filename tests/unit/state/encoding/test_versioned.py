@@ -53,7 +53,7 @@ def codec(annotation: Any, state: str = "state", **history: Any) -> VersionedCod
     return VersionedCodec(state, annotation, TypeHistory(history.get("version"), history.get("upgrade")))
 
 
-def test_version_1_matches_redis_grain_state():
+def test_version_1_is_stored_without_a_version():
     assert codec(Name1).encode(Name1("Ada Lovelace")) == msgspec.msgpack.encode({"name": "Ada Lovelace"})
 
 
