@@ -1,4 +1,4 @@
-"""A member whose database is copied. It also runs on 0.9.0: `copied_bank.py redis|postgres URL`."""
+"""A member whose database is copied. It also runs on 0.10.0: `copied_bank.py redis|postgres URL`."""
 
 import asyncio
 import sys
