@@ -26,7 +26,6 @@ from dbgrains.errors import (
     StateFencedError,
     StorageUnavailableError,
 )
-from dbgrains.jobs.step_function import RESULT_BYTES_MAX
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, KEEP_HEADER, RUN_HEADER
 from dbgrains.reminders.calls import skips_duplicates
 from dbgrains.reminders.slot import REMINDERS
@@ -34,6 +33,7 @@ from dbgrains.serialization.references import in_name_of
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.failure_text import headline_of
 from dbgrains.workflows.replay.attempt import NO_RETRIES, Attempt, RetryPolicy
+from dbgrains.workflows.steps.step_function import RESULT_BYTES_MAX
 
 if TYPE_CHECKING:
     from dbgrains.api.grain import GrainCell

@@ -22,7 +22,6 @@ from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.reference import GrainReference
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.extensions.django.hooks import STEP_TASK
-from dbgrains.jobs.step_function import SCALARS, StepFunction
 from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_digest
 from dbgrains.serialization.stand_ins import with_stand_ins
 from dbgrains.state.encoding.codec import StateCodec
@@ -35,6 +34,7 @@ from dbgrains.workflows.replay.matching import Signature, digest_of
 from dbgrains.workflows.steps.call_step import checked_result
 from dbgrains.workflows.steps.context import CALL_ID, CONTEXT, OutsideGrainError, WorkflowContext, WorkflowSelf
 from dbgrains.workflows.steps.step import check_renames
+from dbgrains.workflows.steps.step_function import SCALARS, StepFunction
 
 if TYPE_CHECKING:
     from dbgrains.core.grains.context import ActivationContext
