@@ -18,7 +18,7 @@ import msgspec
 from msgspec.msgpack import Ext
 from msgspec.structs import replace
 
-from dbgrains.errors import GrainError
+from dbgrains.errors import ClusterStateError, GrainError
 from dbgrains.serialization.exceptions.failure_record import (
     ENUM,
     ITSELF,
@@ -44,6 +44,13 @@ _MAIN_MODULES: Final = ("__main__", "__mp_main__")
 """The names of a script's module: in its own process, and in the children that `multiprocessing` spawns."""
 
 
+class FeatureUnavailableError(ClusterStateError):
+    """Only journals have this error: 0.5.0 and earlier raised it, also in steps. A replay finds it by its name."""
+
+    __module__ = ClusterStateError.__module__
+    retryable = True
+
+
 def decode_failure(record: bytes) -> Exception:
     failure = _decode(record)
     return _Copier(uses_printed=failure.uses_printed).rebuild(failure, Exception)
@@ -55,13 +62,6 @@ def text_of_copy(cls: type[BaseException], failure: Failure) -> str | None:
         stored = _decode(msgspec.msgpack.encode(failure))  # which turns a StrEnum into a string, for example
         return cut_text(str(_Copier(uses_printed=True).copy(cls, stored)))
     return None
-
-
-def has_recorded_class(error: Exception, record: bytes) -> bool:
-    """False if `decode_failure` had to use a base class for `error`."""
-    failure = _FAILURE.decode(record)
-    cls, name = type(error), failure.classes[0]
-    return name_of(cls) == name or _is_from_script(cls, name, failure) or _may_have_moved(cls, name, failure)
 
 
 def copy_with_text(cls: type[E], failure: Failure) -> E:

@@ -22,7 +22,7 @@ from django.core.exceptions import ValidationError
 from django.utils.functional import lazystr
 from sqlalchemy.exc import IntegrityError
 
-from dbgrains import GrainError
+from dbgrains import ClusterStateError, GrainError
 from dbgrains.serialization.exceptions.failure_copy import decode_failure
 from dbgrains.serialization.exceptions.failure_record import Failure
 from dbgrains.serialization.exceptions.recorder import DEPTH_MAX, encode_failure
@@ -91,6 +91,22 @@ def test_copy_has_the_class_that_its_module_has_now(monkeypatch):
     monkeypatch.setitem(globals(), "RefusedError", new)
 
     assert type(copy_of(old("no"))) is new
+
+
+def test_error_that_only_journals_have_keeps_its_class():
+    names = ["FeatureUnavailableError", "ClusterStateError", "DbgrainsError"]
+    record_of_0_5_0 = {
+        "classes": [*(f"dbgrains.errors.{name}" for name in names), "builtins.Exception"],
+        "text": "find: retry later",
+        "args": ["find: retry later"],
+        "attributes": {},
+        "outcome": "not_started",
+    }
+
+    copy = decode_failure(msgspec.msgpack.encode(record_of_0_5_0))
+
+    assert isinstance(copy, ClusterStateError)
+    assert (repr(copy), copy.retryable) == ("FeatureUnavailableError('find: retry later')", True)
 
 
 def test_class_that_its_module_lacks_is_found():

@@ -189,4 +189,3 @@ def test_a_replay_finds_a_moved_class_by_name_and_code(name, classes, is_found):
     copy = failure_copy.decode_failure(record)
 
     assert type(copy) is (loaded[0] if is_found else BankError)
-    assert failure_copy.has_recorded_class(copy, record) == is_found

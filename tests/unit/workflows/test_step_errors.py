@@ -10,7 +10,7 @@ from uuid import UUID
 import pytest
 
 from dbgrains import GrainError, workflow
-from dbgrains.serialization.exceptions.failure_copy import decode_failure, has_recorded_class
+from dbgrains.serialization.exceptions.failure_copy import decode_failure
 from dbgrains.serialization.exceptions.recorder import encode_failure
 from tests.unit.workflows.shop import Account, effects, evict, note, reaches, start
 
@@ -55,7 +55,7 @@ def test_http_error_has_traceback():
 def test_only_unprintable_copy_has_subclass():
     record = encode_failure(URLError(object()))
 
-    assert has_recorded_class(decode_failure(record), record)
+    assert type(decode_failure(record)).__bases__[-1] is URLError
     assert type(decode_failure(encode_failure(URLError("slow")))) is URLError
 
 
