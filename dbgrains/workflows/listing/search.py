@@ -16,7 +16,7 @@ from dbgrains.core.grains.search import Search
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_index import END_OF_VALUE, INDEX_LABEL, FindGrains, FoundGrains
 from dbgrains.model.identity import check_name
-from dbgrains.workflows.listing.run_search import RunSearch, find_in_id_order
+from dbgrains.workflows.listing.run_search import RunSearch
 from dbgrains.workflows.method import Workflow
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Cause, RunState
@@ -108,7 +108,7 @@ def find_runs(
     * `result` decodes the results of the runs. Without it, they are plain data.
     * `via` names another workflow, whose host runs the search. That is needed if no member hosts this one.
 
-    Runs with the same state and cause are listed together: by id, or latest first if there are too many to sort.
+    Runs with the same state and cause are listed together: latest first, or with `identity` by id.
     """
     decode = result_decoder(result or TypedValue(workflow, Any))
     # A filter such as "failing" selects several ranges of the index. So the search pages through the range of all the
@@ -120,10 +120,9 @@ def find_runs(
     def run_of(found: str) -> WorkflowRun[Any]:
         return WorkflowRun(cluster, RunName(workflow, found), decode)
 
-    if identity is not None:  # the index by owning grain has no times, so it is sorted by id already
+    if identity is not None:  # the index by owning grain has no times
         return Search(all_runs, None, find, run_of)
-    find_sorted = partial(find_in_id_order, find, all_runs)  # this index is by time, but programs rely on id order
-    return RunSearch(all_runs, None, find_sorted, run_of)  # skips a run that appears again because its entry has moved
+    return RunSearch(all_runs, None, find, run_of)  # skips a run that appears again because its entry has moved
 
 
 def query_for(workflow: str, state: str, identity: str | None = None) -> FindGrains:

@@ -169,5 +169,5 @@ async def test_unreadable_run_hides_no_others(cluster):
     with unreadable(cluster, damaged):
         rows = (await RunInspector(cluster, 60).page(ListRuns("quote.daily"))).runs
 
-    assert [(row.id, row.state) for row in rows] == [(damaged.id, "unreadable"), (healthy.id, "waiting")]
-    assert "bad sector" in rows[0].problem
+    assert {row.id: row.state for row in rows} == {damaged.id: "unreadable", healthy.id: "waiting"}
+    assert [row.id for row in rows if "bad sector" in row.problem] == [damaged.id]

@@ -11,7 +11,7 @@ from dbgrains.core.grains import search
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.util.full_database import MEMORY_IS_FULL
-from dbgrains.workflows.listing import latest, run_search
+from dbgrains.workflows.listing import latest
 from dbgrains.workflows.operations.client import RunInspector
 from dbgrains.workflows.operations.messages import ListRuns
 from dbgrains.workflows.operations.selection import Selection
@@ -105,16 +105,18 @@ async def test_sorting_changes_no_search_or_count(cluster, runs):
     assert {run.id async for run in cluster.runs(Parcel.send, state="failed")} == set(runs[1:4])
 
 
-async def test_search_orders_few_runs_by_id(cluster, runs, monkeypatch):
+async def test_search_lists_latest_first_and_declined_runs_last(cluster, runs):
+    await listed(cluster)  # adds the missing times
+
     first = await cluster.runs(Parcel.send, state="failed").page(1)
-    monkeypatch.setattr(run_search, "SCAN_MAX", 2)  # as if many runs had been added
     rest = await cluster.runs(Parcel.send, state="failed").page(5, after=first.next)
+    waiting = await cluster.runs(Parcel.send, state="waiting").page(5)
 
     assert [run.id for run in first.items + rest.items] == [runs[1], runs[3], runs[2]]
+    assert [run.id for run in waiting.items] == [runs[0], runs[5]]
 
 
-async def test_search_that_shrinks_misses_no_run(cluster, runs, monkeypatch):
-    monkeypatch.setattr(run_search, "SCAN_MAX", 5)
+async def test_search_that_shrinks_misses_no_run(cluster, runs):
     first = await cluster.runs(Parcel.send).page(2)
     for run in first.items:
         await run.delete()
@@ -123,9 +125,7 @@ async def test_search_that_shrinks_misses_no_run(cluster, runs, monkeypatch):
     assert sorted(run.id for run in first.items + rest.items) == sorted(runs)
 
 
-@pytest.mark.parametrize("scan_max", [2, 1000], ids=["many", "few"])
-async def test_loop_meets_each_run_once_while_entries_get_times(cluster, runs, monkeypatch, scan_max):
-    monkeypatch.setattr(run_search, "SCAN_MAX", scan_max)
+async def test_loop_meets_each_run_once_while_entries_get_times(cluster, runs, monkeypatch):
     monkeypatch.setattr(search, "BATCH", 2)
     met = []
 
