@@ -62,8 +62,8 @@ class RedisStateRecords(RedisStorageBase):
         if (unnamed := fields.get(b"d")) is not None:
             values[UNNAMED] = unnamed
         write_id, index_versions = split_write_id(as_text(fields.get(b"w", b"")))
-        # Release 0.1.0 has only the unnamed value, counts its writes in `v`, and maintains no indexes. Later releases
-        # copy `v` to `x` when they index that value. So if the two differ, the grain's index entries may be stale.
+        # Release 0.1.0 has only the unnamed value, counts its writes in `v`, and maintains no indexes. Indexing a state
+        # that has `v` copies it to `x`. So if the two differ, the grain's index entries may be stale.
         unnamed_version, indexed_version = fields.get(b"v"), fields.get(b"x")
         if unnamed_version != indexed_version:
             index_versions = ""

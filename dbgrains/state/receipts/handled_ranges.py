@@ -9,10 +9,10 @@ the messages that it never had. So the record lists ranges. It is stored as word
     7-3..7-9    a range of handled messages. The oldest range comes first
     ..6-20      up to 6-20, it is no longer known which messages were handled
     7-9*3       7-9 was recorded last, and the highest handler call that is done for it is number 3
-    !2          but call 2 is not done. Earlier releases ignore this word
-    7-5/3/2     7-5 may be unfinished: its highest done call is 3, and 2 is not done. 0.4.0 ignores this word
-    ?7-4        up to 7-4, it is no longer known which messages are unfinished. 0.4.0 ignores this word
-    7-9         the end of the ranges in epoch 7. Earlier releases read and write only these words
+    !2          but call 2 is not done
+    7-5/3/2     7-5 may be unfinished: its highest done call is 3, and 2 is not done
+    ?7-4        up to 7-4, it is no longer known which messages are unfinished
+    7-9         the last handled message of epoch 7. It is only read, and only in a record without ranges
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
 
     @classmethod
     def of(cls, value: bytes) -> HandledRanges:
-        """Parse a stored record, such as `7-3..7-9 ..6-20 7-9*3 !2 7-9`. Each word is one fact."""
+        """Parse a stored record, such as `7-3..7-9 ..6-20 7-9*3 !2`. Each word is one fact."""
         ranges = []
         epoch_ends = []
         unknown_until = calls_unknown_until = latest = BEFORE_ALL_MESSAGES
@@ -142,10 +142,10 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
         )
 
     def __bytes__(self) -> bytes:
-        """The stored form: one word per fact. Readers skip unknown words, so older releases can share the record.
+        """The stored form: one word per fact. Readers skip unknown words, so a later release can add some.
 
-        `7-3..7-9 ..6-20 7-9*3 !2 7-9` means: messages 7-3 to 7-9 are handled, and those up to 6-20 may be. The latest
-        message, 7-9, has its calls up to 3 done, except call 2. Epoch 7 is handled up to 7-9.
+        `7-3..7-9 ..6-20 7-9*3 !2` means: messages 7-3 to 7-9 are handled, and those up to 6-20 may be. The latest
+        message, 7-9, has its calls up to 3 done, except call 2.
         """
         words = [f"{span.first}..{span.last}" for span in self.ranges]
         if self.unknown_until != BEFORE_ALL_MESSAGES:
@@ -156,9 +156,6 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
             words.append("/".join(map(str, (position, calls.highest, *sorted(calls.missing)))))
         if self.calls_unknown_until != BEFORE_ALL_MESSAGES:
             words.append(f"?{self.calls_unknown_until}")  # messages up to here may be only partly handled
-        # Earlier releases read only the end of each epoch. The ranges are sorted, so an epoch's last range wins.
-        epoch_ends = {span.last.epoch: str(span.last) for span in self.ranges}
-        words += epoch_ends.values()
         return " ".join(words).encode()
 
     def has(self, position: Position, call: int) -> bool:

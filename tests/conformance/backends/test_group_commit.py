@@ -170,7 +170,7 @@ class TestRedis:
         await together(grains.write(1, write), grains.write(2, write))
 
         tag = f"{{dg:{grains.storage._cluster}:0}}"
-        fields = ("V", "v", "x", "w", "d", "=b", "#b")
+        fields = ("V", "w", "d", "=b", "#b")
         alone, *batched = (server.reply_to("HMGET", f"{tag}:S:k/{grain}", *fields) for grain in range(3))
         assert batched == [alone, alone]
         assert server.reply_to("ZCARD", f"{tag}:X") == 3

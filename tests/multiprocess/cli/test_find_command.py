@@ -127,7 +127,9 @@ async def store_all(status: str, *urls: str, version: Path) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("released", "database"), [("0.1.0", "redis"), ("e41f445", "redis"), ("e41f445", "postgres")])
+@pytest.mark.parametrize(
+    ("released", "database"), [("0.1.0", "redis"), ("e41f445", "redis"), ("e41f445", "postgres"), ("0.10.0", "redis")]
+)
 async def test_released_data_can_be_indexed(released, database, tmp_path):
     if database == "postgres" and binaries() is None:
         pytest.skip("PostgreSQL is not installed")

@@ -5,11 +5,10 @@
 --   S     number of values, name and payload of each; number of removed ones, name of each
 --   map   1 to remove all entries first; the key before which old ones are dropped, or ''; then as for S
 --   X     as for S: index names and the grain's values in them
--- The unnamed value '' also has its own version, because 0.1.0 reads and writes only that value.
 -- Returns {OK, version}, {FENCED, owner}, {CONFLICT, version}, or {OUTDATED, version} if a reminder's version differs.
 -- @empties_keys_from 3
 -- @include _writer.lua
-local version, maps = check_writer()
+local version, maps, has_old_version = check_writer()
 if not version then
   return maps
 end
@@ -60,24 +59,17 @@ for map = first_map, #KEYS - 1, 2 do
   end
 end
 
-local unnamed
 for i = gone, gone + gone_count - 1 do
   redis.call('HDEL', KEYS[2], ARGV[i] == '' and 'd' or '=' .. ARGV[i])
-  if ARGV[i] == '' then
-    unnamed = redis.call('HINCRBY', KEYS[2], 'v', 1)
-  end
 end
 for i = first, first + count * 2 - 1, 2 do
   redis.call('HSET', KEYS[2], ARGV[i] == '' and 'd' or '=' .. ARGV[i], ARGV[i + 1])
-  if ARGV[i] == '' then
-    unnamed = redis.call('HINCRBY', KEYS[2], 'v', 1)
-  end
 end
 if maps ~= known_maps then
   redis.call('HSET', KEYS[2], 'm', maps)
 end
-if unnamed and id ~= plain_id(id) then
-  redis.call('HSET', KEYS[2], 'x', unnamed) -- this writer maintains the indexes, even if none changed
+if has_old_version then
+  redis.call('HDEL', KEYS[2], 'v', 'x') -- 'V' and 'w' say the same from now on: see _index.lua
 end
 if entries then
   change_indexes(KEYS[2], entries, at)
