@@ -20,9 +20,9 @@ from typing import Final
 from celery import Celery
 from redis import Redis
 
+from benchmarks.fixtures.gc_threshold import THRESHOLD
 from benchmarks.jobs.delays.load import TIMEOUT_S, Route
 from benchmarks.jobs.outbox import JobQueue
-from dbgrains.core.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.member_process import MemberProcess, announce
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 

@@ -29,11 +29,11 @@ import uvloop
 from redis import Redis as BlockingRedis
 from redis.asyncio import Redis
 
+from benchmarks.fixtures.gc_threshold import THRESHOLD
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target
 from benchmarks.harness.runner import Case, Sample, interleave, measured
 from dbgrains import Cluster, Topics
-from dbgrains.core.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.redis_server import EmbeddedRedis
 

@@ -12,7 +12,7 @@ import uvloop
 from casty import ActorSystem, Askable, Client, Cluster, Context, actor
 
 from benchmarks.calls.remote_peers import COUNTERS, Increment
-from dbgrains.core.cluster.garbage_collection import THRESHOLD
+from benchmarks.fixtures.gc_threshold import THRESHOLD
 from dbgrains.testing.member_process import announce, parent_gone
 
 

@@ -12,7 +12,7 @@ import uvloop
 from lapinbeam import Node, Supervisor, actor, current_message
 
 from benchmarks.calls.remote_peers import COUNTERS, Increment
-from dbgrains.core.cluster.garbage_collection import THRESHOLD
+from benchmarks.fixtures.gc_threshold import THRESHOLD
 from dbgrains.testing.member_process import announce, parent_gone
 from dbgrains.testing.redis_server import free_port
 

@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from thespian.actors import Actor, ActorSystem
 
 from benchmarks.calls.remote_peers import Increment
-from dbgrains.core.cluster.garbage_collection import THRESHOLD
+from benchmarks.fixtures.gc_threshold import THRESHOLD
 from dbgrains.testing.member_process import announce, parent_gone
 
 # Use loopback like the other libraries. By default, thespian looks for the route to a public address.

@@ -21,6 +21,7 @@ from granian.server.embed.asyncio import Server
 from restate.serde import BytesSerde
 
 from benchmarks.fixtures.counter import add_one
+from benchmarks.fixtures.gc_threshold import THRESHOLD
 from benchmarks.fixtures.order import PlaceOrder
 from benchmarks.http.durable_http.service import (
     COUNTERS,
@@ -32,7 +33,6 @@ from benchmarks.http.durable_http.service import (
     Setup,
     post,
 )
-from dbgrains.core.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.redis_server import DIES_WITH_US, free_port
 

@@ -17,7 +17,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 import structlog
 import uvicorn
 
-from dbgrains.core.cluster.garbage_collection import THRESHOLD
+from benchmarks.fixtures.gc_threshold import THRESHOLD
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 
 COUNTERS: Final = 1000

@@ -13,8 +13,8 @@ from typing import Final
 import uvloop
 from redis.asyncio import BlockingConnectionPool, Redis
 
+from benchmarks.fixtures.gc_threshold import THRESHOLD
 from benchmarks.jobs.delays.load import CALLERS, TIMEOUT_S, Arrivals, Route
-from dbgrains.core.cluster.garbage_collection import THRESHOLD
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 
 CHANNEL: Final = "timestamps"

@@ -109,18 +109,13 @@ class Parent(Supervising):
         rare = self._cell._rare
         return rare.children.find(pids) if rare is not None and rare.children else []
 
-    # Strategies may use a supervisor as a dictionary key, or as the parent's context.
+    # Strategies may use a supervisor as a dictionary key.
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Parent) and other._cell is self._cell
 
     def __hash__(self) -> int:
         return hash(self._cell)
-
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> object:
-            return getattr(object.__getattribute__(self, "_cell"), name)
 
 
 def children_of(cell: Cell) -> list[LifecycleCell]:

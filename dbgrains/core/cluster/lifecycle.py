@@ -183,10 +183,6 @@ class Lifecycle:
         return handler_s + self._cluster.config.shutdown_timeout_s
 
     @property
-    def has_failed_to_rejoin(self) -> bool:
-        return self.stop_reason is StopReason.REJOIN_FAILED
-
-    @property
     def incompatibility(self) -> str:
         """The reason why older members have rejected this process. Empty if they have not."""
         return self.stop_description if self.stop_reason is StopReason.INCOMPATIBLE else ""

@@ -23,10 +23,3 @@ The application's own `gc` settings take precedence, before or after the start. 
 `gc.disable()`, nothing is postponed or frozen. `manage_gc=False` also turns off the warning about long collections, and
 the evictions that they cause.
 """
-
-from __future__ import annotations
-
-from typing import Final
-
-THRESHOLD: Final = (50_000, 2, 20)
-"""The benchmarks give these thresholds to the processes of other libraries."""
