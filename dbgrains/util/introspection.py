@@ -9,7 +9,6 @@ Python 3.14 evaluates annotations when they are first read (PEP 649). That has t
 
 from __future__ import annotations
 
-import dis
 import gc
 import inspect
 import sys
@@ -17,7 +16,6 @@ import textwrap
 import typing
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from itertools import pairwise
 from types import CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
@@ -105,20 +103,6 @@ def uses_only_literals(function: FunctionType) -> bool:
     """True for the like of `lambda: ["en"]`, which has no parameters and refers to no names."""
     code = function.__code__
     return not (code.co_names or code.co_freevars or code.co_argcount)
-
-
-def assigns_to_self(method: FunctionType, attribute: str) -> bool:
-    """True if it has `self.ATTRIBUTE = ...`, or has the name as a string and can assign by name.
-
-    Only Python 3.13 and later list the first in `__static_attributes__`.
-    """
-    code = method.__code__
-    if attribute in code.co_consts and {"setattr", "__setattr__", "__dict__", "vars"}.intersection(code.co_names):
-        return True
-    return attribute in code.co_names and any(
-        store.opname == "STORE_ATTR" and store.argval == attribute and load.argrepr.endswith("self")
-        for load, store in pairwise(dis.get_instructions(method))
-    )
 
 
 def original_name(function: FunctionType) -> str:

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 _STREAMS: Final = (AsyncIterator, AsyncIterable, AsyncGenerator, abc.AsyncIterator)
 
 _MAY_BE_REPLACED: Final = ("forget", "outbox", "reminders", "timers")
-"""Names of `Grain` that a subclass may redefine, because applications used them before dbgrains did."""
+"""Names of `Grain` that a subclass may redefine: they are common words, and dbgrains does not rely on them."""
 
 FORWARDED: Final = "__dbgrains_forwarded__"
 """The class attribute that names the methods which a transactional class has only wrapped, and not defined."""

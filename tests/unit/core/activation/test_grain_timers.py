@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import suppress
-from dataclasses import dataclass
 from datetime import timedelta
 from unittest.mock import patch
 
@@ -193,41 +192,13 @@ def test_on_started_sets_a_timer_whose_method_can_be_patched():
     on_memory_database(scenario, Clock)
 
 
-class Reader(Grain):
-    async def read(self) -> int:
-        return self.timers
-
-
-class Lazy(Reader):
-    async def on_started(self) -> None:
-        if not hasattr(self, "timers"):
+async def test_grain_may_assign_its_own_timers():
+    class Kitchen(Grain):
+        async def on_started(self) -> None:
             self.timers = 3
 
+        async def read(self) -> int:
+            return self.timers
 
-class ByName(Reader):
-    async def on_started(self) -> None:
-        if not hasattr(self, "timers"):
-            setattr(self, "timers", 3)  # noqa: B010
-
-
-@dataclass
-class Fields(Reader):
-    timers: int
-    other: int
-
-
-class Mixin:
-    async def timers(self) -> int:
-        return 3
-
-
-class Mixed(Grain, Mixin, transactional=True):
-    pass
-
-
-async def test_classes_keep_their_own_timers():
-    async with Cluster("test", kinds=[Lazy, ByName, Fields.kind(lambda: Fields(3, 4)), Mixed]) as cluster:
-        assert await cluster.grain(Lazy, "a").read() == 3
-        assert await cluster.grain(ByName, "a").read() == 3
-        assert await cluster.grain(Fields, "a").read() == 3
-        assert await cluster.grain(Mixed, "a").timers() == 3
+    async with Cluster("test", kinds=[Kitchen]) as cluster:
+        assert await cluster.grain(Kitchen, "a").read() == 3
