@@ -12,8 +12,7 @@ from typing import Annotated, Any, Final, cast, get_args
 import typer
 from typer.core import TyperCommand, TyperGroup
 
-from dbgrains.cli.catalog import COMMANDS as COMMANDS
-from dbgrains.cli.catalog import GROUPS, import_command, is_overview
+from dbgrains.cli.catalog import COMMANDS, GROUPS, import_command, is_overview
 from dbgrains.cli.encoding import escape_unencodable_output
 from dbgrains.version import __version__
 

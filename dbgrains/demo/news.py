@@ -12,10 +12,9 @@ from typing import Any, Final
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.config import BatchingProducerConfig
+from dbgrains.config.topics import PublishingErrorDecision, PubSubBatch
 from dbgrains.errors import DbgrainsError
 from dbgrains.pubsub.messages import TopicMessage
-from dbgrains.pubsub.publishing.producer import PubSubBatch
-from dbgrains.pubsub.rules import PublishingErrorDecision
 
 TOPIC: Final = "news"
 PAUSE_S: Final = 0.01

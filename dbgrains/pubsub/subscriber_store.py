@@ -19,8 +19,7 @@ from typing import Final, Protocol
 from dbgrains.actor.pid import PID
 from dbgrains.errors import ConfigError
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.pubsub.message_log import Changed as Changed
-from dbgrains.pubsub.message_log import MemoryMessageLog
+from dbgrains.pubsub.message_log import Changed, MemoryMessageLog
 from dbgrains.pubsub.subscription import TopicSubscription, subscriber_key
 
 

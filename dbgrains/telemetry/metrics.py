@@ -16,7 +16,7 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.reminders.messages import JobProblem
 from dbgrains.telemetry import readers
-from dbgrains.telemetry.readers import Sample as Sample
+from dbgrains.telemetry.readers import Sample
 
 READ_S: Final = 2.0
 """Timeout for reading the metrics on the event loop from another thread."""

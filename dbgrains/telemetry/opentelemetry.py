@@ -11,6 +11,7 @@ from opentelemetry.metrics import CallbackOptions, Meter, MeterProvider, Observa
 from dbgrains.api.cluster import Cluster
 from dbgrains.telemetry import metrics
 from dbgrains.telemetry.call_metrics import BOUNDS_S, CallMetrics, DurationHistogram, Listener
+from dbgrains.telemetry.readers import Sample
 
 RPC_SYSTEM: Final = "dbgrains"
 """Value of `rpc.system.name`."""
@@ -49,7 +50,7 @@ class _Collection:
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._left: dict[str, list[metrics.Sample]] = {}
+        self._left: dict[str, list[Sample]] = {}
         """Samples of the current collection that have not been requested yet, by metric name."""
 
     def callback(self, metric: metrics.Metric) -> Callable[[CallbackOptions], Iterable[Observation]]:
@@ -59,7 +60,7 @@ class _Collection:
             if not isinstance(value, DurationHistogram)
         ]
 
-    def _samples(self, name: str) -> list[metrics.Sample]:
+    def _samples(self, name: str) -> list[Sample]:
         samples = self._left.pop(name, None)
         if samples is None:  # a new collection has started
             found = {metric.name: samples for metric, samples in metrics.read(self._cluster)}

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dbgrains.backends.redis.layout import CLUSTER_SHARDS as CLUSTER_SHARDS
-
 
 class ShardKeys:
     """Key names of one shard.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dbgrains.backends.redis.client.client import as_text
 from dbgrains.backends.redis.identity_keys import ShardKeys
-from dbgrains.backends.redis.layout import CLUSTER_SHARDS as CLUSTER_SHARDS
 from dbgrains.errors import StorageConfigError, StorageCorruptError
 from dbgrains.lookups.db.storage import (
     Claimed,

@@ -40,14 +40,8 @@ from dbgrains.backends.redis.client.client import ScriptClient, microseconds
 from dbgrains.backends.redis.client.command_queue import ClientFactory
 from dbgrains.backends.redis.client.opening import RedisAccess
 from dbgrains.backends.redis.client.script import packaged_scripts
-from dbgrains.backends.redis.client.url import (
-    Deployment,
-    Password,
-    RedisTls,
-    database_of,
-    is_loopback,
-    parse_deployment,
-)
+from dbgrains.backends.redis.client.url import Deployment, Password, database_of, is_loopback, parse_deployment
+from dbgrains.backends.redis.client.url_options import RedisTls
 from dbgrains.errors import (
     AlreadyStartedError,
     ClusterNotRunningError,

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from dbgrains.management.client.any_member import ask_any_member
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.codec import register_messages
-from dbgrains.pubsub.messages import FIRST, REDELIVERED_TOPIC, SUBSCRIBERS_ID, TOPIC_KIND, KeptMessages, TopicDeadLetter
+from dbgrains.pubsub.messages import FIRST, REDELIVERED_TOPIC, SUBSCRIBERS_ID, KeptMessages, TopicDeadLetter
 from dbgrains.pubsub.monitoring import (
     LookAtTopic,
     ReadDeadLetters,

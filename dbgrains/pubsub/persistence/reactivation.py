@@ -12,8 +12,9 @@ from itertools import count
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.errors import DbgrainsError
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.message_log import log_of
-from dbgrains.pubsub.messages import TOPIC_KIND, ReadKept
+from dbgrains.pubsub.messages import ReadKept
 from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:

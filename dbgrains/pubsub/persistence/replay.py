@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.core.grains.page_reader import PageReader
 from dbgrains.errors import ConfigError, DbgrainsError, RequestTimeoutError
-from dbgrains.pubsub.messages import FIRST, TOPIC_KIND, KeptMessages, ReadKept, Unreadable
+from dbgrains.model.identity import TOPIC_KIND
+from dbgrains.pubsub.messages import FIRST, KeptMessages, ReadKept, Unreadable
 from dbgrains.pubsub.rules import Position, TopicGap
 from dbgrains.serialization.plain import as_shown
 

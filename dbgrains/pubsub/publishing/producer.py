@@ -25,9 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.config import BatchingProducerConfig, described_type
 from dbgrains.config.durations import in_seconds
-from dbgrains.config.topics import BatchAction
-from dbgrains.config.topics import PublishingErrorHandler as PublishingErrorHandler
-from dbgrains.config.topics import PubSubBatch as PubSubBatch
+from dbgrains.config.topics import BatchAction, PublishingErrorDecision, PubSubBatch
 from dbgrains.core.activation.turns.effects import Operation, record_effect
 from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION
 from dbgrains.core.activation.turns.turn import responsible_turns
@@ -49,14 +47,14 @@ from dbgrains.model.identity import check_topic
 from dbgrains.pubsub.publishing.outage import ATTEMPT_MIN_S, Outage, is_key_retained, is_reply_withheld, may_be_outage
 from dbgrains.pubsub.publishing.producer_queue import Produced, ProducerBatch, ProducerQueue
 from dbgrains.pubsub.publishing.publisher import object_of
-from dbgrains.pubsub.rules import PublishingErrorDecision, RetryBatch, after_error
+from dbgrains.pubsub.rules import RetryBatch, after_error
 from dbgrains.serialization.message_copy import SCALAR_TYPES
 from dbgrains.util.failure_text import failure_fields
 from dbgrains.util.tasks import ends_task, new_task
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.pubsub.messages import PublishResult
+    from dbgrains.errors import PublishResult
     from dbgrains.pubsub.publishing.publisher import Publisher
 
 POLL_S: Final = 0.005

@@ -15,7 +15,8 @@ from dbgrains.pubsub.rules import batch_length
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
-    from dbgrains.pubsub.messages import Payload, PublishResult
+    from dbgrains.errors import PublishResult
+    from dbgrains.pubsub.messages import Payload
     from dbgrains.pubsub.publishing.outage import Outage
     from dbgrains.util.log_summary import LogSummary
 

@@ -24,20 +24,19 @@ from dbgrains.errors import (
     MessageTooLargeError,
     Outcome,
     OverloadedError,
+    PublishResult,
     RequestTimeoutError,
     TopicOverloadedError,
 )
 from dbgrains.logger import get_logger
 from dbgrains.model.headers import DIGEST_HEADER, ONLY_ASKS_HEADER, UNSURE_HEADER
-from dbgrains.model.identity import check_topic
+from dbgrains.model.identity import TOPIC_KIND, check_topic
 from dbgrains.pubsub.messages import (
     CONTROL_MESSAGES,
-    TOPIC_KIND,
     Content,
     Payload,
     Publish,
     Published,
-    PublishResult,
     Unreadable,
     decoded,
     not_publishable,

@@ -13,7 +13,8 @@ import msgspec
 
 from dbgrains.core.cluster.internals import internals
 from dbgrains.model.headers import UNSURE_HEADER
-from dbgrains.pubsub.messages import CONTROL_MESSAGES, TOPIC_KIND, Content, Publish, not_publishable
+from dbgrains.model.identity import TOPIC_KIND
+from dbgrains.pubsub.messages import CONTROL_MESSAGES, Content, Publish, not_publishable
 from dbgrains.pubsub.publishing.publisher import Publisher
 from dbgrains.pubsub.slot import PUBSUB
 

@@ -23,8 +23,8 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError
-from dbgrains.model.identity import ClusterIdentity
-from dbgrains.pubsub.messages import LOCAL, TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND, ClusterIdentity
+from dbgrains.pubsub.messages import LOCAL
 from dbgrains.pubsub.monitoring import LookAtTopic, TopicView
 from dbgrains.pubsub.rules import Position
 

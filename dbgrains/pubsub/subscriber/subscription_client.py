@@ -18,7 +18,8 @@ from dbgrains.core.grains.idempotency_key import with_key
 from dbgrains.core.messaging.grain_client import GrainRequests
 from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError, RequestTimeoutError
 from dbgrains.model.headers import FORMER_HEADER
-from dbgrains.pubsub.messages import TOPIC_KIND, ChangeSubscription, SubscribeFrom, SubscriptionChanged
+from dbgrains.model.identity import TOPIC_KIND
+from dbgrains.pubsub.messages import ChangeSubscription, SubscribeFrom, SubscriptionChanged
 from dbgrains.pubsub.service import find_missing
 from dbgrains.pubsub.subscriber.subscriptions import (
     OwnSubscription,

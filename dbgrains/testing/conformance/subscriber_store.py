@@ -13,7 +13,8 @@ import pytest
 
 from dbgrains.actor.pid import PID
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.pubsub.subscriber_store import Changed, SubscriberStore
+from dbgrains.pubsub.message_log import Changed
+from dbgrains.pubsub.subscriber_store import SubscriberStore
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, TopicSubscription
 
 MakeStore = Callable[[], SubscriberStore]

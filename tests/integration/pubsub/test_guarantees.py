@@ -14,9 +14,10 @@ from dbgrains.config import TopicsConfig
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import RequestError, StorageUnavailableError
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
+from dbgrains.pubsub.message_log import Changed
 from dbgrains.pubsub.publishing.publisher import WaitFor
-from dbgrains.pubsub.subscriber_store import Changed, MemorySubscriberStore
+from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import Guarantee, TopicSubscription
 from dbgrains.testing.cluster_fixture import ClusterFixture
 from tests.support.topics import (

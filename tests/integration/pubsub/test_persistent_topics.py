@@ -27,8 +27,8 @@ from dbgrains import (
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.config import RemoteConfig
 from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, StorageUnavailableError, UnreachableError
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.message_log import Changed, StoredBatch
-from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, TopicSubscription

@@ -18,11 +18,12 @@ from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.client.survey import Survey
 from dbgrains.management.member.messages import TopicRow
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
+from dbgrains.pubsub.message_log import Changed
 from dbgrains.pubsub.receiver import delivery
 from dbgrains.pubsub.runtime import TopicRuntime
 from dbgrains.pubsub.service import find_missing
-from dbgrains.pubsub.subscriber_store import Changed, MemorySubscriberStore
+from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import Guarantee, TopicSubscription
 from dbgrains.pubsub.topics import Topics
 from dbgrains.remote.frame import FrameEncoder

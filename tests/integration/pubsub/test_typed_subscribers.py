@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from dbgrains import CallCycleError, ClusterIdentity, Grain
-from dbgrains.pubsub.messages import TOPIC_KIND, TopicDeadLetter, TopicMessage
+from dbgrains.model.identity import TOPIC_KIND
+from dbgrains.pubsub.messages import TopicDeadLetter, TopicMessage
 from tests.support.topics import QUICK, Chat, Collector, Number, several
 from tests.support.waiting import until
 

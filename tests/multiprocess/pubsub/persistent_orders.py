@@ -36,7 +36,7 @@ from dbgrains import (
     run,
     transaction,
 )
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
 from dbgrains.testing.redis_server import EmbeddedRedis
 

@@ -15,9 +15,9 @@ import pytest
 
 from dbgrains import Cluster, ClusterIdentity, PublishingErrorDecision
 from dbgrains.config import BatchingProducerConfig
+from dbgrains.config.topics import PubSubBatch
 from dbgrains.errors import RequestError
-from dbgrains.pubsub.messages import TOPIC_KIND
-from dbgrains.pubsub.publishing.producer import PubSubBatch
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.pubsub.topic_member import LISTENER, Got, Numbered, WhatDidYouGet, topic_cluster

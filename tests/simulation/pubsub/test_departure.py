@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import ClusterConfig, MemorySubscriberStore, RemoteConfig, Topics
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dbgrains import ClusterConfig, TopicGap, TopicMessage, TopicsConfig
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation
 from dbgrains.testing.simulation.storm import quiet
 from tests.support.simulation import start_members, topic_stage

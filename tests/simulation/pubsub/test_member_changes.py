@@ -26,7 +26,7 @@ from dbgrains import (
     TopicsConfig,
     transaction,
 )
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.subscription import Guarantee
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet

@@ -12,7 +12,7 @@ import pytest
 
 from dbgrains import BatchingProducerConfig, ClusterConfig, ClusterIdentity, Grain, RemoteConfig, TopicMessage, Topics
 from dbgrains.errors import DeliveryFailedError
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.subscriber.subscription_client import SubscriptionClient
 from dbgrains.pubsub.subscription import Guarantee
 from dbgrains.testing.simulation.simulation import Simulation, Stage

@@ -14,7 +14,7 @@ import pytest
 
 from dbgrains import Cluster, ClusterIdentity, Grain, MemorySubscriberStore, Topics, TopicsConfig
 from dbgrains.errors import FencedError
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.subscription import Guarantee
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first

@@ -23,7 +23,7 @@ from dbgrains import (
     Topics,
     TopicsConfig,
 )
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet

@@ -30,9 +30,9 @@ from dbgrains.errors import (
     StorageCorruptError,
     StorageUnavailableError,
 )
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.engine.persistent_log import BATCH_BYTES_MAX
 from dbgrains.pubsub.message_log import MemoryMessageLog
-from dbgrains.pubsub.messages import TOPIC_KIND
 from dbgrains.remote.serializer import EncodedMessage
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first

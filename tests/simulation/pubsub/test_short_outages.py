@@ -21,7 +21,7 @@ from dbgrains import (
     StorageUnavailableError,
     TopicsConfig,
 )
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.testing.simulation.simulation import Simulation
 from dbgrains.testing.simulation.storm import quiet
 from dbgrains.util.full_database import MEMORY_IS_FULL

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from dbgrains import ClusterConfig, Grain, TopicGap, Topics
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_with_client

@@ -15,6 +15,7 @@ from structlog.testing import capture_logs
 from dbgrains import Cluster, Grain, Topics
 from dbgrains.actor.system import ActorSystem
 from dbgrains.config import BatchingProducerConfig, TopicsConfig
+from dbgrains.config.topics import PublishingErrorDecision, PubSubBatch
 from dbgrains.errors import (
     ConfigError,
     ConnectionLostError,
@@ -23,6 +24,7 @@ from dbgrains.errors import (
     Outcome,
     ProducerQueueFullError,
     ProducerStoppedError,
+    PublishResult,
     RequestError,
     RequestTimeoutError,
     StorageUnavailableError,
@@ -31,11 +33,10 @@ from dbgrains.errors import (
     UnreachableError,
     WrongLoopError,
 )
-from dbgrains.pubsub.messages import Content, PublishResult
+from dbgrains.pubsub.messages import Content
 from dbgrains.pubsub.publishing import producer_queue, publisher
-from dbgrains.pubsub.publishing.producer import BatchingProducer, PubSubBatch
+from dbgrains.pubsub.publishing.producer import BatchingProducer
 from dbgrains.pubsub.publishing.publisher import Publisher
-from dbgrains.pubsub.rules import PublishingErrorDecision
 from dbgrains.serialization.message_copy import copied
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.support.topics import Chat, Collector, SlowCollector, ThrowingCollector, Unknown, alone, several

@@ -9,9 +9,7 @@ from typing import Any
 import pytest
 
 from dbgrains import Cluster, ClusterIdentity, Grain, Props, Topics
-from dbgrains.pubsub.messages import (
-    TOPIC_KIND,
-)
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_links
 from tests.support.simulation import start_members

@@ -22,8 +22,7 @@ from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
 
-from dbgrains.backends.redis.client.url_options import RedisTls as RedisTls
-from dbgrains.backends.redis.client.url_options import confirming_replicas_of, read_options, tls_of
+from dbgrains.backends.redis.client.url_options import RedisTls, confirming_replicas_of, read_options, tls_of
 from dbgrains.errors import ConfigError, StorageAuthError
 from dbgrains.util.failure_text import summary_of
 

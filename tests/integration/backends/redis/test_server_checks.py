@@ -16,7 +16,8 @@ from structlog.testing import capture_logs
 from dbgrains.backends.redis.client.acl import acl_rules
 from dbgrains.backends.redis.client.client import RedisClient
 from dbgrains.backends.redis.client.opening import check_server
-from dbgrains.backends.redis.client.url import RedisTarget, RedisTls
+from dbgrains.backends.redis.client.url import RedisTarget
+from dbgrains.backends.redis.client.url_options import RedisTls
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.errors import (
@@ -29,7 +30,7 @@ from dbgrains.errors import (
 from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, Write
 from dbgrains.lookups.db.storage import Claimed, Corrupt, LeaseCode, NoLease, Record
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.pubsub.subscriber_store import Changed
+from dbgrains.pubsub.message_log import Changed
 from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, Redis62, RedisServer, RedisServerError, free_port
 from tests.integration.support.redis_storage import OPEN, storage_on

@@ -10,7 +10,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterConfig, DeadLetter, Grain, GrainError, RequestTimeoutError, oneway
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from tests.support.waiting import until
 

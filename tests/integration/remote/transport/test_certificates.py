@@ -12,7 +12,7 @@ import pytest
 
 from dbgrains import ConsulProvider, KubernetesProvider, RedisProvider
 from dbgrains.backends.discovery.consul import ConsulTls
-from dbgrains.backends.redis.client.url import RedisTls
+from dbgrains.backends.redis.client.url_options import RedisTls
 from dbgrains.config import TlsConfig
 from dbgrains.interfaces.plugins import ClusterProvider
 from dbgrains.testing.conformance.cluster_provider import ProviderScene

@@ -8,8 +8,7 @@ from functools import partial
 import pytest
 
 from dbgrains import StorageUnavailableError
-from dbgrains.model.identity import key_form
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND, key_form
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.core.cluster import stalled_member

@@ -13,7 +13,7 @@ from dbgrains import Cluster, Grain, SingleNodeIdentityLookup, Topics, oneway
 from dbgrains.config import ClusterConfig, TopicsConfig
 from dbgrains.core.messaging.store_and_forward import StoreAndForward
 from dbgrains.errors import DbgrainsError, QueueTimeoutError
-from dbgrains.pubsub.messages import TOPIC_KIND
+from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.simulation import start_members, start_with_client
 from tests.support.waiting import until

@@ -9,7 +9,8 @@ import redis
 
 from dbgrains.backends.redis.client.connection import connection_to
 from dbgrains.backends.redis.client.opening import client_for
-from dbgrains.backends.redis.client.url import ClusterNodes, RedisTls, SingleServer, WatchedPrimary, parse_deployment
+from dbgrains.backends.redis.client.url import ClusterNodes, SingleServer, WatchedPrimary, parse_deployment
+from dbgrains.backends.redis.client.url_options import RedisTls
 from dbgrains.errors import ConfigError
 
 

@@ -8,7 +8,8 @@ from inspect import signature
 import pytest
 from redis.asyncio import Redis
 
-from dbgrains.backends.redis.client.url import RedisTarget, RedisTls, parse_deployment
+from dbgrains.backends.redis.client.url import RedisTarget, parse_deployment
+from dbgrains.backends.redis.client.url_options import RedisTls
 from dbgrains.config.passwords import without_passwords
 from dbgrains.errors import ConfigError, StorageAuthError
 
