@@ -8,7 +8,7 @@ duration as `Seconds`. Then regenerate docs/reference/api/config.md with `make d
 
 If all members must use the same value, the handshake has to compare it: add a lease setting to `LeaseConfig.describe`,
 and a lookup setting to the lookup's `settings`. Include it only if it differs from the default, because members of
-earlier releases compare the whole string.
+the previous release compare the whole string.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Converts a JSON schema to a `Type`, for the contracts of older releases and of generated protobuf code.
+"""Converts a JSON schema to a `Type`, for contracts without types, such as those of generated protobuf code.
 
 A keyword that has no counterpart in a type becomes a constraint, so any change of it is a difference. That includes
 `oneOf`. Do not make this stricter: a process is rejected if the schemas of two of its classes for one kind differ.

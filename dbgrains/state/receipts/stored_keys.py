@@ -15,8 +15,7 @@ Most keys are new, and need no read at all: only the activation can add keys, an
 The keys of earlier activations enter the filter a page at a time. Until all have, every lookup reads.
 
 A reminder starts the sweep. It is a `FORGET` reminder under another name, which reaches an inactive grain without
-running its code. 0.3.0 ignores its call, so it recurs until a newer member gets it. In a cluster without reminders,
-each new key deletes expired ones instead.
+running its code. In a cluster without reminders, each new key deletes expired ones instead.
 """
 
 from __future__ import annotations
@@ -71,7 +70,7 @@ BUCKET_BYTES_MAX: Final = 4096 * FINGERPRINT_BYTES
 _SWEEP_PLAN: Final = Plan(FORGET, every_us=3600 * SECOND_US, times=7 * 24).as_text()
 
 _FORMAT: Final = b"\xc1"
-"""Invalid as msgpack, so that 0.3.0 does not mistake the entries for those of a renamed map."""
+"""The first byte of each entry. It is invalid as msgpack, so no entry looks like one of a map."""
 
 _TIME_BYTES: Final = 6
 

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 VALUE_BYTES_MAX: Final = 1024
 
 UPGRADES_MARK: Final = "@"
-"""Suffix of a second completion mark of an index, whose version includes the upgrade functions. 0.2.0 has none."""
+"""Suffix of a second completion mark of an index, whose version includes the upgrade functions."""
 
 _INVERTED: Final = bytes(range(255, -1, -1))
 

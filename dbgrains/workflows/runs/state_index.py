@@ -1,7 +1,7 @@
 """The index of runs by state, which also groups them by `Cause`, and sorts them by time.
 
-Released members and clients recognize a workflow by its exact set of indexes, and search for exact states. So a cause
-or a time can be neither another index nor another value. They are placed inside the range of their state instead:
+Members and clients recognize a workflow by its exact set of indexes, and search for exact states. So a cause or a time
+can be neither another index nor another value. They are placed inside the range of their state instead:
 
     failed 0x00 <identity>
     failed 0x00 0xFD <time> 0x00 <identity>

@@ -14,7 +14,7 @@
 --
 -- INFO does not reveal keys that were deleted one by one, a loopback tunnel that was switched to another empty server,
 -- or an uptime that a clock step has inflated. So `gap` of the quarantine always remains. That is longer than the
--- renewal interval, and the renewal of any earlier member restores the full quarantine, also with the scripts of 0.2.0.
+-- renewal interval, and the renewal of any earlier member restores the full quarantine.
 -- A grain can thus run twice only if one of these three coincides with a new member's start and with a missed renewal.
 
 local MAY_LOSE_KEYS = { 'flushall', 'flushdb', 'swapdb', 'debug', 'replicaof', 'slaveof', 'config', 'config|resetstat' }
