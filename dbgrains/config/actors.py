@@ -12,11 +12,10 @@ from dbgrains.config.checks import (
     check_positive,
     names_its_settings,
 )
-from dbgrains.config.durations import Seconds, convert_durations, holds_seconds, seconds
+from dbgrains.config.durations import Seconds, convert_durations, seconds
 
 
 @names_its_settings
-@holds_seconds
 @dataclass(frozen=True, kw_only=True)
 class ActorSystemConfig:
     """Settings of the actor system in one process."""

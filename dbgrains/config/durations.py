@@ -9,20 +9,14 @@ import math
 from contextlib import suppress
 from dataclasses import fields
 from datetime import timedelta
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, overload
 
 from dbgrains.config.checks import check_positive
 
 Read = TypeVar("Read")
 Given = TypeVar("Given")
-Settings = TypeVar("Settings")
-
-_HELD_TYPES: Final = {"Seconds": "float", "OptionalSeconds": "float | None", "SecondsRange": "tuple[float, float]"}
-_DECLARED_TYPE: Final = "dbgrains.declared_type"
 
 if TYPE_CHECKING:
-    from _typeshed import DataclassInstance
 
     class _Converted(Generic[Read, Given]):
         """A dataclass field whose argument has a wider type than its attribute. Only a descriptor can express that."""
@@ -46,22 +40,12 @@ def seconds(default: float | tuple[float, float] | None) -> Any:
     return default
 
 
-def holds_seconds(cls: type[Settings]) -> type[Settings]:
-    """Class decorator that shows a dataclass's `Seconds` fields as `float`. Applications parse settings by type."""
-    for field in fields(cast("type[DataclassInstance]", cls)):
-        if isinstance(field.type, str) and field.type in _HELD_TYPES:
-            field.metadata = MappingProxyType({_DECLARED_TYPE: field.type})
-            field.type = cls.__annotations__[field.name] = _HELD_TYPES[field.type]
-    return cls
-
-
 def convert_durations(settings: Any) -> None:
     """Replace the timedeltas in the `Seconds` fields of a frozen dataclass. Call it first in `__post_init__`."""
     for field in fields(settings):
-        declared = field.metadata.get(_DECLARED_TYPE, field.type)
-        if declared in ("Seconds", "OptionalSeconds"):
+        if field.type in ("Seconds", "OptionalSeconds"):
             object.__setattr__(settings, field.name, in_seconds(getattr(settings, field.name)))
-        elif declared == "SecondsRange":
+        elif field.type == "SecondsRange":
             object.__setattr__(settings, field.name, tuple(map(in_seconds, getattr(settings, field.name))))
 
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dbgrains.config.checks import check_count, check_flag, check_positive, check_settings, names_its_settings
-from dbgrains.config.durations import Seconds, convert_durations, holds_seconds, seconds
+from dbgrains.config.durations import Seconds, convert_durations, seconds
 from dbgrains.config.remote import TlsConfig, check_host, check_port
 
 
 @names_its_settings
-@holds_seconds
 @dataclass(frozen=True, kw_only=True)
 class GrpcServerConfig:
     """Settings of a `GrpcServer`, which exposes grains as ordinary gRPC services."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dbgrains.config.checks import check_positive, names_its_settings
-from dbgrains.config.durations import Seconds, convert_durations, holds_seconds, seconds
+from dbgrains.config.durations import Seconds, convert_durations, seconds
 from dbgrains.errors import ConfigError
 
 LAPSED_WAIT_S: Final = 1.0
@@ -20,7 +20,6 @@ RATE_ERROR: Final = 0.1
 
 
 @names_its_settings
-@holds_seconds
 @dataclass(frozen=True, kw_only=True)
 class LeaseConfig:
     """The timing of leases, and of registrations in the member list. All members of a cluster must use the same

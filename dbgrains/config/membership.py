@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dbgrains.config.checks import check_count, check_positive, names_its_settings
-from dbgrains.config.durations import Seconds, convert_durations, holds_seconds, seconds
+from dbgrains.config.durations import Seconds, convert_durations, seconds
 from dbgrains.errors import ConfigError
 
 GOSSIP_ENTRIES_MAX: Final = 10_000
@@ -14,7 +14,6 @@ GOSSIP_ENTRIES_MAX: Final = 10_000
 
 
 @names_its_settings
-@holds_seconds
 @dataclass(frozen=True, kw_only=True)
 class GossipConfig:
     """Settings of the gossip protocol, by which members exchange heartbeats and state."""
@@ -52,7 +51,6 @@ class GossipConfig:
 
 
 @names_its_settings
-@holds_seconds
 @dataclass(frozen=True, kw_only=True)
 class FailureDetectionConfig:
     """Settings that determine when a silent member is suspected, and when it is declared dead and blocked."""
@@ -121,7 +119,6 @@ class FailureDetectionConfig:
 
 
 @names_its_settings
-@holds_seconds
 @dataclass(frozen=True, kw_only=True)
 class ActivationBudgetConfig:
     """The rate limit for reactivating grains after a member crashes. Activations are not limited at other times."""

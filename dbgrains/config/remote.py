@@ -16,7 +16,7 @@ from dbgrains.config.checks import (
     described,
     names_its_settings,
 )
-from dbgrains.config.durations import OptionalSeconds, Seconds, convert_durations, holds_seconds, seconds
+from dbgrains.config.durations import OptionalSeconds, Seconds, convert_durations, seconds
 from dbgrains.errors import ConfigError
 
 FRAME_COUNT_MAX: Final = 16_384
@@ -60,7 +60,6 @@ class TlsConfig:
 
 
 @names_its_settings
-@holds_seconds
 @dataclass(frozen=True, kw_only=True)
 class RemoteConfig:
     """Settings of the member's listening port and its connections to other processes."""

@@ -216,11 +216,6 @@ def candidates(hosts: tuple[Member, ...], avoid: Collection[str]) -> tuple[Membe
     return tuple(h for h in hosts if h.id not in avoid) or hosts
 
 
-def slot_of(key: str, slots: int = SLOTS) -> int:
-    """The slot of a key. It is stable across processes."""
-    return int.from_bytes(hashlib.blake2b(key.encode(), digest_size=4).digest()) % slots
-
-
 class Rendezvous:
     """Assigns keys to a fixed set of members by weighted rendezvous hashing.
 

@@ -14,7 +14,6 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 
 from dbgrains import Cluster, ClusterKind, Grain, Reminders
-from dbgrains.config.cluster import ADAPTIVE_RATE
 from tests.architecture.source import PACKAGE, ROOT, Source
 
 PAGE = ROOT / "docs" / "reference" / "api" / "config.md"
@@ -167,7 +166,6 @@ def _fields(node: ast.ClassDef) -> Iterator[Row]:
             text = below.value.value if isinstance(below, ast.Expr) and isinstance(below.value, ast.Constant) else ""
             default = field.value and re.sub(r"field\(default_factory=(\w+)\)", r"\1()", ast.unparse(field.value))
             default = default and re.sub(r"seconds\((.*)\)", r"\1", default)  # applications see a float
-            default = str(ADAPTIVE_RATE) if default == "ADAPTIVE_RATE" else default
             yield ast.unparse(field.target), default, str(text)
 
 

@@ -13,7 +13,6 @@ from typing import get_overloads
 
 from dbgrains import workflow
 from dbgrains.api.sync_outbox import SyncOutbox
-from dbgrains.config.durations import _DECLARED_TYPE
 from dbgrains.core.grains.kind import GrainOptions
 from tests.architecture import api_list
 from tests.architecture.source import listed
@@ -57,7 +56,7 @@ def _declared_types(function: Callable[..., object]) -> dict[str, str]:
     cls = getattr(sys.modules[function.__module__], owner, None)
     if name != "__init__" or not is_dataclass(cls):
         return {}
-    return {field.name: field.metadata[_DECLARED_TYPE] for field in fields(cls) if _DECLARED_TYPE in field.metadata}
+    return {field.name: field.type for field in fields(cls) if "Seconds" in str(field.type)}
 
 
 def _functions() -> list[Callable[..., object]]:

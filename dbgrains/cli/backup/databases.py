@@ -28,7 +28,7 @@ from dbgrains.interfaces.schema_store import SchemaStore, schema_store_of
 from dbgrains.interfaces.state_store import SaveCode, SaveReply, Write
 from dbgrains.lookups.db.storage import Claimed, Held, LeaseCode, LeaseReply, LeaseTerms, Quarantined
 from dbgrains.model.identity import encoded, from_key_form, shard_of
-from dbgrains.reminders.store import ListedReminders as ListedReminders
+from dbgrains.reminders.store import ListedReminders
 from dbgrains.state.database_store import DatabaseStateStore
 from dbgrains.state.reader import StateReader
 from dbgrains.util.tasks import new_task

@@ -21,7 +21,6 @@ from dbgrains.backends.topic_database import TopicDatabase
 from dbgrains.cli.backup.databases import (
     TIMEOUT_S,
     ExportBackend,
-    ListedReminders,
     PostgresExportBackend,
     RedisExportBackend,
     schemas_in,
@@ -37,6 +36,7 @@ from dbgrains.interfaces.capabilities import capability, storage_of
 from dbgrains.migration.schemas.record import Record
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.memory import MemoryReminderStore
+from dbgrains.reminders.store import ListedReminders
 
 PROGRESS_INTERVAL_S: Final = 2.0
 

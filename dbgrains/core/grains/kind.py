@@ -34,7 +34,7 @@ from dbgrains.core.grains.class_errors import reject
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.factory import maker
 from dbgrains.core.grains.identity import Identity, identity_text
-from dbgrains.core.grains.method import TRANSACTION_TYPE
+from dbgrains.core.grains.method import IS_TRANSACTION
 from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import check_name
@@ -322,7 +322,7 @@ def _check_transactions(cls: type[GrainBase]) -> None:
     if cls.__dbgrains_states__ is not None:
         return
     for name, method in inspect.getmembers_static(cls, inspect.isfunction):
-        if hasattr(method, TRANSACTION_TYPE):
+        if hasattr(method, IS_TRANSACTION):
             why = (
                 "it is a @transaction, but its class declares no state; add a State, StateMap or StateList attribute, "
                 "or transactional=True"

@@ -42,8 +42,8 @@ _NO_ROLLBACK: Final = "The method has run. If it is transactional, its transacti
 GROUP_COMMIT: Final = "__dbgrains_group_commit__"
 """An attribute of a `@group_commit` method. Its value is the class of the method's transaction."""
 
-TRANSACTION_TYPE: Final = "__dbgrains_transaction__"
-"""Attribute of a `@transaction` method: the class of its block."""
+IS_TRANSACTION: Final = "__dbgrains_transaction__"
+"""An attribute of `@transaction` methods."""
 
 DECODED_AHEAD_MAX: Final = 4
 """Queued large calls per method whose arguments are already decoded. Those take about ten times the memory of their

@@ -17,7 +17,6 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.cells.queries import has_timers
-from dbgrains.config.cluster import ADAPTIVE_RATE
 from dbgrains.core.activation.lifecycle.reasons_to_stay import reason_to_stay
 from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.core.cluster.internals import internals
@@ -97,7 +96,7 @@ class Balancer(NodePlugin):
     def joined(self) -> None:
         node = self._node
         is_allowed = not node.uses_views or capabilities_of(node.cluster.lookup).allows_rebalancing
-        if node.config.balance_per_s and is_allowed:
+        if node.config.balance_per_s != 0 and is_allowed:
             node.activator.run_until_closed(self._run(node.config.balance_per_s), "dbgrains balancer")
 
     def topology_changed(self, change: TopologyChanged) -> None:
@@ -107,20 +106,18 @@ class Balancer(NodePlugin):
             self._stability.members_changed(now, has_left=bool(change.left))
             self._uneven.clear()
 
-    async def _run(self, per_s: float) -> None:
-        """Migrate grains to other members in rounds, at about `per_s` grains per second.
-
-        The default rate is a minimum, and rises with the imbalance.
-        """
+    async def _run(self, limit_per_s: float | None) -> None:
+        """Migrate grains to other members in rounds. Without a limit, the rate rises with the imbalance."""
+        per_s = limit_per_s or adaptive_rate(excess=0)
         bucket = TokenBucket(per_s, max(1, round(per_s * ROUND_S)))
         self._measured = self._now(), 0.0 if self._cpu_time is None else self._cpu_time()
         while True:
             await asyncio.sleep(ROUND_S if self._uneven else BALANCED_ROUND_S)
             try:
                 self._adjust_relief()  # lowers this member's share of the grains if it uses much more CPU than others
-                if per_s is ADAPTIVE_RATE:
+                if limit_per_s is None:
                     excess = sum(uneven.excess for uneven in self._uneven.values() if not uneven.is_stuck)
-                    bucket.rate_per_s = adaptive_rate(per_s, excess)
+                    bucket.rate_per_s = adaptive_rate(excess)
                     bucket.burst = round(bucket.rate_per_s * ROUND_S)
                 if self._is_stable():
                     for hosted in self._node.activator.kinds.values():

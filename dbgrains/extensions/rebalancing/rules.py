@@ -52,6 +52,8 @@ EXCESS_S: Final = 20.0
 85% of a large excess are gone after twice this time.
 """
 
+ADAPTIVE_PER_S_MIN: Final = 50.0
+
 ADAPTIVE_PER_S_MAX: Final = 1_000.0
 """The highest adaptive rate. It leaves most of a member's CPU time to its calls."""
 
@@ -108,9 +110,9 @@ def excess_of(member_id: str, counts: Mapping[str, int], weights: Mapping[str, f
     return max(0.0, counts[member_id] - fair_fraction * sum(counts.values()))
 
 
-def adaptive_rate(lowest_per_s: float, excess: float) -> float:
+def adaptive_rate(excess: float) -> float:
     """The migrations per second of a member with `excess` grains too many, if no rate is configured."""
-    return max(lowest_per_s, min(excess / EXCESS_S, ADAPTIVE_PER_S_MAX))
+    return max(ADAPTIVE_PER_S_MIN, min(excess / EXCESS_S, ADAPTIVE_PER_S_MAX))
 
 
 def next_relief(relief: float, busy: float, others: Sequence[float]) -> float:

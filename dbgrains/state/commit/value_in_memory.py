@@ -33,8 +33,7 @@ from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.object_graph import Links
-from dbgrains.state.commit.value_save import SaveHistory, SaveKind, ValidForm
-from dbgrains.state.commit.value_save import ValueSave as ValueSave
+from dbgrains.state.commit.value_save import SaveHistory, SaveKind, ValidForm, ValueSave
 
 if TYPE_CHECKING:
     from dbgrains.state.commit.draft import Draft

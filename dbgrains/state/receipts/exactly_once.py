@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from dbgrains.actor.scheduler.load import yield_to_other_writes
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
-from dbgrains.core.grains.method import GROUP_COMMIT, TRANSACTION_TYPE
+from dbgrains.core.grains.method import GROUP_COMMIT, IS_TRANSACTION
 from dbgrains.model.headers import TOPIC_HEADER
 from dbgrains.reminders.calls import SKIPS_DUPLICATES, is_acknowledged, is_called_by_queue, is_method, is_queue_call
 from dbgrains.reminders.slot import REMINDERS
@@ -75,7 +75,7 @@ def in_block(
     # Markers for the code that inspects a grain's class, and cannot import this module.
     setattr(method, PASSES_ARGUMENTS_ON, method)  # not True, because `wraps` copies it to outer decorators
     setattr(method, SKIPS_DUPLICATES, True)
-    setattr(method, TRANSACTION_TYPE, block_type)
+    setattr(method, IS_TRANSACTION, True)
     return method
 
 

@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from dbgrains.config.durations import Seconds, SecondsRange, convert_durations, holds_seconds, seconds
+from dbgrains.config.durations import Seconds, SecondsRange, convert_durations, seconds
 from dbgrains.errors import DbgrainsError
 from dbgrains.testing.simulation.checkers import PROTOCOL, Checker
 from dbgrains.testing.simulation.faults import ALL_FAULTS, Fault, Nemesis, draw_schedule
@@ -37,7 +37,6 @@ WINDOW_S: Final = 2.0
 """Length of the event log that `explain` shows before a violation."""
 
 
-@holds_seconds
 @dataclass(frozen=True, kw_only=True)
 class Storm:
     """The definition of a randomized fault test: the workload, the faults and the checks.

@@ -7,6 +7,7 @@ import math
 import time
 from dataclasses import dataclass, fields, replace
 from datetime import timedelta
+from typing import get_type_hints
 
 import pytest
 from pydantic import TypeAdapter
@@ -95,7 +96,7 @@ def test_setting_holds_seconds(cls: type, name: str, seconds: float):
 
     assert type(getattr(settings, name)) is float
     assert settings == cls(**{name: seconds})
-    assert {field.name: field.type for field in fields(cls)}[name] in ("float", "float | None")
+    assert get_type_hints(cls)[name] in (float, float | None)
 
 
 def test_subclass_of_settings_keeps_its_own_timedeltas():

@@ -21,7 +21,6 @@ from dbgrains.model.placement import (
     RendezvousStrategy,
     RoundRobinStrategy,
     candidates,
-    slot_of,
     weights_of,
 )
 from dbgrains.model.topology import Member
@@ -147,7 +146,7 @@ def members(names: list[str]) -> list[Member]:
 
 def dumb_owner(key: str, names: list[str]) -> str:
     """A naive reference implementation of the same rule."""
-    slot = slot_of(key)
+    slot = int.from_bytes(hashlib.blake2b(key.encode(), digest_size=4).digest()) % SLOTS
     scores = {n: int.from_bytes(hashlib.blake2b(f"{n}\n{slot}".encode(), digest_size=8).digest()) for n in names}
     return max(sorted(scores), key=lambda n: scores[n])
 

@@ -14,7 +14,7 @@ from dbgrains.core.activation.idempotency.keyed_run import KeyedRun, keyed_run_i
 from dbgrains.core.activation.methods.method_handler import Invoke
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
-from dbgrains.core.grains.method import TRANSACTION_TYPE
+from dbgrains.core.grains.method import IS_TRANSACTION
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 def is_decorated_transaction(function: object) -> bool:
     """True if another decorator wraps a `@transaction`. `functools.wraps` has then copied the transaction's markers."""
-    return hasattr(function, TRANSACTION_TYPE) and getattr(function, PASSES_ARGUMENTS_ON, None) is not function
+    return hasattr(function, IS_TRANSACTION) and getattr(function, PASSES_ARGUMENTS_ON, None) is not function
 
 
 def add_cached_replies(handlers: Mapping[type, MethodHandler], cls: type[GrainBase]) -> None:

@@ -1,30 +1,11 @@
-"""The pace of the balancer: its default rate, and how often it scans activations that it cannot move."""
+"""The pace of the balancer: how often it scans activations that it cannot move."""
 
 from __future__ import annotations
 
-import copy
-import json
-from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
-from dbgrains import ClusterConfig
-from dbgrains.config.cluster import ADAPTIVE_RATE
 from dbgrains.extensions.rebalancing.balancer import PASS_MAX_S, PASS_S, UnevenKind
-
-
-def test_default_rate_is_a_number_that_survives_copies():
-    config = ClusterConfig()
-    copies = [
-        replace(config, rejoin=False),
-        copy.deepcopy(config),
-        ClusterConfig(balance_per_s=config.balance_per_s),
-    ]
-
-    assert json.dumps(config.balance_per_s) == "50.0"
-    assert all(one.balance_per_s is ADAPTIVE_RATE for one in copies)
-    assert "balance_per_s" not in config.__getstate__()  # so it survives pickling too
-    assert copy.deepcopy(replace(config, balance_per_s=50.0)).balance_per_s is not ADAPTIVE_RATE
 
 
 def test_backs_off_when_nothing_can_move():

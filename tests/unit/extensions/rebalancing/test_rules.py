@@ -37,7 +37,7 @@ def test_excess_follows_weights(weights: dict[str, float], excess: float):
 
 @pytest.mark.parametrize(("excess", "per_s"), [(0, 50), (1_000, 50), (10_000, 500), (1_000_000, 1_000)])
 def test_adaptive_rate_grows_with_excess(excess: int, per_s: int):
-    assert adaptive_rate(50, excess) == per_s
+    assert adaptive_rate(excess) == per_s
 
 
 def test_senders_share_the_limit_of_the_window():
