@@ -17,8 +17,8 @@ from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.contract import FORWARDED, defining_class
 from dbgrains.core.grains.hooks import HOOKS, awaitable
+from dbgrains.core.grains.method import IS_TRANSACTION
 from dbgrains.errors import ConfigError
-from dbgrains.reminders.calls import SKIPS_DUPLICATES
 from dbgrains.state.checks import mistakes
 from dbgrains.state.declaration import attach_loader
 from dbgrains.state.receipts.exactly_once import in_block
@@ -68,7 +68,7 @@ def apply_transactional(
 
 
 def _needs_transaction(method: object) -> bool:
-    if not inspect.isfunction(method) or hasattr(method, SKIPS_DUPLICATES):
+    if not inspect.isfunction(method) or hasattr(method, IS_TRANSACTION):
         return False
     return is_async(method) and _INTERLEAVED.isdisjoint(getattr(method, "__dbgrains__", ()))
 

@@ -233,26 +233,11 @@ class Changes:
         A save encodes its value immediately, but a later one may be written first. Suppose that save 1
         encodes [a], and save 2 then encodes the same list as [a, b]. Writing save 1 after save 2 would lose b.
         """
-        # Case 1: save 2 is among these changes, but was merged before save 1. Saves are numbered in the order in which
-        # they started, and a mutation is included in every save with a higher number.
-        newest: dict[str, ValueSave[object]] = {}
-        kept: list[ValueSave[object]] = []
         for save in self.saves:
-            merged_before = newest.get(save.of.storage_key)
-            if merged_before is None or not save.is_included_in(merged_before.number):
-                newest[save.of.storage_key] = save
-                kept.append(save)
-
-        for storage_key, save in newest.items():
-            if save.is_overtaken:
-                # Case 2: another write has stored save 2 already. Write neither this value nor its index entries.
-                del self.values[storage_key]
+            if save.is_overtaken:  # write neither this value nor its index entries
+                del self.values[save.of.storage_key]
                 self.index = {name: key for name, key in self.index.items() if name not in save.index}
-                kept = [other for other in kept if other.of.storage_key != storage_key]
-            else:  # merging may have left the bytes of a dropped save here
-                self.values[storage_key] = save.payload
-                self.index |= save.index
-        self.saves = kept
+        self.saves = [save for save in self.saves if not save.is_overtaken]
 
     def additions(self) -> set[object]:
         """Return the list appends and new jobs, which would exist twice if these changes were repeated.

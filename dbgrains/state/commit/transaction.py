@@ -1,10 +1,10 @@
 """Transaction: collects the changes of one grain (state, reminders and jobs), and commits them in one fenced write.
 
 The running code finds its transaction in a context variable, so the tasks that it starts write to it too. The outermost
-transaction holds the grain's `WriteLock` from entry to exit. So transactions run one at a time, and the stored state
-cannot change under one. It keeps a `Draft` of each value that it uses, and commits the changed ones. A nested
-transaction writes to the outermost one, and they fail together. A transaction does not know who has called it:
-`exactly_once` gives it a `Receipt`.
+transaction holds the grain's `WriteLock` from entry to exit. So transactions run one at a time, no write is in doubt
+during one, and the stored state cannot change under it. It keeps a `Draft` of each value that it uses, and commits the
+changed ones. A nested transaction writes to the outermost one, and they fail together. A transaction does not know who
+has called it: `exactly_once` gives it a `Receipt`.
 
 In a `transactional=True` class, even a method that only reads is a transaction. If it is a *callback*, for which the
 lock's holder waits, it could never get the lock. So it runs without, on copies of the committed values, and cannot
@@ -107,8 +107,6 @@ class Transaction:
     _stored_keys: dict[str, dict[bytes, bool]]
     _sql: SqlTransaction | None = None
     """The database transaction, once `connection()` has started it."""
-    _corrections_at_save: int | None
-    """`StateWriter.corrections` at the first save of a value. If it rises, that save used a stale read."""
     _must_write: bool
     _tracked_objects: TrackedObjects | None = None
     _has_read_map = False
@@ -217,10 +215,6 @@ class Transaction:
         if changes.forgets and session.is_transactional:
             drafts = outermost._drafts.items()
             outermost._snapshots_at_forget = {one: one.snapshot(draft.value) for one, draft in drafts}
-        # An earlier write without a reply may yet turn out to be applied, so that these values came from stale state.
-        # `corrections` counts such discoveries, and the commit is rejected if it has risen since the first save.
-        if changes.saves and outermost._corrections_at_save is None:
-            outermost._corrections_at_save = session.corrections
 
     def _too_many_changes(self) -> ValueError:
         return ValueError(f"Cannot save {self._session.what}: more than {CHANGES_MAX:,} changes in one transaction")
@@ -300,10 +294,6 @@ class Transaction:
         return self._uncommitted.reminders
 
     @property
-    def reminders_in_doubt(self) -> Collection[str]:
-        return self._session.reminders_in_doubt
-
-    @property
     def transaction(self) -> StateTransaction | None:
         """The database transaction of the outermost block, once it has started."""
         outermost = self._outermost
@@ -365,7 +355,7 @@ class Transaction:
         async with self._connecting:  # or two tasks of the block could each start one
             if self._sql is None:
                 sql = SqlTransaction(self._session)
-                await sql.begin(self._corrections_at_save)
+                await sql.begin()
                 self._sql = sql
         return self._sql
 
@@ -407,7 +397,7 @@ class Transaction:
         """
         session = self._session
         self._changes, self._drafts, self._outdated_objects, self._stored_keys = Changes(is_commit=True), {}, [], {}
-        self._sql = self._corrections_at_save = self._nested_error = None
+        self._sql = self._nested_error = None
         self._nested, self._must_write = 0, False
         lock = session.lock if session.is_transactional else None
         self._deadlock = None if lock is None else deadlock_of(lock, session.context)
@@ -577,7 +567,7 @@ class Transaction:
             self.acknowledges = False  # a calling job or reminder is then done when its method returns
             return
         elif changes.size or self._must_write:
-            await session.write(changes, self._corrections_at_save, is_locked=True)
+            await session.write(changes, is_locked=True)
         else:  # the block has only read
             return
         if receipt is not None:

@@ -74,14 +74,10 @@ class ValueSave(msgspec.Struct, Generic[T], eq=False):
     stays_pending: bool = False
     """True if another write only includes this value, whose `save_later` still covers later changes."""
 
-    def is_included_in(self, number: int) -> bool:
-        """True if the save with this number started later, and so includes this save's mutation."""
-        return self.kind is SaveKind.MUTATION and self.number < number
-
     @property
     def is_overtaken(self) -> bool:
-        """True if a later save with this mutation was applied while this one waited for its block."""
-        return self.is_included_in(self.of.history.last_applied)
+        """True if a save that started later, and so includes this mutation, was applied while this one waited."""
+        return self.kind is SaveKind.MUTATION and self.number < self.of.history.last_applied
 
     @property
     def is_in_place(self) -> bool:

@@ -68,9 +68,6 @@ def in_block(
             if receipt is not None:
                 receipt.failed(error)
             raise
-        finally:
-            if receipt is not None:
-                receipt.close()
 
     # Markers for the code that inspects a grain's class, and cannot import this module.
     setattr(method, PASSES_ARGUMENTS_ON, method)  # not True, because `wraps` copies it to outer decorators
@@ -92,7 +89,7 @@ def _receipt_for(block: Transaction, grain: object, method: Callable[..., object
         outer = session.transaction
         if outer is not None and handles_message(outer):  # as in `super().on_receive(...)`: one receipt covers both
             return None
-        return MessageReceipt(session, arguments, is_nested=outer is not None)
+        return MessageReceipt(session, arguments)
 
     turn = context.current_turn()
     if turn is None or not turn.headers:

@@ -10,13 +10,13 @@ one message.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.cells.queries import mailbox_sender
 from dbgrains.actor.reply import PassedOnReply
 from dbgrains.core.activation.methods.invoker import GrainActor
+from dbgrains.core.grains.method import IS_TRANSACTION
 from dbgrains.errors import Outcome, StateError
 from dbgrains.logger import get_logger
 from dbgrains.model.headers import DEAD_LETTER_HEADER
@@ -24,7 +24,6 @@ from dbgrains.model.identity import encoded
 from dbgrains.pubsub.messages import TopicMessage
 from dbgrains.pubsub.receiver.acknowledgement import AckSender, MessageAck
 from dbgrains.pubsub.rules import Position
-from dbgrains.reminders.calls import SKIPS_DUPLICATES
 from dbgrains.state.commit.changes import Changes, HandledCall
 from dbgrains.state.receipts.call_numbers import CallNumbers, MessageCall
 from dbgrains.state.receipts.handled_ranges import HandledRanges
@@ -49,11 +48,9 @@ class MessageReceipt(Receipt):
     """Records one call of `on_receive` for the current topic message."""
 
     _call: MessageCall | None = None
-    _locked: HandledMessages | None = None
-    """Set while this holds their lock. The session drops them if its grain stops before the block ends."""
 
-    def __init__(self, session: StateSession, arguments: object, *, is_nested: bool) -> None:
-        self._session, self._arguments, self._is_nested = session, arguments, is_nested
+    def __init__(self, session: StateSession, arguments: object) -> None:
+        self._session, self._arguments = session, arguments
         self._headers = session.context.headers
 
     @property
@@ -65,18 +62,11 @@ class MessageReceipt(Receipt):
         assert message is not None
         # A subclass may call the handler several times for one message. Each call is numbered, and applied once.
         call = self._call = messages.call_numbers.next_call(self._headers, self._arguments)
-        if not self._is_nested:
-            await messages.lock()
-            self._locked = messages
-        return await messages.record_delivery(message, call.number, is_nested=self._is_nested)
+        return await messages.record_delivery(message, call.number)
 
     def failed(self, error: BaseException) -> None:
         if self._call is not None:
             self._session.messages.call_numbers.record_failed(self._call)
-
-    def close(self) -> None:
-        if self._locked is not None:
-            self._locked.unlock()
 
 
 def handles_message(block: Transaction) -> bool:
@@ -90,7 +80,7 @@ class HandledMessages:
     So a record also lists the numbered *calls* that are done, until the whole handler is known to have succeeded.
     """
 
-    __slots__ = ("_last_acks", "_lock", "_lock_users", "_saved", "_session", "_skip_warnings", "call_numbers")
+    __slots__ = ("_last_acks", "_saved", "_session", "_skip_warnings", "call_numbers")
 
     def __init__(self, session: StateSession, stored: Mapping[str, bytes]) -> None:
         """Pick the records out of `stored`, the values that the grain has loaded."""
@@ -101,9 +91,6 @@ class HandledMessages:
         """The last delivery for each record, if the handler may make several calls."""
         self._skip_warnings: _SkipWarnings | None = None
         self.call_numbers = CallNumbers(TOPICS_MAX)
-        self._lock: asyncio.Lock | None = None
-        self._lock_users = 0
-        """The number of blocks that hold the lock or wait for it. Without any, there is no lock object."""
 
     @classmethod
     def load(cls, session: StateSession, stored: Mapping[str, bytes]) -> HandledMessages | None:
@@ -116,38 +103,15 @@ class HandledMessages:
             self._skip_warnings = _SkipWarnings(self._session)
         return self._skip_warnings
 
-    async def lock(self) -> None:
-        """Wait for other outermost blocks that record a message. Two at a time would overwrite each other's record."""
-        lock = self._lock = self._lock or asyncio.Lock()
-        self._lock_users += 1
-        try:
-            await lock.acquire()
-        except BaseException:
-            self._leave_lock()
-            raise
-
-    def unlock(self) -> None:
-        assert self._lock is not None
-        self._lock.release()
-        self._leave_lock()
-
-    def _leave_lock(self) -> None:
-        self._lock_users -= 1
-        if not self._lock_users:
-            self._lock = None
-
-    async def record_delivery(self, message: TopicMessage, call: int, *, is_nested: bool) -> Duplicate | None:
+    async def record_delivery(self, message: TopicMessage, call: int) -> Duplicate | None:
         """Record handler call number `call` for `message` in the open block, unless it is a duplicate.
 
         Returns None if the handler must run. Raises StateError for a dead letter that is too old to decide that.
-        `is_nested` means that an outer transaction began before this call, and so may have read state already.
 
         A record has a limited size and drops old positions, so a message is a duplicate, new, or too old to tell.
         """
         name = PREFIX + encoded(message.topic)
         position = Position(message.epoch, message.sequence)
-        # If the last write of this record got no reply, find out whether it was applied before trusting our copy.
-        await self._session.settle_value(name, may_have_read=is_nested)
         record = self._saved.get(name, _NOTHING_HANDLED)
         # First shrink the record: once the handler of its latest message has succeeded, that message's calls need no
         # tracking. With one call, the commit proves the success. With several, `_track_delivery` remembers each
@@ -187,7 +151,7 @@ class HandledMessages:
         if not isinstance(actor, GrainActor) or actor.grain is None:
             return False
         handler: Any = actor.grain.on_receive
-        return hasattr(handler, SKIPS_DUPLICATES) and not hasattr(handler.__wrapped__, SKIPS_DUPLICATES)
+        return hasattr(handler, IS_TRANSACTION) and not hasattr(handler.__wrapped__, IS_TRANSACTION)
 
     def _track_delivery(self, name: str, position: Position) -> Position | None:
         """Remember the current delivery. Return the position of the previous one, if its handler has succeeded.

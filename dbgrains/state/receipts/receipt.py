@@ -52,6 +52,3 @@ class Receipt:
 
     def failed(self, error: BaseException) -> None:
         """Called if the block cannot open or fails, and for each block around it that fails."""
-
-    def close(self) -> None:
-        """Release what `find` has acquired."""

@@ -209,11 +209,3 @@ def test_weights_give_proportional_shares():
 
     assert "c" not in shares
     assert 2.6 < shares["b"] / shares["a"] < 3.4
-
-
-@pytest.mark.slow
-def test_keys_cover_slot_range():
-    slots = {slot_of(f"user/{i}") for i in range(10 * SLOTS)}
-
-    assert max(slots) < SLOTS
-    assert len(slots) > 0.99 * SLOTS

@@ -31,10 +31,6 @@ class OpenTransaction(Protocol):
         """The block's reminder changes so far."""
 
     @property
-    def reminders_in_doubt(self) -> Collection[str]:
-        """The reminders that were changed by an earlier write with an unknown outcome."""
-
-    @property
     def transaction(self) -> StateTransaction | None:
         """The database transaction for the application's own tables, once the block has started one."""
 

@@ -39,7 +39,9 @@ def plain(method):
     return method
 
 
-@pytest.mark.parametrize("decorator", [cancellable, group_commit, idempotent, internal, oneway, readonly, reentrant])
+@pytest.mark.parametrize(
+    "decorator", [cancellable, group_commit, idempotent, internal, oneway, readonly, reentrant, transaction]
+)
 def test_a_decorator_on_a_class_is_rejected(decorator):
     class Feed(Grain):
         pass
@@ -50,13 +52,12 @@ def test_a_decorator_on_a_class_is_rejected(decorator):
         decorator(Feed)
 
 
-@pytest.mark.parametrize("decorator", [transaction, workflow])
-def test_a_wrapping_decorator_rejects_a_class(decorator):
+def test_workflow_rejects_a_class():
     class Feed(Grain, transactional=True):
         pass
 
-    with pytest.raises((ConfigError, TypeError), match=r"transaction|workflow"):
-        decorator(Feed)
+    with pytest.raises((ConfigError, TypeError), match="workflow"):
+        workflow(Feed)
 
 
 @pytest.mark.parametrize("decorator", [cancellable, oneway, readonly, reentrant])
