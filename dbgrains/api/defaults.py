@@ -130,7 +130,7 @@ def complete(
         from dbgrains.backends.redis.membership import RedisProvider
         from dbgrains.backends.redis.reminders import RedisReminderStore
         from dbgrains.backends.redis.subscribers import RedisSubscriberStore
-        from dbgrains.lookups.db import DbIdentityLookup
+        from dbgrains.lookups.db.lookup import DbIdentityLookup
 
         client = SharedClient(timeout_s=storage_timeout_s)
 

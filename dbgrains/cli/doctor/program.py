@@ -21,7 +21,7 @@ from dbgrains.cli.doctor.container import PLATFORMS
 from dbgrains.cli.doctor.finding import Finding
 from dbgrains.config import RemoteConfig, TlsConfig
 from dbgrains.errors import ConfigError
-from dbgrains.lookups.db import DbIdentityLookup
+from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.remote.transport.addresses import is_loopback
 from dbgrains.remote.transport.certificates import CertificateFiles
 

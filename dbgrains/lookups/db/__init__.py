@@ -26,19 +26,3 @@ I/O:
     cleanup       deletes the records of dead members and revokes the leases of blocked members
     storage       the protocol that a database implements
 """
-
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from dbgrains.lookups.db.lookup import DbIdentityLookup as DbIdentityLookup
-
-
-def __getattr__(name: str) -> type[DbIdentityLookup]:
-    """Import `DbIdentityLookup` lazily: `lease` must be importable without the modules that do I/O."""
-    if name == "DbIdentityLookup":
-        from dbgrains.lookups.db.lookup import DbIdentityLookup
-
-        return DbIdentityLookup
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

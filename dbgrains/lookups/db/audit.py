@@ -12,7 +12,7 @@ from dbgrains.logger import get_logger
 from dbgrains.lookups.db.lease import ReassertCode
 from dbgrains.lookups.db.local_activations import ActivationsByFence, LocalActivations
 from dbgrains.lookups.db.reconcile import Reconciler
-from dbgrains.lookups.db.storage import batches
+from dbgrains.util.batches import batched
 from dbgrains.util.log_summary import LogSummary
 from dbgrains.util.periodic import StopSignal
 from dbgrains.util.time_slice import TURNS_PER_STEP, paced
@@ -104,7 +104,7 @@ class Auditor:
             # A shard replaces its fence after a lease expiry or data loss. Its reconciler is already checking the
             # activations from before that, so audit only those with the current fence.
             activations = snapshot.get(reconciler.shard.fence, ())
-            work.extend((reconciler, batch) for batch in batches(activations, self._batch_max))
+            work.extend((reconciler, batch) for batch in batched(activations, self._batch_max))
 
         for reconciler, batch in work:
             try:

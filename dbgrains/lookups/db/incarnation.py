@@ -24,10 +24,11 @@ from dbgrains.lookups.db.local_activations import LocalActivations
 from dbgrains.lookups.db.orphans import Orphans
 from dbgrains.lookups.db.reconcile import Reconciler
 from dbgrains.lookups.db.shard import Shard
-from dbgrains.lookups.db.storage import IdentityStorage, batches
+from dbgrains.lookups.db.storage import IdentityStorage
 from dbgrains.lookups.process_lock import ProcessLock, lock_process
 from dbgrains.model.identity import shard_of
 from dbgrains.model.token_floor import floors_to_publish, merge_floors
+from dbgrains.util.batches import batched
 from dbgrains.util.periodic import StopSignal
 from dbgrains.util.tasks import TaskSet
 
@@ -264,7 +265,7 @@ class ShardSession:
         shard, storage = self.shard, self._storage
         next_cursor, records = await storage.records_of(shard.number, shard.member_id, cursor)
         unique_records = list(dict(records).items())  # a page can list a key twice, but a batch must not
-        for batch in batches(unique_records, storage.batch_max):
+        for batch in batched(unique_records, storage.batch_max):
             await storage.release(shard.number, shard.member_id, batch)
         return next_cursor
 

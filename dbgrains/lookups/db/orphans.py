@@ -10,8 +10,9 @@ from dbgrains.logger import get_logger
 from dbgrains.lookups.db import lease as decide
 from dbgrains.lookups.db.claims import Claims
 from dbgrains.lookups.db.shard import Shard
-from dbgrains.lookups.db.storage import IdentityStorage, KeyListing, Record, batches
+from dbgrains.lookups.db.storage import IdentityStorage, KeyListing, Record
 from dbgrains.model.identity import ClusterIdentity, from_key_form
+from dbgrains.util.batches import batched
 
 log = get_logger(__name__)
 
@@ -87,7 +88,7 @@ class Orphans:
     async def _read_own_records(self, keys: Sequence[str]) -> list[tuple[str, int]]:
         """Return the (key, token) of those keys whose record exists and names this member."""
         own = []
-        for batch in batches(keys, self._storage.batch_max):
+        for batch in batched(keys, self._storage.batch_max):
             records = await self._storage.lookup(self._shard.number, batch)
             for key, record in zip(batch, records, strict=True):
                 if isinstance(record, Record) and record.member_id == self._shard.member_id:
@@ -96,7 +97,7 @@ class Orphans:
 
     async def _release(self, orphans: Sequence[tuple[str, int]]) -> None:
         released = 0
-        for batch in batches(orphans, self._storage.batch_max):
+        for batch in batched(orphans, self._storage.batch_max):
             released += await self._storage.release(self._shard.number, self._shard.member_id, batch)
         if released:
             self._log.info("released orphaned records", records=released)

@@ -13,10 +13,10 @@ StorageConfigError or StorageCorruptError (a key of the whole shard can't be rea
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Protocol, TypeVar, runtime_checkable
+from typing import Protocol, runtime_checkable
 
 from dbgrains.interfaces.state_index import Index, IndexWrite
 from dbgrains.interfaces.state_store import KeyRange, SaveCode, SaveReply, StoredValues, Write
@@ -55,8 +55,6 @@ __all__ = [
     "ValueStorage",
     "check_batch",
 ]
-
-Item = TypeVar("Item")
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,8 +244,3 @@ def check_batch(keys: Sequence[str], batch_max: int) -> None:
         raise ValueError(f"{len(keys)} records in one batch; expected at most {batch_max}")
     if len(set(keys)) != len(keys):
         raise ValueError("a record appears twice in one batch")
-
-
-def batches(items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
-    for start in range(0, len(items), size):
-        yield items[start : start + size]

@@ -20,9 +20,9 @@ from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.grains.grain import idempotent, internal, reentrant
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import DbgrainsError, GrainError, IdentityRefusedError, NonRetryableError, OverloadedError
-from dbgrains.jobs.preconditions import check_same_database
 from dbgrains.model.headers import CHAIN_HEADER
 from dbgrains.reminders.calls import calling_outbox
+from dbgrains.reminders.store import separate_databases_error
 from dbgrains.workflows.cluster_limit.grain import LimitGrain
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import SIGNALS_UNTIL, ChildEnded, Entry, Record, Signal, StartRequest, Ticket, Watcher
@@ -94,7 +94,8 @@ class RunGrain(StoredRun):
     @_request
     async def start(self, request: StartRequest) -> str:
         """Start the run unless it exists, and return its id. A second start with the same arguments joins that run."""
-        check_same_database(self._cell, self._store.session, self._store.reminders.store, "a workflow")
+        if not self._store.session.keeps(jobs := self._store.reminders.store):
+            raise separate_databases_error(f"{self._cell.cluster_identity}: a workflow", jobs)
         async with self._deduplicating() as record:
             if not record.exists:
                 # This may be the retry of a start whose run has already ended and expired. It must not run twice.
