@@ -109,13 +109,12 @@ class GeneratedTallyClient(generated.ServiceClient):
 
     async def get(self, *, timeout: float | None = None) -> Int64Value:
         """Without a request."""
-        reply = await self._send(GET, (), timeout)
-        response: Int64Value = GET.value(reply)
+        response: Int64Value = await self._call(GET, (), timeout)
         return response
 
     async def put(self, request: Int64Value, *, timeout: float | None = None) -> None:
         """With one."""
-        PUT.value(await self._send(PUT, (request,), timeout))
+        await self._call(PUT, (request,), timeout)
 
 
 async def rows(effort: Effort) -> list[Row]:

@@ -15,7 +15,6 @@ from dbgrains.backends.postgres.reminders import PostgresReminderStore
 from dbgrains.backends.postgres.state import PostgresStateStore
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.redis.reminders import RedisReminderStore
-from dbgrains.cli.backup.databases import ListedReminders
 from dbgrains.interfaces.capabilities import ReleasesOnLeave, RenewsOnRequest, capability
 from dbgrains.interfaces.state_index import IndexedStore, PagedIndexStore
 from dbgrains.interfaces.state_store import (
@@ -37,6 +36,7 @@ from dbgrains.reminders.store import (
     AddsEntries,
     CountsFailed,
     CreatesReminderStore,
+    ListedReminders,
     PassesTime,
     ReadsInBulk,
     StagesJobs,

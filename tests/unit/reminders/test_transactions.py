@@ -202,7 +202,7 @@ async def test_separate_store_is_rejected_in_block():
 
     found = Reminders(Elsewhere())
     async with Cluster(name="test", lookup=SingleNodeIdentityLookup(), kinds=[Account], extensions=[found]):
-        with pytest.raises(GrainError, match="not stored in the database") as error:
+        with pytest.raises(GrainError, match="state is in another database") as error:
             await account(found).open()
 
         assert error.value.type_name == "ConfigError"
