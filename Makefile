@@ -43,7 +43,7 @@ quick: $(VENV)/.dev  ## run the quick tests of one path, in one process; ARGS=te
 test: $(VENV)/.dev  ## test every part, in two to three minutes; ARGS="tests/unit/actor -x" selects tests, WORKERS=0 runs them serially
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) $(ARGS)
 
-test-gate: $(VENV)/.dev  ### run the thorough tests that guard every change: guarantees, upgrades and released programs
+test-gate: $(VENV)/.dev  ### run the thorough tests that guard every change: guarantees, upgrades and stored data
 	@$(BIN)/python -m tests $(WORKERS:%=--workers %) --gate $(ARGS)
 
 test-nightly: $(VENV)/.dev  ### run the other thorough tests; ARGS=tests/simulation

@@ -20,8 +20,8 @@ def new_cluster() -> Cluster:
     return Cluster(
         "agent",
         kinds=kinds,
-        postgres=os.environ.get("DBGRAINS_POSTGRES") or os.environ.get("AGENT_POSTGRES"),
-        redis=os.environ.get("DBGRAINS_REDIS") or os.environ.get("AGENT_REDIS"),
+        postgres=os.environ.get("DBGRAINS_POSTGRES"),
+        redis=os.environ.get("DBGRAINS_REDIS"),
     )
 
 

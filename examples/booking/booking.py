@@ -163,8 +163,8 @@ def new_cluster() -> Cluster:
         # Untrusted clients choose the identities, so idle grains must be deactivated.
         kinds=[Concert.kind(can_spawn=is_planned, idle_timeout_s=600, max_active=50_000)],
         messages=[SeatChanged],
-        postgres=os.environ.get("DBGRAINS_POSTGRES") or os.environ.get("BOOKING_POSTGRES"),
-        redis=os.environ.get("DBGRAINS_REDIS") or os.environ.get("BOOKING_REDIS"),
+        postgres=os.environ.get("DBGRAINS_POSTGRES"),
+        redis=os.environ.get("DBGRAINS_REDIS"),
         provider=KubernetesProvider() if "KUBERNETES_SERVICE_HOST" in os.environ else None,
         remote=remote_in_container() if "BOOKING_MEMBER_PORT" in os.environ else None,
     )

@@ -100,8 +100,8 @@ def new_cluster() -> Cluster:
         kinds=[Room.kind(idle_timeout_s=LINES_KEPT)],  # long, because only an active room notices that a page closes
         messages=[Line, People],
         extensions=[topics],
-        postgres=os.environ.get("DBGRAINS_POSTGRES") or os.environ.get("CHAT_POSTGRES"),
-        redis=os.environ.get("DBGRAINS_REDIS") or os.environ.get("CHAT_REDIS"),
+        postgres=os.environ.get("DBGRAINS_POSTGRES"),
+        redis=os.environ.get("DBGRAINS_REDIS"),
     )
 
 
