@@ -6,7 +6,7 @@ from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 from mkdocs.utils import get_relative_url
 
-MOVED = {"UPGRADING-ARCHIVE.html": "reference/older-upgrades.html"}
+MOVED = {"UPGRADING-ARCHIVE.html": "reference/older-upgrades.html", "reference/api/older.html": "UPGRADING.html"}
 """The new address of each old one."""
 
 PAGE = """<!doctype html>
