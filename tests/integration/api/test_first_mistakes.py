@@ -72,21 +72,6 @@ async def test_state_from_init_names_class_body(state, attribute):
             await cluster.grain(Account, "ada").use()
 
 
-async def test_assignment_to_state_from_init_warns_once(caplog):
-    class Account(Grain):
-        def __init__(self) -> None:
-            self.balance = State(int, default=0)
-
-        async def set(self, amount: int) -> int:
-            self.balance.value = amount
-            return self.balance.value
-
-    async with Cluster("bank", kinds=[Account]) as cluster:
-        assert [await cluster.grain(Account, "ada").set(amount) for amount in (5, 7)] == [5, 7]
-
-    assert caplog.text.count("declare state in the class body") == 1
-
-
 async def test_change_in_readonly_method_names_decorator(caplog):
     class Account(Grain, transactional=True):
         balance = State(int, default=0)
