@@ -63,8 +63,9 @@ class GrpcServer:
 
     By default, an `AccessPolicy` identifies callers by the names in their certificates. For tokens or other schemes,
     pass `authenticate`: it takes the call's metadata, returns the caller's names, and may be async. To reject a caller,
-    it raises `GrainError(..., code="unauthenticated")`. `interceptors` are passed to `grpc.aio.server`; they see
-    requests and responses as bytes, and do not see stream items. Compressed requests are rejected.
+    it returns None or raises `GrainError(..., code="unauthenticated")`. For an anonymous caller, it returns `()`.
+    `interceptors` are passed to `grpc.aio.server`; they see requests and responses as bytes, and do not see stream
+    items. Compressed requests are rejected.
 
     When TLS files are renewed, a second server briefly shares the port through `SO_REUSEPORT`. Do not run another
     application with that option on the same port.

@@ -6,10 +6,13 @@ import inspect
 
 
 async def is_unauthenticated(user: object) -> bool:
-    """True for a user object whose `is_authenticated` is false. That may be an attribute, or a sync or async method.
+    """True for None, an empty name, and a user object whose `is_authenticated` is false.
 
-    Starlette, Django and others represent an anonymous client by such an object, which is truthy, instead of by None.
+    Starlette, Django and others represent an anonymous client by such an object, which is truthy. Its
+    `is_authenticated` may be an attribute, or a sync or async method.
     """
+    if user is None or (isinstance(user, str) and not user):
+        return True
     try:
         is_authenticated = getattr(user, "is_authenticated", True)
     except NotImplementedError:  # a subclass of Starlette's `BaseUser` need not define it

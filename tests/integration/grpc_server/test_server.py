@@ -364,7 +364,9 @@ async def test_transaction_key_outlives_activation(kitchen):
 
 
 async def test_key_belongs_to_one_caller(kitchen):
-    server = GrpcServer([kitchen.Oven], GrpcServerConfig(port=0), authenticate=lambda metadata: metadata.get("user"))
+    server = GrpcServer(
+        [kitchen.Oven], GrpcServerConfig(port=0), authenticate=lambda metadata: metadata.get("user", ())
+    )
     async with (
         Cluster("k", kinds=[kitchen.Oven], extensions=[server]),
         aio.insecure_channel(f"127.0.0.1:{server.port}") as channel,
@@ -503,6 +505,7 @@ async def test_policy_restricts_kinds(kitchen):
     ("user", "policy", "code"),
     [
         (UnauthenticatedUser(), None, "UNAUTHENTICATED"),
+        (None, None, "UNAUTHENTICATED"),
         ("eve@x.members.shop", AccessPolicy(members=["*.members.shop"]), "PERMISSION_DENIED"),
     ],
 )

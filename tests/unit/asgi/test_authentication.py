@@ -33,6 +33,8 @@ def user_with_async_method(is_authenticated):
 
 
 ANONYMOUS = {
+    "none": lambda: None,
+    "empty name": str,
     "starlette": UnauthenticatedUser,
     "lazy": lambda: SimpleLazyObject(lambda: SimpleNamespace(is_authenticated=False)),
     "method": lambda: user_with_method(False),
@@ -58,7 +60,7 @@ async def send(app, method, path):
 
 
 @pytest.mark.parametrize("user", ANONYMOUS.values(), ids=ANONYMOUS)
-async def test_unauthenticated_user_object_is_rejected(user):
+async def test_client_without_login_is_rejected(user):
     async with shop() as cluster:
         api = gateway(cluster, kinds=[Cart], topics=["news"], caller=lambda _: user())
 
@@ -66,9 +68,17 @@ async def test_unauthenticated_user_object_is_rejected(user):
             await send(dashboard(cluster, login=lambda _: user()), "GET", "/api/cluster"),
             await send(api, "POST", "/cart/ada/total"),
             await send(api, "GET", "/topics/news"),
+            await send(api, "GET", "/openapi.json"),
         ]
 
-    assert [response.status_code for response in responses] == [401, 401, 401]
+    assert [response.status_code for response in responses] == [401] * 4
+
+
+async def test_gateway_admits_a_guest():
+    async with shop() as cluster:
+        response = await send(gateway(cluster, kinds=[Cart], caller=lambda _: ()), "POST", "/cart/ada/total")
+
+    assert response.json() == 3
 
 
 @pytest.mark.parametrize("user", AUTHENTICATED.values(), ids=AUTHENTICATED)

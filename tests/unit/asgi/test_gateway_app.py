@@ -345,7 +345,7 @@ async def test_idempotency_key_is_scoped_to_caller():
     def key(user: str, key: str) -> dict[str, str]:
         return {"idempotency-key": key, "x-user": user}
 
-    async with served(caller=lambda request: request.headers.get("x-user")) as client:
+    async with served(caller=lambda request: request.headers["x-user"] or ()) as client:
         answers = [
             (await client.post("/shop/x/count", headers=headers)).json()
             for headers in (key("ada", "1"), key("bob", "1"), key("ada", "1"), key("", "1"), key("ada", "k" * 256))
@@ -681,8 +681,8 @@ async def test_anonymous_client_can_use_longest_key():
     assert [answer.json() for answer in answers] == [1, 1]
 
 
-@pytest.mark.parametrize("name", [None, "ada"])
-async def test_idempotency_key_is_scoped_to_method(name: str | None):
+@pytest.mark.parametrize("name", [(), "ada"])
+async def test_idempotency_key_is_scoped_to_method(name):
     async with served(caller=lambda request: name) as client:
         headers = {"idempotency-key": "7"}
         answers = [await client.post(f"/shop/x/{method}", headers=headers) for method in ("count", "name", "count")]
@@ -764,7 +764,7 @@ async def test_permissions_follow_caller_name():
             )
         ]
 
-    assert statuses == [200, 403, 403, 403, 403]
+    assert statuses == [200, 403, 401, 401, 403]
 
 
 async def test_openapi_has_all_method_types():
@@ -825,9 +825,9 @@ async def test_page_lists_methods_after_login():
         browser_page(requests_may_fail=True) as page,
     ):
         await page.goto(f"{url}/")
-        await expect(page.get_by_text("you do not have permission")).to_be_visible()
+        await expect(page.get_by_text("log in first")).to_be_visible()
 
-        await page.get_by_text("Log in").click()
+        await page.get_by_text("Log in", exact=True).click()
         await page.get_by_label("Authorization").fill("ada")
         await page.keyboard.press("Enter")
 
