@@ -23,6 +23,7 @@ from dbgrains.core.grains.protobuf import request_class
 from dbgrains.core.grains.reference import GrainCalls
 from dbgrains.errors import Outcome, SerializationError
 from dbgrains.extensions.json_api.large_values import PROTOBUF_QUICK_BYTES_MAX
+from dbgrains.extensions.json_api.protobuf_input import check_json
 from dbgrains.serialization.nodes import MismatchError, Node
 from dbgrains.serialization.references import in_name_of
 from dbgrains.serialization.tree import node_of
@@ -151,7 +152,11 @@ class ProtoJson:
                 raise ArgumentsError(name, "it takes no arguments")
             return self.method.call(())
         try:
-            request = json_format.Parse(arguments.strip() or b"{}", self._request())
+            text = arguments.strip() or b"{}"
+            request = json_format.Parse(text, self._request())
+            check_json(text, request.DESCRIPTOR)
+        except MismatchError as error:
+            raise ArgumentsError(name, error.text, path=error.path.removeprefix(".")) from None
         except (json_format.ParseError, ValueError, TypeError, RecursionError) as error:
             # Older versions of protobuf don't turn each of these into a ParseError.
             raise ArgumentsError(name, str(error), is_json=_is_json(arguments)) from None
