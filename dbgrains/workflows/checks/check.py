@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias, cast
+from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -19,8 +19,6 @@ from dbgrains.workflows.replay.loop import call_outside_task
 from dbgrains.workflows.runs.hosting import Workflows
 
 if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.api.grain import GrainCell
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.workflows.names import RunName
     from dbgrains.workflows.replay.execution import Execution
@@ -56,15 +54,6 @@ class Prediction(msgspec.Struct, frozen=True):
     """Describes the unread signals that would be skipped."""
 
 
-class _OfflineCell(NamedTuple):
-    """The part of a run's activation that its method uses. Only steps need the rest."""
-
-    kind: str
-    identity: str
-    cluster: CoreCluster
-    system: ActorSystem
-
-
 class RunChecker:
     """Predicts what deploying a program would do to stored workflow runs, by replaying their journals with its code."""
 
@@ -82,9 +71,7 @@ class RunChecker:
 
     def _replay(self, run: RunCopy, now_us: int) -> Prediction:
         """Run the new code on the recorded inputs of one run, as its next activation would. No step is executed."""
-        # No grain is activated. Step results come from the journal, so a stub with the run's name is enough.
-        cell = cast("GrainCell", _OfflineCell(run.name.kind, run.name.identity, self.program, self.program.system))
-        with closing(self.hosts[run.name.kind].new_execution(cell, run.record)) as execution:
+        with closing(self.hosts[run.name.kind].offline_execution(self.program, run.name, run.record)) as execution:
             execution.has_cancellation = any(isinstance(entry.input, Cancel) for entry in run.journal)
             for entry in run.journal:
                 if execution.deliver(entry, now_us) is None:

@@ -1,12 +1,13 @@
-"""The history of a run in users' terms, for the command line and the dashboard. It needs no application classes."""
+"""The history of a run in users' terms, for the command line and the dashboard."""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass, field, replace
 from datetime import datetime
-from typing import Any, Literal
-
-import msgspec
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal
 
 from dbgrains.reminders.schedule import NEVER_US, from_us
 from dbgrains.workflows.records import (
@@ -17,13 +18,18 @@ from dbgrains.workflows.records import (
     Decision,
     EndState,
     Entry,
+    Record,
     Signal,
     Start,
     StepKind,
     Timer,
 )
+from dbgrains.workflows.replay.loop import call_outside_task
 from dbgrains.workflows.run import Caller, WorkflowStatus, status_of
 from dbgrains.workflows.run_by_id import run_with_id
+
+if TYPE_CHECKING:
+    from dbgrains.workflows.operations.values import RunValues
 
 
 @dataclass(slots=True)
@@ -71,7 +77,7 @@ class EventSeen:
 
 @dataclass(slots=True, kw_only=True)
 class History:
-    """Arguments, results and the values of signals are plain data. They are None unless they were requested."""
+    """Arguments, results and the values of signals are None unless they were requested."""
 
     run_id: str
     status: WorkflowStatus
@@ -79,69 +85,77 @@ class History:
     parent: str
     due_at: datetime | None
     """The next timer of a waiting run, the end of a pause, or the deletion of a run that has ended."""
-    arguments: dict[str, object] | None = None
+    arguments: object = None
     result: object = None
+    hidden_keys: Set[str] = frozenset()
+    """The secret fields of the TypedDicts in all values."""
     steps: list[StepSeen] = field(default_factory=list)
     waits: list[WaitSeen] = field(default_factory=list)
     children: list[ChildSeen] = field(default_factory=list)
     events: list[EventSeen] = field(default_factory=list)
 
 
-async def read_history(caller: Caller, run_id: str, *, with_values: bool = False) -> History:
-    """Read a run without executing its code. Values leave its member only `with_values`."""
+async def read_history(caller: Caller, run_id: str, values_of: Callable[[Record], RunValues] | None = None) -> History:
+    """Read a run without executing its steps. Values leave its member only with `values_of`, which decodes them."""
     grain = await run_with_id(caller, run_id, Any)._reference()
     record = await grain.status()
-    read = grain.history_with_values if with_values else grain.history
+    read = grain.history if values_of is None else grain.history_with_values
     due_us = None if record.state == "running" else record.due_us
     due_at = None if due_us is None or due_us >= NEVER_US else from_us(due_us)
     status = status_of(record)
     if status.limit_holders:
         status = replace(status, problem=f"{status.problem}\nThe limit is held by {', '.join(status.limit_holders)}")
     history = History(run_id=run_id, status=status, cause=record.cause, parent=record.parent, due_at=due_at)
-    reader = _Reader(history, record.parameters)
-    first = 0
-    while first < record.entries:
-        entries = await read(first)
-        if not entries or (first and (await grain.status()).seed != record.seed):  # it was deleted, or has restarted
-            break
-        for entry in entries[: record.entries - first]:  # later entries are newer than the status
-            reader.add(entry)
-        first += len(entries)
-    if with_values and record.state == "done" and (ending := (await grain.result()).ending) is not None:
-        history.result = _plain(ending.payload)
+    values = None if values_of is None else values_of(record)
+    reader, loop = _Reader(history, values), asyncio.get_running_loop()
+    try:
+        first = 0
+        while first < record.entries:
+            entries = await read(first)
+            if not entries or (first and (await grain.status()).seed != record.seed):  # deleted, or restarted
+                break
+            # Later entries are newer than the status.
+            await call_outside_task(loop, partial(reader.add_all, entries[: record.entries - first]))
+            first += len(entries)
+        if values is not None:
+            history.hidden_keys = values.hidden_keys
+            if record.state == "done" and (ending := (await grain.result()).ending) is not None:
+                history.result = values.result(ending.payload)
+    finally:
+        if values is not None:
+            await asyncio.shield(call_outside_task(loop, values.close))
     return history
 
 
 class _Reader:
     """Adds journal entries to a history."""
 
-    def __init__(self, history: History, parameters: tuple[str, ...]) -> None:
-        self._history, self._parameters = history, parameters
+    def __init__(self, history: History, values: RunValues | None) -> None:
+        self._history, self._values = history, values
         self._steps: dict[tuple[str, int], StepSeen] = {}
         self._waits: dict[int, WaitSeen] = {}
         self._children: dict[str, ChildSeen] = {}
 
-    def add(self, entry: Entry) -> None:
+    def add_all(self, entries: Iterable[Entry]) -> None:
+        for entry in entries:
+            self._add(entry, None if self._values is None else self._values.of(entry))
+
+    def _add(self, entry: Entry, value: object) -> None:
         history, received, at = self._history, entry.input, from_us(entry.at_us)
-        value = _plain(received.payload)
         match received:
             case Start():
-                history.arguments = (
-                    dict(zip(self._parameters, value, strict=False)) if isinstance(value, list) else None
-                )
+                history.arguments = value
             case AttemptEnded():
                 step = self._steps[received.id.name, received.id.count]
                 step.attempts[-1] = AttemptSeen(step.attempts[-1].started_at, at, received.outcome, received.error)
-                step.result = value if received.outcome == "done" else None
+                step.result = value
                 if received.child:
                     self._child(received.child, at).started_at = step.attempts[-1].started_at
             case ChildEnded():
                 child = self._child(received.run_id, at)
                 child.ended_at, child.state, child.error = at, received.state, received.error
             case Signal():
-                history.events.append(
-                    EventSeen("signal", at, received.name, value[0] if isinstance(value, list) else None)
-                )
+                history.events.append(EventSeen("signal", at, received.name, value))
             case Timer() if entry.decision is not None and entry.decision.restored and not entry.decision.fired_before:
                 pass  # no timer has fired: this input only hands the method signals that earlier code could not decode
             case Timer():
@@ -170,10 +184,3 @@ class _Reader:
             self._children[run_id] = ChildSeen(run_id, at)
             self._history.children.append(self._children[run_id])
         return self._children[run_id]
-
-
-def _plain(payload: bytes) -> object:
-    try:
-        return msgspec.msgpack.decode(payload) if payload else None
-    except (msgspec.DecodeError, ValueError, TypeError, RecursionError):  # a `bytes` result is stored unencoded
-        return payload

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.config import Action
@@ -21,6 +23,7 @@ from dbgrains.util.full_database import is_database_full
 from dbgrains.workflows.listing.latest import CURSOR_MARK, LatestRuns
 from dbgrains.workflows.listing.search import CAUSES, count_runs, find_runs
 from dbgrains.workflows.listing.unhosted import UNHOSTED, unhosted_workflows
+from dbgrains.workflows.names import RunName
 from dbgrains.workflows.operations.history import read_history
 from dbgrains.workflows.operations.messages import (
     PAGE_RUNS,
@@ -39,18 +42,20 @@ from dbgrains.workflows.operations.messages import (
     UnhostedCounts,
 )
 from dbgrains.workflows.operations.timeline import row_of, timeline_of
+from dbgrains.workflows.operations.values import RunValues
 from dbgrains.workflows.run import WorkflowRun, status_of
 from dbgrains.workflows.run_by_id import run_with_id
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.workflows.runs.host import WorkflowHost
 
 log = get_logger(__name__)
 
 
 class RunService:
-    def __init__(self, cluster: CoreCluster) -> None:
-        self._cluster = cluster
+    def __init__(self, cluster: CoreCluster, hosts: Mapping[str, WorkflowHost]) -> None:
+        self._cluster, self._hosts = cluster, hosts
 
     def install(self) -> None:
         service = host_service(self._cluster)
@@ -116,7 +121,11 @@ class RunService:
         cluster, with_values = self._cluster, isinstance(request, ShowRunWithValues)
         if with_values and not cluster.config.operator_states:
             raise ClusterStateError(f"member {cluster.member_id} shows no values: ClusterConfig.operator_states is off")
-        history = await read_history(cluster, request.run_id, with_values=with_values)
+        name = RunName.parse(request.run_id)
+        host = self._hosts.get(name.kind) if with_values else None
+        history = await read_history(
+            cluster, name.id, None if host is None else partial(RunValues, host, cluster, name)
+        )
         return timeline_of(history, from_us(REMINDERS.require(cluster).store.now_us))
 
     async def _change(self, request: ChangeRun) -> RunChanged:

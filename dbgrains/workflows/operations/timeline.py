@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Final, get_args
 
 from dbgrains.management.member.json_form import JsonForm
+from dbgrains.serialization.redaction import without_values
 from dbgrains.workflows.operations.history import History
 from dbgrains.workflows.operations.messages import Period, RunRow, Timeline, TimelineRow
 from dbgrains.workflows.records import EndState
@@ -19,7 +20,8 @@ VALUE_CHARACTERS_MAX: Final = 100_000
 
 
 def timeline_of(history: History, now: datetime) -> Timeline:
-    status, form = history.status, JsonForm(VALUE_CHARACTERS_MAX, hides_secrets=True)
+    status = history.status
+    form = JsonForm(VALUE_CHARACTERS_MAX, hides_secrets=True, hidden_keys=history.hidden_keys)
     arguments, result = form.of(history.arguments), form.of(history.result)
     rows = sorted(_rows(history), key=lambda row: row.periods[0].started_at)
     shown = rows[-ROWS_MAX:]
@@ -39,7 +41,7 @@ def timeline_of(history: History, now: datetime) -> Timeline:
 
 
 def row_of(run_id: str, status: WorkflowStatus, cause: str) -> RunRow:
-    return RunRow(run_id, status.state, status.problem, status.started_at, status.updated_at, cause)
+    return RunRow(run_id, status.state, _redacted(status.problem), status.started_at, status.updated_at, cause)
 
 
 def _rows(history: History) -> Iterator[TimelineRow]:
@@ -54,17 +56,24 @@ def _rows(history: History) -> Iterator[TimelineRow]:
         if step.kind == "child" and [one.outcome for one in step.attempts] == ["done"]:
             continue  # the child's own row shows its start
         attempts = [
-            Period(one.started_at, one.ended_at, one.outcome or running, one.error[:ERROR_LENGTH_MAX])
+            Period(one.started_at, one.ended_at, one.outcome or running, _redacted(one.error)[:ERROR_LENGTH_MAX])
             for one in step.attempts
         ]
         name = step.name if step.count == 1 else f"{step.name} #{step.count}"
         yield TimelineRow("step" if step.kind == "function" else "call", name, attempts, len(attempts), step.result)
     for child in history.children:
-        period = Period(child.started_at, child.ended_at, child.state or "started", child.error[:ERROR_LENGTH_MAX])
+        period = Period(
+            child.started_at, child.ended_at, child.state or "started", _redacted(child.error)[:ERROR_LENGTH_MAX]
+        )
         yield TimelineRow("child", child.run_id, [period])
     for wait in history.waits:
         period = Period(wait.started_at, wait.ended_at, "ended" if wait.ended_at else waiting)
         yield TimelineRow("wait", wait.signal, [period])
+
+
+def _redacted(error: str) -> str:
+    """A validation error in the application's code quotes its input, whose secrets are still plain strings."""
+    return str(without_values(ValueError(error)))
 
 
 def _has_ended(status: WorkflowStatus) -> bool:

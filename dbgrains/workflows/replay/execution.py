@@ -214,6 +214,10 @@ class Execution:
     def awaits_attempt(self, attempt: AttemptId) -> bool:
         return attempt in self._unfinished
 
+    def action_of(self, attempt: AttemptId) -> Action | None:
+        """None unless the method awaits that attempt."""
+        return self._unfinished[attempt].action if attempt in self._unfinished else None
+
     def take_unconsumed(self) -> list[Signal | Cancel]:
         """The inputs that the next round gets."""
         return [*self.signals.take_unconsumed(), *([Cancel()] if self._is_cancelled else [])]

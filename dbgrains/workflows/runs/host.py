@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final, get_args
+from typing import TYPE_CHECKING, Final, NamedTuple, cast, get_args
 
 from dbgrains.core.grains.contract import WorkflowDeclaration, defining_class
 from dbgrains.core.grains.hooks import awaitable
@@ -23,10 +23,13 @@ from dbgrains.workflows.steps.call_step import checked_result
 from dbgrains.workflows.steps.context import CONTEXT, WorkflowContext, WorkflowSelf
 
 if TYPE_CHECKING:
+    from dbgrains.actor.system import ActorSystem
     from dbgrains.api.grain import GrainCell
+    from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.core.grains.kind import GrainKind
     from dbgrains.core.grains.method import GrainMethod
     from dbgrains.workflows.method import BoundWorkflow
+    from dbgrains.workflows.names import RunName
     from dbgrains.workflows.records import Record, StartRequest
     from dbgrains.workflows.replay.write_watch import WriteWatch
 
@@ -47,6 +50,15 @@ def stay_s(record: Record) -> float:
     return record.entries * STAY_PER_ENTRY_S if record.entries >= LONG_ENTRIES else IDLE_S
 
 
+class _OfflineCell(NamedTuple):
+    """The part of a run's activation that its method uses. Only steps need the rest."""
+
+    kind: str
+    identity: str
+    cluster: CoreCluster
+    system: ActorSystem
+
+
 class WorkflowHost:
     """What the runs of one workflow share on a member: their code, their limits, and their memory."""
 
@@ -62,7 +74,7 @@ class WorkflowHost:
         member: MemberLimits,
         deployment: str,
     ) -> None:
-        self.kind, self.function, self._method = kind, function, method
+        self.kind, self.function, self.method = kind, function, method
         self._invoke = self._invoker_of(function)
         self._keep, self._keep_failed = keep, keep_failed
         self.deployment = deployment
@@ -85,7 +97,7 @@ class WorkflowHost:
         The wrapper decodes the arguments and encodes the result. After a mistake it blocks the run until the code is
         fixed.
         """
-        method, context = self._method, WorkflowContext(cell, self.kind)
+        method, context = self.method, WorkflowContext(cell, self.kind)
 
         async def body(arguments: bytes) -> bytes | StartRequest:
             CONTEXT.set(context)
@@ -115,20 +127,25 @@ class WorkflowHost:
         replay.write_watch = self.write_watch
         return replay
 
+    def offline_execution(self, cluster: CoreCluster, name: RunName, record: Record) -> Execution:
+        """An execution that only replays. Its steps' results come from the journal, so it needs no activation."""
+        cell = cast("GrainCell", _OfflineCell(name.kind, name.identity, cluster, cluster.system))
+        return self.new_execution(cell, record)
+
     def _invoker_of(self, function: Callable[..., object]) -> Callable[..., Awaitable[object]]:
         """A method has one invoker per form of call message. A run's arguments are stored, so they arrive as bytes."""
-        return dict(self._method.invokers(function))[self._method.bytes_call]
+        return dict(self.method.invokers(function))[self.method.bytes_call]
 
     def _current_invoker(self) -> Callable[..., Awaitable[object]]:
         """The invoker of the function that the class has now, because a test may have replaced the workflow."""
-        name = self._method.attribute
+        name = self.method.attribute
         defined = vars(defining_class(self.kind._base, name))[name]
         # `isinstance` would also accept a mock with a spec.
         function = defined._function if issubclass(type(defined), WorkflowDeclaration) else defined
         if function is self.function:
             return self._invoke
         if not callable(function):  # a GrainError fails the run, whereas another error would leave the test waiting
-            raise GrainError(f"the replacement of {self._method.full_name} is not callable; patch it without autospec")
+            raise GrainError(f"the replacement of {self.method.full_name} is not callable; patch it without autospec")
         return self._invoker_of(awaitable(function))
 
     def expiry_us(self, state: EndState, ended_us: int) -> int | None:

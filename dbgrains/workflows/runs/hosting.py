@@ -82,7 +82,7 @@ class Workflows:
         if not cluster.is_client:
             if self.hosts:
                 await check_python()
-            RunService(cluster).install()
+            RunService(cluster, self.hosts).install()
             self._tasks.spawn(self._check_runs(CHECK_S), "dbgrains workflows")
             for name, host in self.hosts.items():
                 host.write_watch = _write_watch(cluster, name)

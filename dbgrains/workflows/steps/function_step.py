@@ -74,9 +74,11 @@ class FunctionStep:
         self._codec = StateCodec(f"the result of {self._what}", self._function.result_type)
         self.signature = _signature_of(name, call)
 
+    def codec_of(self, ended: AttemptEnded) -> StateCodec:
+        return StateCodec(self._codec.what(), SCALARS[ended.scalar.encode()]) if ended.scalar else self._codec
+
     def decode(self, ended: AttemptEnded) -> Any:
-        codec = StateCodec(self._codec.what(), SCALARS[ended.scalar.encode()]) if ended.scalar else self._codec
-        result, execution = codec.decode(ended.payload, self._context), require_execution(self._what)
+        result, execution = self.codec_of(ended).decode(ended.payload, self._context), require_execution(self._what)
         if not execution.is_live:
             check_renames(execution, self.signature.name, ended.payload, result)
         return result

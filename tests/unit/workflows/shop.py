@@ -21,6 +21,7 @@ from dbgrains import (
 from dbgrains.errors import StorageCorruptError
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.testing.waiting import until
+from dbgrains.workflows.operations.client import RunInspector
 
 DAY = timedelta(days=1)
 
@@ -134,6 +135,10 @@ class Order(Grain):
             await workflow.step("undo", note, f"undo {number}")
             raise
         return int(await workflow.step("work", note, number))
+
+
+async def shown_to_operators(cluster, run_id):
+    return await RunInspector(cluster, 60).timeline(run_id, with_values=True)
 
 
 async def start(cluster: Cluster, script: Any) -> WorkflowRun[Any]:

@@ -3,8 +3,7 @@
 import pytest
 
 from dbgrains import workflow
-from dbgrains.workflows.operations.history import read_history
-from tests.unit.workflows.shop import start
+from tests.unit.workflows.shop import shown_to_operators, start
 
 
 @pytest.mark.parametrize(
@@ -19,6 +18,7 @@ async def test_binary_result_is_shown_as_bytes(cluster, content):
     run = await start(cluster, lambda _: workflow.step("render", render))
     await run.result()
 
-    (step,) = (await read_history(cluster, run.id, with_values=True)).steps
+    (step,) = (await shown_to_operators(cluster, run.id)).rows
 
-    assert step.result == content
+    assert step.value.startswith(repr(content[:3])[:-1])
+    assert step.value.endswith(f"({len(content):,} bytes)")

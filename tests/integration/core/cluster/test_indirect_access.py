@@ -32,7 +32,6 @@ from dbgrains.reminders.messages import StoreCall
 from dbgrains.reminders.rules import JobOptions, StoredCall
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.remote.serializer import EncodedMessage
-from dbgrains.workflows.operations.history import read_history
 from tests.support.secured_shop import POLICY, Cart, Order, SecuredShop, Treasury, secured_shop
 from tests.support.waiting import until
 
@@ -246,7 +245,7 @@ async def test_operator_switches_bind_python_clients(shop):
     run_id = (await member.grain(Order, "17").fulfil.start()).id
     run = operator.workflow(run_id)
 
-    for request in (run.result, partial(read_history, operator, run_id, with_values=True)):
+    for request in (run.result, partial(run._grain.history_with_values, 0)):
         with pytest.raises(ClusterStateError, match="operator_states is off"):
             await request()
     with pytest.raises(ClusterStateError, match="operator_states is off"):
