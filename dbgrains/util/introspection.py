@@ -135,16 +135,3 @@ def code_of(defined: object) -> CodeType | None:
 def items_in(containers: Iterable[object]) -> list[object]:
     """The items, values and keys of built-in containers, collected in C. String keys may be missing."""
     return gc.get_referents(*containers)
-
-
-def count_references_from(roots: Iterable[object], target: object, is_followed: Callable[[type], bool]) -> int:
-    """How often `roots` refer to `target`, directly or through objects of the classes that are followed."""
-    count, pending, seen = 0, list(roots), set[int]()
-    while pending:
-        found = pending.pop()
-        if found is target:
-            count += 1
-        elif id(found) not in seen and is_followed(type(found)):
-            seen.add(id(found))
-            pending += gc.get_referents(found)
-    return count

@@ -11,18 +11,16 @@ from uuid import uuid4
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.management import BaseCommand, call_command
-from django.db import DatabaseError, InternalError, close_old_connections, connection, transaction
+from django.db import DatabaseError, InternalError, close_old_connections, connection, connections, transaction
 from django.db.backends.signals import connection_created
-from django.db.models.functions import Reverse, Sqrt, StrIndex
 from django.db.models.signals import post_save
 from django.http import HttpResponse
 from django.test import TestCase, TransactionTestCase, override_settings
 from django.urls import path
 from psycopg import OperationalError
-from psycopg.sql import SQL
 from shop.models import Invoice
 
-from dbgrains import Cluster, Grain, SyncCluster, reentrant, workflow
+from dbgrains import Cluster, DbgrainsError, Grain, SyncCluster, reentrant, workflow
 from dbgrains.testing.waiting import until
 
 SLOTS = 5
@@ -102,6 +100,11 @@ class Worker(Grain):
             await self.context.grain(Worker, callees[0]).read_after_calls("south", callees[1:])
         return await aquery("SELECT name FROM customer")
 
+    async def follow(self) -> AsyncIterator[int]:
+        first = await aquery("SELECT pg_backend_pid()")
+        await gate.wait()
+        yield await aquery("SELECT pg_backend_pid()") - first
+
     async def start_reading(self) -> None:
         async def read():
             await aquery("SET search_path = north")
@@ -158,11 +161,6 @@ class Worker(Grain):
 
     async def create(self) -> None:
         await Invoice.objects.acreate(order=self.context.identity)
-
-    async def count_around_wait(self) -> int:
-        await Invoice.objects.acount()
-        await gate.wait()
-        return await Invoice.objects.acount()
 
     async def iterate_around_wait(self) -> int:
         return len([await gate.wait() async for _ in Invoice.objects.aiterator(chunk_size=1)])
@@ -333,18 +331,6 @@ class Turns(Case):
 
         assert len(counts) == 30
 
-    def test_waiting_turns_give_up_their_connections_unless_they_have_a_cursor(self):
-        async def open_gate():
-            await self.wait_for_arrivals(41)
-            gate.opened.set()
-
-        Invoice.objects.bulk_create(Invoice(order=number) for number in range(3))
-        counts = self.count_open_connections()
-        calls = [self.worker("cursor").iterate_around_wait(), *(self.worker(n).count_around_wait() for n in range(40))]
-
-        assert self.gather([*calls, open_gate()])[:-1] == [3] * 41
-        assert max(counts) <= 2 * SLOTS
-
     def test_slow_jobs_leave_a_connection_for_calls(self):
         for number in range(30):
             self.shop.outbox.call(self.shop.grain(Worker, str(number)).report)
@@ -361,18 +347,6 @@ class Turns(Case):
         gate.opened.set()
 
         assert worker.finish_reading() == "north"
-
-    def test_any_number_of_waiting_turns_can_have_run_raw_sql(self):
-        async def open_gate():
-            await self.wait_for_arrivals(40)
-            gate.opened.set()
-
-        counts = self.count_open_connections()
-        self.run_on_connect("SET statement_timeout = '7min'")
-        calls = [self.worker(n).sql_around_wait("SELECT count(*) FROM shop_invoice", "SELECT 1") for n in range(40)]
-
-        assert self.gather([*calls, open_gate()])[:-1] == [1] * 40
-        assert max(counts) <= 2 * SLOTS
 
     def test_waiting_turns_keep_their_settings_and_do_not_block_others(self):
         async def open_gate():
@@ -418,10 +392,66 @@ class Turns(Case):
     def test_step_can_query_on_its_own_event_loop(self):
         assert self.shop.grain(Worker, "one").count_on_another_loop() == 0
 
-    def test_waiting_turns_share_the_pool(self):
-        calls = [self.worker(n).sql_around_wait("SELECT now()", "SELECT pg_backend_pid()") for n in range(40)]
+    def test_turn_keeps_the_setting_of_a_view(self):
+        query("CREATE VIEW north.entry AS SELECT set_config('app.backend', pg_backend_pid()::text, false)")
+        statements = "SELECT * FROM north.entry", "SELECT current_setting('app.backend')::int - pg_backend_pid()"
 
-        assert len(set(self.gather_around_gate(calls))) <= 3 * SLOTS
+        assert self.gather_around_gate([self.worker(n).sql_around_wait(*statements) for n in range(20)]) == [0] * 20
+
+    def test_waiting_streams_and_cursors_keep_their_connections_and_do_not_block_calls(self):
+        async def read(stream):
+            return [item async for item in stream]
+
+        async def call_and_open_gate():
+            await self.wait_for_arrivals(21)
+            count = await self.worker("call").count()
+            gate.opened.set()
+            return count
+
+        Invoice.objects.bulk_create(Invoice(order=number) for number in range(3))
+        streams = [read(self.worker(n).follow()) for n in range(20)]
+
+        results = self.gather([*streams, self.worker("cursor").iterate_around_wait(), call_and_open_gate()])
+
+        assert results == [[0]] * 20 + [3, 3]
+
+    def test_turns_that_release_their_connections_can_wait_in_any_number(self):
+        async def poll():
+            await Invoice.objects.acount()
+            await sync_to_async(connections.close_all)()
+            await gate.wait()
+            return await Invoice.objects.acount()
+
+        calls = [self.in_turn(poll) for _ in range(120)]  # more than max_connections
+
+        assert self.gather_around_gate(calls) == [0] * 120
+
+    def test_callers_that_hold_all_connections_of_the_database_are_reported(self):
+        async def call_after_query():
+            await Invoice.objects.acount()
+            await gate.wait()
+            with self.assertRaises(DbgrainsError):
+                await self.shop.cluster.grain(Worker, uuid4().hex, timeout=1).count()
+
+        query("CREATE ROLE single LOGIN CONNECTION LIMIT 1; GRANT SELECT ON shop_invoice TO single")
+        self.enterContext(patch.dict(connection.settings_dict, USER="single"))
+
+        with self.assertLogs("dbgrains", "WARNING") as logs:
+            self.gather_around_gate([self.in_turn(call_after_query)])
+
+        assert "connections.close_all" in str(logs.output)
+
+    def test_advisory_lock_ends_with_its_turn(self):
+        self.shop.grain(Worker, "one").sql("SELECT pg_advisory_lock(7)")
+
+        query("SET lock_timeout = '30s'; SELECT pg_advisory_xact_lock(7); RESET lock_timeout")
+
+    def test_connection_is_reused_unless_its_state_outlasts_a_reset(self):
+        def backends(sql):
+            return {self.run_in_turn(lambda: query(sql) or query("SELECT pg_backend_pid()")) for _ in range(8)}
+
+        assert len(backends("SET app.tenant = north")) < 8
+        assert len(backends("LISTEN news")) == len(backends("PREPARE one AS SELECT 1")) == 8
 
     def test_currval_follows_nextval(self):
         query("CREATE SEQUENCE north.ids")
@@ -439,18 +469,7 @@ class Turns(Case):
             await Invoice.objects.acount()
             return await aquery("SELECT lastval()") - invoice.pk
 
-        self.enterContext(patch("dbgrains.extensions.django.sessions.FOLLOW_UP_S", 60))  # for slow machines
-
         assert self.gather(self.in_turn(create) for _ in range(30)) == [0] * 30
-
-    def test_turns_that_insert_share_the_pool(self):
-        async def create():
-            for _ in range(10):
-                await Invoice.objects.acreate(order=uuid4().hex)
-            await gate.wait()
-            return await aquery("SELECT pg_backend_pid()")
-
-        assert len(set(self.gather_around_gate([self.in_turn(create) for _ in range(30)]))) <= 3 * SLOTS
 
     def test_setting_that_bypasses_django_stays_with_its_turn(self):
         calls = [self.worker(n).read_through_driver(tenant) for n, tenant in enumerate(TENANTS * 8)]
@@ -509,13 +528,6 @@ class Turns(Case):
 
         assert set(self.gather(self.in_turn(read) for _ in range(150))) == {"southnorth"}  # more than max_connections
 
-    def test_released_advisory_lock_is_logged(self):
-        with self.assertLogs("dbgrains", "WARNING") as logs:
-            self.shop.grain(Worker, "one").sql("SELECT pg_advisory_lock(7)")
-            query("SELECT pg_advisory_xact_lock(7)")  # waits for the release
-
-        assert "advisory lock released" in str(logs.output)
-
     def test_single_thread_keeps_thread_data_and_locks(self):
         with SyncCluster("single", kinds=[Worker], django_single_thread=True) as cluster:
             cluster.grain(Worker, "one").swap_thread_data("north")
@@ -564,18 +576,6 @@ class Turns(Case):
             self.run_in_turn(keep)
 
         assert len(set(kept)) == 10
-
-    def test_tenant_of_callproc_stays_with_its_turn(self):
-        def enter():
-            with connection.cursor() as cursor:
-                cursor.callproc("set_config", ["search_path", "north", False])
-
-        async def read():
-            await sync_to_async(enter)()
-            await gate.wait()
-            return await aquery("SELECT name FROM customer")
-
-        assert self.gather_around_gate([self.in_turn(read) for _ in range(12)]) == ["north"] * 12
 
     def test_second_connection_is_outside_the_transaction(self):
         @transaction.atomic
@@ -632,106 +632,6 @@ class Turns(Case):
             return query("SELECT pg_backend_pid()")
 
         assert len({self.run_in_turn(write) for _ in range(10)}) == 10
-
-    def test_functions_of_the_orm_leave_no_state(self):
-        async def search():
-            await Invoice.objects.annotate(rank=Sqrt(StrIndex(Reverse("order"), "order"))).afirst()
-            await gate.wait()
-
-        counts = self.count_open_connections()
-        self.gather_around_gate([self.in_turn(search) for _ in range(30)])
-
-        assert max(counts) <= 2 * SLOTS
-
-    def test_custom_setting_is_undefined_in_later_turns(self):
-        query("CREATE FUNCTION north.enter() RETURNS void AS 'SET app.tenant = north' LANGUAGE sql")
-        worker = self.shop.grain(Worker, "one")
-
-        for sql in ["SELECT north.enter()", b"SET app.tenant = north", SQL("SET {} = 1").format(SQL("app.tenant"))] * 2:
-            self.run_in_turn(partial(query, sql))
-            assert worker.sql("SELECT current_setting('app.tenant', true)") is None
-
-    def create_extensions(self, *names):
-        for name in names:
-            query(f'CREATE EXTENSION "{name}"')
-            self.addCleanup(query, f'DROP EXTENSION "{name}"')
-
-    def connections_of_eight_turns(self, call):
-        worker = self.shop.grain(Worker, "one")
-        return len({worker.sql(f"SELECT pg_backend_pid(), {call}") for _ in range(8)})
-
-    def test_connection_is_reused_after_state_that_a_reset_clears(self):
-        self.create_extensions("uuid-ossp", "fuzzystrmatch", "citext", "pg_trgm", "pgcrypto")
-
-        for call in (
-            "uuid_generate_v4()",
-            '"public"."uuid_generate_v4"()',
-            "levenshtein('tea', 'pot')",
-            "translate('tea', 'e', 'a')",  # citext overloads this built-in function
-            "public.pgp_sym_encrypt('tea', 'pot')",
-            "set_limit(0.5)",
-            "set_config('search_path', 'north', false)",
-            "setseed(0.5)",
-        ):
-            with self.subTest(call):
-                assert self.connections_of_eight_turns(call) < 8
-
-    def test_connection_is_closed_after_state_that_outlasts_a_reset(self):
-        self.create_extensions("dblink", "isn", "fuzzystrmatch")
-        query("CREATE FUNCTION levenshtein(int) RETURNS void AS 'SET app.tenant = north' LANGUAGE sql")
-        self.addCleanup(query, "DROP FUNCTION levenshtein(int)")
-
-        for call in (
-            "dblink_get_connections()",
-            "isn_weak(true)",
-            "levenshtein(1)",
-            "public.levenshtein(1)",
-            "set_config('app.tenant', 'north', false)",
-        ):
-            with self.subTest(call):
-                assert self.connections_of_eight_turns(call) == 8
-
-    def test_conn_max_age_keeps_a_connection_with_a_custom_setting(self):
-        connection.settings_dict["CONN_MAX_AGE"] = 60
-
-        assert self.connections_of_eight_turns("set_config('app.tenant', 'north', false)") < 8
-
-    def test_function_with_the_name_of_a_builtin_leaves_state(self):
-        query("CREATE FUNCTION initcap(int) RETURNS text STABLE RETURN set_config('search_path', 'north', false)")
-        self.addCleanup(query, "DROP FUNCTION initcap(int)")
-        calls = [self.worker(n).sql_around_wait("SELECT initcap(1)", "SELECT name FROM customer") for n in range(12)]
-
-        assert self.gather_around_gate(calls) == ["north"] * 12
-
-    def test_role_needs_no_access_to_the_catalog(self):
-        query("CREATE ROLE restricted LOGIN; REVOKE SELECT ON pg_proc FROM PUBLIC")
-        self.addCleanup(query, "GRANT SELECT ON pg_proc TO PUBLIC")
-        self.enterContext(patch.dict(connection.settings_dict, USER="restricted"))
-
-        assert self.shop.grain(Worker, "one").sql("SELECT initcap('north')") == "North"
-
-    def test_turns_that_handle_an_error_share_the_pool(self):
-        async def handle(fail):
-            try:
-                await sync_to_async(fail)()
-            except DatabaseError:
-                await gate.wait()
-            return await Invoice.objects.acount()
-
-        Invoice.objects.create(order="1")
-        query("CREATE TABLE north.seat (number int UNIQUE INITIALLY DEFERRED)")
-        counts = self.count_open_connections()
-        failures = {
-            "duplicate": lambda: Invoice.objects.create(order="1"),
-            "bulk": lambda: Invoice.objects.bulk_create(Invoice(order="1") for _ in range(3)),
-            "commit": transaction.atomic(lambda: query("INSERT INTO north.seat SELECT pg_backend_pid() FROM pg_am")),
-            "syntax": lambda: query("SELECT FROM"),
-        }
-        for name, fail in failures.items():
-            with self.subTest(name):
-                counts.clear()
-                assert self.gather_around_gate([self.in_turn(partial(handle, fail)) for _ in range(16)]) == [1] * 16
-                assert max(counts) <= 2 * SLOTS
 
     def test_kept_driver_connection_survives_an_error(self):
         def keep_and_fail(kept):

@@ -9,17 +9,12 @@ from collections.abc import Callable, Sized
 from concurrent.futures import Future
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from dbgrains.extensions.django.connections import TurnConnections
+from dbgrains.extensions.django.hooks import close_connections
 from dbgrains.extensions.django.pool import Pool
 from dbgrains.util.daemon_threads import run_into
-
-FOLLOW_UP_S: Final = 0.02
-"""For how long a turn that has inserted a row keeps its connection for its next function."""
-
-FOLLOW_UPS_MAX: Final = 8
-"""Limits how long a loop of inserts delays other turns."""
 
 
 class Call(NamedTuple):
@@ -40,7 +35,7 @@ class Session:
         self.calls = deque[Call]()
         """The running call, and those behind it. Each task has at most one here."""
         self.inbox = SimpleQueue[Call | None]()
-        self.has_thread = self.has_state = self.is_over = False
+        self.has_thread = self.has_connection = self.is_over = False
 
     @property
     def rank(self) -> tuple[int, bool]:
@@ -58,12 +53,12 @@ this_thread = _ThisThread()
 class Scheduler:
     """Runs as many functions as the pool has connections. Thread-safe. Three exceptions prevent deadlocks:
 
-    * A session with state never waits, because the running functions may wait for its locks.
+    * A session with a connection never waits, because the running functions may wait for its locks.
     * Each rank can always run one function. A nested call ranks above its caller.
     * A call through the global cluster does not name its caller, but arrives after it. So a function that waits in
       `async_to_sync`, or a session that stops counting, lets the newest call run. The oldest is often one more caller.
 
-    A session that gains state still counts until it ends or `check` runs. Otherwise a burst of tenants would take
+    A session with a connection still counts until it ends or `check` runs. Otherwise a burst of turns would take
     all of the database's connections, and leave none for their nested calls.
     """
 
@@ -71,7 +66,6 @@ class Scheduler:
         self._pool = pool
         self._start_checks = start_checks
         self._lock = threading.Lock()
-        self._session_changed = threading.Condition(self._lock)
         self._running: dict[Session, tuple[int, bool]] = {}
         self._keeping: dict[Session, tuple[int, bool]] = {}
         self._has_freed = False
@@ -85,14 +79,11 @@ class Scheduler:
             if len(session.calls) == 1:
                 self._advance(session)
                 self._start_newest(session.rank)
-            else:
-                self._session_changed.notify_all()
 
     def end(self, session: Session) -> None:
         """Stop the session's thread, after any call that a cancelled turn has left running."""
         with self._lock:
             session.is_over = True
-            self._session_changed.notify_all()
             if not session.calls:
                 session.inbox.put(None)
 
@@ -126,7 +117,7 @@ class Scheduler:
         """Schedule the next call of a session that is neither running nor queued, and start what can run."""
         while session.calls and session.calls[0].result.cancelled():
             session.calls.popleft()
-        if session.calls and session.has_state:
+        if session.calls and session.has_connection:
             session.inbox.put(session.calls[0])
         elif session.calls:
             self._queues[session.rank].append(session)
@@ -164,34 +155,21 @@ class Scheduler:
         session.inbox.put(session.calls[0])
         return True
 
-    def _run_follow_ups(self, session: Session, connections: TurnConnections) -> None:
-        """Run the functions that closely follow an insert on its connection, because they may read `lastval()`."""
-        for _ in range(FOLLOW_UPS_MAX):
-            with self._lock:
-                self._session_changed.wait_for(lambda: len(session.calls) > 1 or session.is_over, FOLLOW_UP_S)
-                if len(session.calls) == 1:
-                    return
-                session.calls.popleft()
-                call = session.calls[0]
-            run_into(partial(connections.run, call.function, call.deadline), call.result)
-
     def _serve(self, session: Session) -> None:
         this_thread.session = session
         connections = TurnConnections(self._pool)
         while call := session.inbox.get():
             run_into(partial(connections.run, call.function, call.deadline), call.result)
             del call  # a waiting stream must not keep its last result alive
-            if connections.has_inserted:
-                self._run_follow_ups(session, connections)
-            has_state = not connections.release()
+            has_connection = connections.has_connection
             with self._lock:
                 rank = self._running.pop(session, None) or self._keeping.pop(session, None)
-                if rank and has_state:
+                if rank and has_connection:
                     self._keeping[session] = rank
-                session.has_state = has_state
+                session.has_connection = has_connection
                 session.calls.popleft()
                 self._advance(session)
-        connections.end()
+        close_connections()
         with self._lock:
             if rank := self._keeping.pop(session, None):
                 self._has_freed |= rank[0] <= 1  # nested calls from other members must not block turns forever
