@@ -8,15 +8,18 @@ firewall has dropped never does.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 if TYPE_CHECKING:
     from dbgrains.backends.postgres.driver import Connection
 
 CONFIRM_S: Final = 0.5
 """Time for the server to confirm a cancellation or a close. If it is only slower, the pools needlessly reconnect."""
+
+_STANDBY_WAIT: Final = "SyncRepWaitForLSN"
+"""The source function of the warning that a commit may not be replicated. Its SQLSTATE is that of any warning."""
 
 
 class Cancellation:
@@ -53,11 +56,22 @@ async def is_silent(connection: object) -> bool:
     return (cancellation := last_cancellation(connection)) is not None and await cancellation.is_overdue()
 
 
+def take_unreplicated_commit(connection: object) -> bool:
+    """True if, since the last call, a commit has succeeded although its wait for a standby was cancelled."""
+    return getattr(connection, "has_unreplicated_commit", False) and cast("Any", connection).take_unreplicated_commit()
+
+
 def connection_class(timeout_s: float) -> type[Connection]:
     import asyncpg  # an optional dependency
 
     class PoolConnection(asyncpg.Connection):
         cancellation: Cancellation | None = None
+        has_unreplicated_commit = False
+
+        def take_unreplicated_commit(self) -> bool:
+            """The pool's proxy forwards calls, but no assignment."""
+            had_one, self.has_unreplicated_commit = self.has_unreplicated_commit, False
+            return had_one
 
         def get_reset_query(self) -> str:
             """Skip asyncpg's reset after each use: our statements leave no session state."""
@@ -74,7 +88,7 @@ def connection_class(timeout_s: float) -> type[Connection]:
             if not query.startswith("ROLLBACK"):
                 return await super().execute(query, *arguments, timeout=timeout)
             # After the rollback of a savepoint, the application may continue, so that one gets the whole timeout.
-            if query == "ROLLBACK;" and await is_silent(self):
+            if query in ("ROLLBACK;", "ROLLBACK AND CHAIN") and await is_silent(self):
                 raise TimeoutError
             try:
                 async with asyncio.timeout(timeout_s):
@@ -82,6 +96,13 @@ def connection_class(timeout_s: float) -> type[Connection]:
             except TimeoutError:
                 self.terminate()
                 raise
+
+        def _process_log_message(self, fields: Mapping[str, str], query: object) -> None:
+            """asyncpg's pool removes a public log listener after each use."""
+            if fields.get("R") == _STANDBY_WAIT and fields.get("V") == "WARNING":
+                self.has_unreplicated_commit = True
+            private: Any = super()
+            private._process_log_message(fields, query)
 
         def _cancel_current_command(self, sent: asyncio.Future[None], *more: object) -> None:
             """asyncpg has no public way to see whether a cancel request was sent or confirmed."""

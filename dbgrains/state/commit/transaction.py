@@ -331,7 +331,8 @@ class Transaction:
 
         If you catch a statement's error, wrap the statement in a savepoint with `async with connection.transaction():`.
         The state is written on the same connection, so undo a `SET LOCAL ROLE` or `SET LOCAL search_path` before the
-        block ends.
+        block ends. Afterwards the session is reset, with its role, settings, temporary tables, prepared statements and
+        locks, and an `init` function in `postgres_options` runs again.
 
         Statements run at the database's default isolation level. With `serializable`, even different grains often
         conflict: retry the call, or add `?default_transaction_isolation=read%20committed` to the URL.
