@@ -80,7 +80,8 @@ class RunValues:
         """The source has the type, also for a signal that no wait has read yet."""
         if name.startswith("dbgrains."):  # the library's own
             return None
-        waits = [one for one in declared_waits(self._host.function, self._host.kind._base) if one.names.fullmatch(name)]
+        owner: type = self._host.kind._base
+        waits = [one for one in declared_waits(self._host.function, owner) if one.names.fullmatch(name)]
         types = [one.value_type for one in [one for one in waits if one.has_known_name] or waits]
         if not types or any(one is UNKNOWN or one != types[0] for one in types):
             return UNTYPED
