@@ -15,12 +15,16 @@ from dbgrains.testing import virtual_clock
 
 
 class Connection:
+    def is_in_transaction(self):
+        return False
+
     def is_closed(self) -> bool:
         return False
 
     def get_settings(self) -> None: ...
 
-    async def execute(self, statement: str) -> None: ...
+    async def execute(self, statement: str) -> str:
+        return "SELECT 0"
 
 
 class Connections:
