@@ -1,14 +1,12 @@
 """Reads a pydantic field by its name if its alias finds nothing. Start with `read_with_fallback`.
 
-The rule: a name is moved to its alias, unless the application converts it. `conversions` finds that out. A field with a
-new key, such as `address_v2`, gets its default if its old value is invalid.
+The rule: a name is moved to its alias, unless the application converts it. `conversions` finds that out. An invalid
+old value raises, because a save would otherwise store the default in its place, and in that of the valid ones.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Set
-from contextlib import suppress
-from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
 from dbgrains.serialization.aliases import FieldId, fields_with_only_name, has_aliases, rewritten, with_aliases
@@ -47,9 +45,11 @@ def read_with_fallback(
     rekeyed = [one for one, field in named.items() if _has_new_key(field)]
     converted: set[FieldId] = set()
     followed: set[FieldId] = set()
-    read = partial(
-        _read_valid_names, lambda names: with_aliases(tree, plain, names, followed) if names else plain, rekeyed
-    )
+
+    def read(names: set[FieldId], validate: Validate) -> Reading:
+        data = _copied(with_aliases(tree, plain, names, followed) if names else plain)
+        return Reading(validate(data), data, frozenset(names))
+
     undecided = {one for one in named if one[0] in classes_below_validators(tree)}
     moved = named.keys() - undecided
 
@@ -67,30 +67,6 @@ def read_with_fallback(
                 break
             followed |= converted  # a conversion may pass on nested data with its old names
     return read(moved, validate)
-
-
-def _read_valid_names(
-    data_with: Callable[[set[FieldId]], object], rekeyed: list[FieldId], names: set[FieldId], validate: Validate
-) -> Reading:
-    """Read the fields in `names` by name, except for those `rekeyed` ones whose old values are invalid.
-
-    An invalid value of any other field raises, or a save would store its default.
-    """
-
-    def read(moved: set[FieldId]) -> Reading:
-        data = _copied(data_with(moved))
-        return Reading(validate(data), data, frozenset(moved))
-
-    rekeyed = [one for one in rekeyed if one in names]
-    # These come first because a validator may accept some fields only together, such as a start and an end.
-    for moved in (names, *(names - {one} for one in reversed(rekeyed))) if rekeyed else ():
-        with suppress(Exception):  # a validator may raise anything
-            return read(moved)
-    reading = read(names.difference(rekeyed))
-    for one in rekeyed:
-        with suppress(Exception):
-            reading = read({*reading.moved, one})
-    return reading
 
 
 def _has_new_key(field: Field) -> bool:

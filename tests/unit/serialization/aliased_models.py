@@ -40,7 +40,7 @@ CHOICES = {
     "lines_key": ["all_lines", "allLines"],
     "forwards": [False, False, True],
     "is_enclosed": [False, True],
-    "address": [None, "valid", "invalid"],
+    "address": [None, "valid"],
     "timeout": [0, 7, 30],  # 30 seconds convert to the default
 }
 
@@ -80,8 +80,6 @@ def example_of(seed):
             example = example._replace(timeout=7)
     if example.hook in OWN_HOOKS and example.hook_in not in ("before", "wrap"):
         example = example._replace(hook="reads")
-    if example.extra != "ignore" and example.address == "invalid":  # the old key would be an extra
-        example = example._replace(address="valid")
     if example.extra == "forbid" and example.hook in ("adds", "defers", "pops from JSON"):
         example = example._replace(hook="pops")
     if example.extra != "ignore" and example.hook in ("recognizes", "derives", "stamps"):  # they leave extra keys
@@ -111,8 +109,6 @@ def loaded(example):
     for line in lines:
         if example.address != "valid":
             del line["address"]
-        if example.address == "invalid":
-            line["address"] = "High Street"
     basket = {
         example.lines_key: {"single": lines[0], "list": lines, "dict": dict(zip("ab", lines, strict=False))}[
             example.nesting

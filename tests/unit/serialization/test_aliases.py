@@ -209,15 +209,25 @@ def test_converted_key_survives_retry_for_required_field():
     assert loaded(shop, {"last_order": {"lines": [{"price": 20}]}}).last_order.lines[0].price == 2000
 
 
-def test_old_value_of_another_type_is_ignored_and_stays_stored():
-    codec = state(create_model("Customer", name=(str, ""), address=(list[str], Field([], alias="address_v2"))))
-    stored = state(dict).encode({"name": "Ada", "address": "1 High Street"})
+@pytest.mark.parametrize("phones", [["n/a"], ["555-0101", "n/a", "555-0102"]])
+def test_invalid_value_raises_although_its_alias_is_another_word(phones):
+    contact = create_model("Contact", phone=(str | None, Field(None, alias="telephone", min_length=5)))
+    book = create_model("Book", contacts=(list[contact], []))
 
-    customer = codec.decode(stored)
-    saved = codec.with_unknown_fields(codec.encode(customer), stored)
+    with pytest.raises(StorageCorruptError, match=rf"contacts.{phones.index('n/a')}.telephone"):
+        loaded(book, {"contacts": [{"phone": phone} for phone in phones]})
 
-    assert (customer.name, customer.address) == ("Ada", [])
-    assert state(dict).decode(saved)["address"] == "1 High Street"
+
+def test_validator_drops_an_old_value_of_another_type():
+    class Customer(BaseModel):
+        address: list[str] = Field([], alias="address_v2")
+
+        @model_validator(mode="before")
+        @classmethod
+        def drop_old_address(cls, data):
+            return {key: value for key, value in data.items() if key != "address"}
+
+    assert loaded(Customer, {"address": "1 High Street"}).address == []
 
 
 def camel_case(name, **fields):
@@ -232,24 +242,6 @@ def test_invalid_value_raises_if_alias_only_respells_its_name(notes):
 
     with pytest.raises(StorageCorruptError, match="giftNote"):
         loaded(cart, {"bonus_points": 500, **notes})
-
-
-def test_ignored_value_does_not_affect_other_fields():
-    address = camel_case("Address", zip_code=(str, ...), country=(str, ...))
-    customer = camel_case(
-        "Customer",
-        store_credit=(int, 0),
-        full_name=(str, Field("", alias="name")),
-        address=(address | None, Field(None, alias="address_v2")),
-    )
-    codec = state(customer)
-    stored = state(dict).encode({"store_credit": 500, "full_name": "Ada", "address": {"zip_code": "N1"}})
-
-    read = codec.decode(stored)
-    saved = codec.with_unknown_fields(codec.encode(read), stored)
-
-    assert (read.store_credit, read.full_name, read.address) == (500, "Ada", None)
-    assert state(dict).decode(saved)["address"] == {"zip_code": "N1"}
 
 
 def test_name_is_read_although_after_validator_would_set_field():
@@ -302,14 +294,6 @@ def test_own_validator_keeps_key_by_which_it_recognizes_old_data():
     assert loaded(Account, {"in_dollars": True, "credit": 5}).credit == 500
 
 
-def test_valid_value_is_read_although_two_others_are_ignored():
-    fields = {name: (int, Field(0, alias=f"{name}_v2")) for name in ("phone", "age", "address")}
-
-    read = loaded(create_model("Customer", **fields), {"phone": "none", "age": 36, "address": "High Street"})
-
-    assert read.model_dump() == {"phone": 0, "age": 36, "address": 0}
-
-
 @pytest.mark.parametrize("is_json", [False, True])
 def test_message_keeps_converted_and_named_values(is_json):
     old = create_model("Order", lines=(list[dict[str, int | str]], ...))
@@ -354,8 +338,8 @@ def test_names_are_read_although_stored_default_is_invalid():
     assert (profile.full_name, profile.top_score) == ("Ada", None)
 
 
-def test_first_error_stands_if_names_do_not_help():
-    with pytest.raises(StorageCorruptError, match="Field required"):
+def test_error_is_about_the_value_under_the_name():
+    with pytest.raises(StorageCorruptError, match="valid integer"):
         loaded(create_model("Account", credit=(int, Field(alias="cents"))), {"credit": "much"})
 
 
