@@ -5,7 +5,7 @@ The rule:
 1. The receiver rebuilds each value from its annotation. Validators and `__post_init__` run again.
 2. A pydantic model is sent whole: with secrets, excluded fields and `model_fields_set`.
 3. An untyped position (`Any`, a bare `dict` or `list`) deserializes to plain dicts, lists and scalars.
-4. A value that does not round-trip logs a warning. `save` rejects one that would lose fields or become a string.
+4. A value that would lose data is refused by its sender. `save` also rejects one that would load as another type.
 5. Web clients see no more than FastAPI would show. The `gateway` docstring has the one exception.
 
 The type tree:
@@ -33,7 +33,7 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     written_keys                    gives such data the current keys, for a merge
     writer_source                   generates the function that writes the fields of a record or model
     after_decode                    checks constraints outside models, and fills in dataclass defaults
-    changes                         compares a value with its round trip
+    losses, changes                 refuse a value by the classes in it; compare it with its round trip
     type_check                      recognizes the models that need no such comparison
     redaction                       removes input values from validation errors
     stable_digest                   recognizes equal arguments across processes and deployments
@@ -41,6 +41,7 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     web                             hides secrets from web clients, and reads and writes their JSON
     annotations, pydantic_api       helpers for `typing` and pydantic
     plain, references               scalars and msgpack extensions; grain references
+    times                           offsets, zones and folds
     large_values, msgpack_parts     decode large values in chunks
     exceptions/                     records and copies of exceptions
 """

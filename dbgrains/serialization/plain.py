@@ -2,10 +2,11 @@
 
 | value | wire form |
 |---|---|
-| a datetime with an offset | a string, `2026-01-02T12:00:00+09:00` |
+| a datetime with an offset or a zone | a string: see `times` |
 | an int beyond 64 bits | extension `LARGE_INT` |
 | a string with lone surrogates | extension `SURROGATES` |
 | `TwoForms` in a result | extension `HIDDEN`: an array of the form for grains and the form for web clients |
+| such a datetime in an untyped position | extension `HIDDEN`: its timestamp as both forms, then the string |
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from msgspec.msgpack import Ext
 
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.serialization.pydantic_api import is_secret
+from dbgrains.serialization.times import TIMES, needs_text, plain_time, read_time, with_suffix, with_zone
 
 LARGE_INT, SURROGATES, HIDDEN = 1, 2, 3
 
@@ -44,14 +46,10 @@ _AS_BASE: Final[dict[type, Callable[[Any], Any]]] = {
 }
 """Conversions that a subclass cannot override."""
 
-TIMES: Final = (datetime.date, datetime.time, datetime.timedelta)
-
 FOR_WEB: Final[ContextVar[bool]] = ContextVar("dbgrains_for_web", default=False)
 """True while values are decoded for a web client."""
 
 _NATIVE: Final = (bytes, bytearray, memoryview, datetime.datetime, datetime.time, Ext)
-
-_MINUTE: Final = datetime.timedelta(minutes=1)
 
 
 class TwoForms:
@@ -72,7 +70,7 @@ def plain_of(value: Any) -> Any:
             raise TypeError(f"{type(value).__qualname__} would lose its {', '.join(attributes)}; send a dataclass")
         return next(convert(value) for base, convert in _AS_BASE.items() if isinstance(value, base))
     if isinstance(value, TIMES):
-        return _plain_time(value)
+        return plain_time(value)
     if isinstance(value, deque):
         if value.maxlen is not None:
             raise TypeError(f"a deque would lose its maxlen ({value.maxlen}); send a list")
@@ -84,48 +82,40 @@ def plain_of(value: Any) -> Any:
     raise TypeError(f"{type(value).__qualname__} cannot be encoded")
 
 
-def _plain_time(value: Any) -> Any:
-    """Convert a date or time subclass, as from freezegun, pendulum or pandas, to its base class."""
-    if isinstance(value, datetime.datetime):
-        return datetime.datetime.combine(_plain_time(value.date()), _plain_time(value.timetz()))
-    if isinstance(value, datetime.date):
-        return datetime.date(value.year, value.month, value.day)
-    if isinstance(value, datetime.time):
-        return datetime.time(value.hour, value.minute, value.second, value.microsecond, value.tzinfo, fold=value.fold)
-    plain = datetime.timedelta(value.days, value.seconds, value.microseconds)
-    seconds = value.total_seconds()  # authoritative if the subclass has redefined the attributes above
-    return plain if plain.total_seconds() == seconds else datetime.timedelta(seconds=seconds)
+def zoned_extension(value: object) -> Ext:
+    """A local time in an untyped position, where a string would stay a string."""
+    instant = plain_time(value)
+    return Ext(HIDDEN, msgspec.msgpack.encode([instant, instant, with_suffix(instant)]))
 
 
-def with_offset(value: object) -> Any:
-    """Write a datetime so that it keeps its offset. Other values are unchanged."""
-    if isinstance(value, datetime.datetime):
-        offset = None if value.tzinfo is datetime.UTC else value.utcoffset()
-        if offset and not offset % _MINUTE:  # RFC 3339 has only offsets of whole minutes
-            return datetime.datetime.isoformat(value)
-    elif isinstance(value, datetime.time) and value.tzinfo is not None and value.utcoffset() is None:
-        raise TypeError(f"the offset of a time in {value.tzinfo} depends on the date; send a datetime")
-    return value
+def exact(value: object, hook: Callable[[Any], Any], *, keeps_zones: bool = False) -> Any:
+    """`value` as plain values, with extensions for those that msgpack rejects, and if asked for local times."""
+    return _extended(msgspec.to_builtins(value, builtin_types=_NATIVE, enc_hook=hook), keeps_zones)
 
 
-def exact(value: object, hook: Callable[[Any], Any]) -> Any:
-    """`value` as plain values, with extensions for those that msgpack rejects."""
-    return _extended(msgspec.to_builtins(value, builtin_types=_NATIVE, enc_hook=hook))
-
-
-def _extended(plain: Any) -> object:
+def _extended(plain: Any, keeps_zones: bool) -> object:
     cls = plain.__class__
     if cls is dict:
-        if any(_extended(key).__class__ is Ext for key in plain):
-            raise TypeError("an int beyond 64 bits and a string with lone surrogates cannot be dict keys")
-        return {key: _extended(item) for key, item in plain.items()}
+        if any(_extended(key, keeps_zones).__class__ is Ext for key in plain):
+            raise TypeError(
+                "an int beyond 64 bits, a string with lone surrogates and an untyped local time cannot be dict keys"
+            )
+        return {key: _extended(item, keeps_zones) for key, item in plain.items()}
     if cls is list or cls is tuple:
-        return list(map(_extended, plain))
+        return [_extended(item, keeps_zones) for item in plain]
+    if keeps_zones and isinstance(plain, datetime.datetime | datetime.time) and needs_text(plain):
+        is_timestamp = isinstance(plain, datetime.datetime) and plain.tzinfo is not None
+        return zoned_extension(plain) if is_timestamp else with_zone(plain)
     if cls is int and not -(2**63) <= plain < 2**64:
         return Ext(LARGE_INT, plain.to_bytes(plain.bit_length() // 8 + 1, "big", signed=True))
     if cls is str and not plain.isascii() and plain.encode(errors="ignore").decode() != plain:
         return Ext(SURROGATES, plain.encode("utf-8", "surrogatepass"))
     return plain
+
+
+def packed_with_zones(plain: object, hook: Callable[[Any], Any]) -> bytes:
+    """Like `packed`, but slower, and an untyped datetime keeps its zone."""
+    return msgspec.msgpack.encode(exact(plain, hook, keeps_zones=True))
 
 
 def packed(plain: object, hook: Callable[[Any], Any]) -> bytes:
@@ -152,7 +142,7 @@ def read_extension(code: int, data: memoryview) -> Any:
         forms = unpacked(data)
         if not isinstance(forms, list) or len(forms) < 2:
             raise ValueError(f"msgpack extension {HIDDEN} must hold the two forms of a value")
-        return forms[FOR_WEB.get()]
+        return (len(forms) > 2 and read_time(datetime.datetime, forms[2])) or forms[FOR_WEB.get()]
     return Ext(code, bytes(data))
 
 

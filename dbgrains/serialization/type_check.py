@@ -21,7 +21,7 @@ from dbgrains.serialization.message_copy import is_row
 from dbgrains.serialization.model_reader import PydanticRoot
 from dbgrains.serialization.models import METADATA, Model
 from dbgrains.serialization.nodes import Leaf, Node, Union
-from dbgrains.serialization.plain import with_offset
+from dbgrains.serialization.times import with_zone
 
 TypeCheck: TypeAlias = Callable[[object], bool]
 
@@ -92,7 +92,7 @@ def _is_written_as_it_is(node: Node) -> bool:
         return api.is_model(node.cls)
     if not node.in_model:
         return isinstance(node, Union) or node.cls in _OUTSIDE_MODELS
-    is_time = isinstance(node, Leaf) and node.write is with_offset
+    is_time = isinstance(node, Leaf) and node.write is with_zone
     return not node.needs_read and (isinstance(node, Model) or is_time or not node.needs_write)
 
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 
 from dbgrains.serialization.nodes import Leaf, Node, Union
-from dbgrains.serialization.plain import with_offset
+from dbgrains.serialization.times import with_offset, with_zone
 
 ABSENT: Final[Any] = msgspec.UNSET
 
@@ -46,8 +46,9 @@ class WriterSource:
         if isinstance(node, Union) and len(node.members) == 1:
             return f"None if part is None else {self.written(node.members[0])}"
         call = f"{self.constant(node)}.writer(part)"  # looked up late, because a class may contain itself
-        if isinstance(node, Leaf) and node.write is with_offset:
-            return f"part if type(part) is datetime and (part.tzinfo is UTC or part.tzinfo is None) else {call}"
+        if isinstance(node, Leaf) and node.write in (with_zone, with_offset):
+            is_simple = "part.tzinfo is UTC or part.tzinfo is None and not part.fold"
+            return f"part if type(part) is datetime and ({is_simple}) else {call}"
         return call
 
     def assignment(self, keys: tuple[str | int, ...], node: Node) -> str:

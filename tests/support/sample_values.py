@@ -430,20 +430,23 @@ REFUSED = [
     model("Reason", Refund | Cancel, Cancel.TOO_LATE),
     model("Reasons", dict[str, Refund | int], {"a": Refund.DAMAGED}),
     Report(rows=ITEMS * 20, reason=Cancel.TOO_LATE),
+    model("Numbers", list[int] | set[int], {1}),
+    model("Payload", dict[str, Any] | Password, PASSWORD),
     model("Shape", Point | Size, Size(1, 2)),
+    model("Based", tuple[Stripped, Item], ("a", dataclasses.make_dataclass("Sale", ["off"], bases=(Item,))("a", 1, 5))),
+    model("Amount", str | Decimal, Decimal(1)),
+    model("Midnight", dt.date | dt.datetime, dt.datetime.fromisoformat("2026-01-01T00:00")),
+    Envelope[int](content=1, more=PASSWORD),
+    Session(History(["a"], limit=3)),
 ]
 
 WARNED = [
-    model("Based", tuple[Stripped, Item], ("a", dataclasses.make_dataclass("Sale", ["off"], bases=(Item,))("a", 1, 5))),
-    model("Amount", str | Decimal, Decimal(1)),
     Ticket(),
     Doubled(count=1),
     Comment("a & b"),
     Trail([]),
     model("Escaped", Annotated[str, p.AfterValidator(html.escape)], "a & b"),
     model("Hashed", Annotated[SecretStr, p.BeforeValidator(lambda text: f"#{text}")], "s3"),
-    model("Midnight", dt.date | dt.datetime, dt.datetime.fromisoformat("2026-01-01T00:00")),
-    model("Numbers", list[int] | set[int], {1}),
     model("CheckedJobs", CheckedJob, changed(CheckedJob(), status="done")),
 ]
 
@@ -451,9 +454,7 @@ DOCUMENTED = [
     model("Loose", tuple[Stripped, dict[str, Any]], ("a", {"price": Decimal(1), "item": ITEMS[0], "at": (1, 2)})),
     model("LooseEnum", tuple[Refund | Cancel, Any], (Refund.DAMAGED, Cancel.TOO_LATE)),
     changed(Task(reason=1, other=5), reason=Refund.DAMAGED),
-    Envelope[int](content=1, more=PASSWORD),
     Patient(ssn="123-45"),
-    Session(History(["a"], limit=3)),
     model("Unchecked", p.SkipValidation[Item], ITEMS[0]),
     model("Keys", dict[int | str, int], {1: 1}),
     model("Paint", Colour | str, Colour.RED),

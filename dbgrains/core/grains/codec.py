@@ -41,6 +41,7 @@ from dbgrains.serialization.pydantic_api import is_model
 from dbgrains.serialization.records import renamed_records
 from dbgrains.serialization.references import NO_CALLER, in_name_of
 from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_digest
+from dbgrains.serialization.times import without_zones
 from dbgrains.serialization.tree import dump, node_of
 from dbgrains.util.failure_text import summary_of
 from dbgrains.util.introspection import positional_count, type_hints
@@ -53,7 +54,7 @@ BARE: Final = frozenset(
 _PLAIN: Final = BARE | {type(None)}
 
 _ZONED: Final = (datetime.datetime, datetime.time)
-"""Shared only if naive or in UTC: any other time zone does not round-trip to the same object."""
+"""Shared only if naive or in UTC: another time zone may be refused, or arrive as another object."""
 
 _SHARED_ZONES: Final = (None, datetime.UTC)
 
@@ -133,6 +134,7 @@ class TypedArguments:
         return arguments
 
     def normalized(self, payload: bytes, *, ignores_generated: bool = False) -> tuple[bytes, bytes]:
+        payload = without_zones(payload)
         if len(payload) > NORMALIZED_BYTES_MAX:
             return payload, b""
         try:

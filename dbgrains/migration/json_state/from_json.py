@@ -31,8 +31,10 @@ from dbgrains.migration.json_state.to_json import (
     is_tagged,
     key_to_json,
 )
+from dbgrains.migration.json_state.zoned_times import time_of_text
 from dbgrains.serialization.models import NOT_SET
 from dbgrains.serialization.plain import unpacked
+from dbgrains.serialization.times import with_suffix
 
 _NO_SECRET: Final = (
     "this mask matches no single stored secret, as in a new grain or a reordered list. Write the value itself; "
@@ -225,6 +227,8 @@ def _string(position: Position, given: str) -> Any:
     """JSON needs strings for bytes ("aGk=") and for some floats ("NaN"). The class parses all others itself."""
     if position.class_of_strings in (bytes, float):
         return _parsed(position.class_of_strings, given)
+    if position.is_time and given.endswith("]"):
+        return with_suffix(_parsed(datetime.datetime, given))
     if position.is_time and _OFFSET_WITHOUT_MINUTES.search(given):
         return f"{given}:00"  # "09:00:00+00" becomes "09:00:00+00:00"
     return given
@@ -242,7 +246,7 @@ def _parsed(cls: type, text: Any) -> Any:
     parse, expected = _PARSERS[cls]
     try:
         return parse(text)
-    except (ValueError, TypeError):  # their messages quote the text
+    except (ValueError, TypeError, AttributeError):  # their messages quote the text
         raise ValueError(f"expected {expected}") from None
 
 
@@ -256,7 +260,10 @@ def _from_msgpack(text: str) -> Any:
 
 _PARSERS: Final[dict[type, tuple[Callable[[Any], Any], str]]] = {
     bytes: (lambda text: b64decode(text, validate=True), "bytes in base64"),
-    datetime.datetime: (datetime.datetime.fromisoformat, "a time such as 2026-12-24T18:00:00Z"),
+    datetime.datetime: (
+        time_of_text,
+        "a time such as 2026-12-24T18:00:00Z or 2026-12-24T19:00:00+01:00[Europe/Berlin]",
+    ),
     float: (float, 'a number, "NaN", "Infinity" or "-Infinity"'),
     object: (_from_msgpack, "MessagePack in base64"),
 }

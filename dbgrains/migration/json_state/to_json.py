@@ -18,6 +18,7 @@ import msgspec
 
 from dbgrains.migration.json_state.messages import message_to_json
 from dbgrains.migration.json_state.positions import UNTYPED, Fields, Position
+from dbgrains.migration.json_state.zoned_times import text_of_stored, text_of_time
 from dbgrains.serialization.plain import packed
 from dbgrains.serialization.tree import dump
 
@@ -148,13 +149,13 @@ def _scalar(position: Position, plain: Any) -> Json:
     if cls is bool or (cls is int and plain.bit_length() <= _INT_BITS_MAX) or (cls is float and math.isfinite(plain)):
         return plain
     if cls is str and (plain.isascii() or not _has_lone_surrogate(plain)):
-        return plain
+        return text_of_stored(plain) if position.is_time else plain
     if cls is bytes and position.message_class is not None:  # a Protobuf message is stored as its bytes
         return message_to_json(position.message_class, plain)
     if cls is bytes:
         text = b64encode(plain).decode()
     elif cls is datetime.datetime:
-        text = plain.isoformat()
+        text = text_of_time(plain)
     elif cls is float:
         text = str(Decimal(plain))  # NaN, Infinity or -Infinity
     else:  # such as a huge int, or damaged bytes

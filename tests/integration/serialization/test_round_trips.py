@@ -40,8 +40,7 @@ CASES = {"same": zoo.SAME, "refused": zoo.REFUSED, "warned": zoo.WARNED, "docume
 ALLOWED = {"same": {"same"}, "refused": {"refused"}, "warned": {"warned"}, "documented": {"same", "changed"}}
 
 EXCEPTIONS = {
-    ("Based", "state"): {"refused"},
-    ("Amount", "state"): {"refused"},
+    ("Based", "result"): {"warned"},
     ("Midnight", "message"): {"same"},
 }
 
@@ -208,11 +207,16 @@ def test_web_view_honors_subclass_masking():
     assert for_grains_and_web(MaskedNumber, card) == (card, b'{"number":"****1234","tags":"a"}')
 
 
-def test_models_in_extras_round_trip_and_mask_secrets():
-    came, shown = for_grains_and_web(zoo.Envelope[int], zoo.Envelope[int](content=1, more=zoo.PASSWORD))
+class Remark(BaseModel):
+    text: str = "fine"
+    note: str = Field("s3", exclude=True)
 
-    assert came.more == {"kind": "password", "secret": "s3", "note": "n", "tries": None}
-    assert shown == b'{"content":1,"more":{"kind":"password","secret":"**********","tries":null}}'
+
+def test_models_in_extras_round_trip_and_hide_excluded_fields():
+    came, shown = for_grains_and_web(zoo.Envelope[int], zoo.Envelope[int](content=1, more=Remark()))
+
+    assert came.more == {"text": "fine", "note": "s3"}
+    assert shown == b'{"content":1,"more":{"text":"fine"}}'
 
 
 def test_subclass_secrets_do_not_leak_as_extras():
@@ -231,12 +235,12 @@ def test_subclass_secrets_do_not_leak_as_extras():
 
 
 def test_typed_extras_round_trip():
-    class Passwords(BaseModel, extra="allow"):
-        __pydantic_extra__: dict[str, zoo.Password]
+    class Remarks(BaseModel, extra="allow"):
+        __pydantic_extra__: dict[str, Remark]
 
-    came, _ = for_grains_and_web(Passwords, Passwords(first=zoo.PASSWORD))
+    came, _ = for_grains_and_web(Remarks, Remarks(first=Remark(note="late")))
 
-    assert came.first.model_dump() == zoo.PASSWORD.model_dump()
+    assert came.first == Remark(text="fine", note="late")
 
 
 async def test_subclass_keeps_overridden_fields():
@@ -274,10 +278,10 @@ def test_subclass_aliases_survive_in_message():
 
 @pytest.mark.parametrize("annotation", [zoo.Envelope, zoo.Envelope[Any]])
 def test_web_view_masks_open_generic(annotation):
-    came, shown = for_grains_and_web(annotation, zoo.Envelope[zoo.Password](content=zoo.PASSWORD))
+    came, shown = for_grains_and_web(annotation, zoo.Envelope[Remark](content=Remark()))
 
-    assert came.content["secret"] == "s3"
-    assert shown == b'{"content":{"kind":"password","secret":"**********","tries":null}}'
+    assert came.content["note"] == "s3"
+    assert shown == b'{"content":{"text":"fine"}}'
 
 
 def test_bare_generic_takes_annotated_parameters():
@@ -295,7 +299,8 @@ def test_bare_generic_takes_annotated_parameters():
     assert came.content.secret.get_secret_value() == "s3"
     assert shown == b'{"content":{"at":"2026-01-02T01:00:00+09:00","email":null,"secret":"**********"}}'
     assert type(sent) is zoo.Envelope
-    assert b"s3" not in for_grains_and_web(zoo.Envelope[dict], sent)[1]
+    with pytest.raises(ValueError, match="clear text"):
+        for_grains_and_web(zoo.Envelope[dict], sent)
 
 
 def test_bare_generic_picks_matching_parameters():
@@ -443,12 +448,12 @@ def test_unchosen_subclass_is_encoded_as_base():
         pass
 
     class Narrow(Logged):
-        more: zoo.Password
+        more: Remark
 
-    came, shown = for_grains_and_web(Logged, Narrow(more=zoo.PASSWORD))
+    came, shown = for_grains_and_web(Logged, Narrow(more=Remark()))
 
     assert for_grains_and_web(Logged, Camel(feeCents=3))[0] == Logged(fee_cents=3)
-    assert came.more == {"kind": "password", "secret": "s3", "note": "n", "tries": None}
+    assert came.more == {"text": "fine", "note": "s3"}
     assert b"s3" not in shown
 
 

@@ -9,6 +9,7 @@ from decimal import Decimal
 from ipaddress import IPv4Address
 from typing import Annotated, Any, Literal, NamedTuple
 from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
@@ -211,6 +212,8 @@ def test_key_of_any_map_converts_back(data):
 
 NOON = datetime(2026, 12, 24, 12, tzinfo=UTC)
 
+REPEATED = datetime(2027, 10, 31, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))
+
 
 @pytest.mark.parametrize(
     ("annotation", "value", "expected"),
@@ -221,6 +224,8 @@ NOON = datetime(2026, 12, 24, 12, tzinfo=UTC)
         (create_model("Due", at=(AwareDatetime, ...)), {"at": NOON}, {"at": "2026-12-24T12:00:00+00:00"}),
         (create_model("File", data=(Base64Bytes, ...)), {"data": b"aGk="}, {"data": "aGk="}),
         (dict[str, Any], {"at": NOON}, {"at": {"$datetime": "2026-12-24T12:00:00+00:00"}}),
+        (datetime, REPEATED, "2027-10-31T02:30:00+01:00[Europe/Berlin]"),
+        (dict[str, Any], {"at": REPEATED}, {"at": {"$datetime": "2027-10-31T02:30:00+01:00[Europe/Berlin]"}}),
         (dict[str, str], {"$bytes": "x"}, {"$map": [["$bytes", "x"]]}),
         (dict[int, float], {7: float("-inf")}, {"7": "-Infinity"}),
         (dict[Cell, int], {Cell(1): 2}, {"$msgpack": "gYGjcm93AQI="}),

@@ -161,6 +161,10 @@ def positions(annotation, value):
     }
 
 
+UNTYPED = list(positions(int, 1))[9:]
+"""The positions in which a secret is refused."""
+
+
 def route(value):
     async def get():
         return value
@@ -207,6 +211,7 @@ async def test_gateway_shows_no_more_than_fastapi(name):
         app.get(f"/{number}", response_model=annotation)(route(value))
         methods |= {f"get{number}": returning(annotation, value), f"stream{number}": yielding(annotation, value)}
     kind = type("Users", (Grain,), methods)
+    has_secret = "SecretStr" in repr(WAYS[name][1])
 
     leaks, hidden_count = [], 0
     async with (
@@ -217,7 +222,11 @@ async def test_gateway_shows_no_more_than_fastapi(name):
         for number, (position, (annotation, value)) in enumerate(cases.items()):
             expected = (await theirs.get(f"/{number}")).text
             shown = {call: (await ours.post(f"/users/a/{call}{number}", json={})).text for call in ("get", "stream")}
-            if annotation is type(value) and not isinstance(value, dict | list):
+            if has_secret and position in UNTYPED:
+                assert all("the call failed" in text for text in shown.values()), (position, shown)
+                hidden_count += 1
+                continue
+            if annotation is type(value) and "subclass" not in name and not isinstance(value, dict | list):
                 for codec in ("msgpack", "json"):
                     shown["local message"], shown[f"{codec} message"] = as_topic_message(value, codec)
             assert all(PUBLIC in text for text in (expected, *shown.values())), (position, shown)
@@ -267,11 +276,11 @@ def test_model_as_dataclass_hides_secret():
 
 
 def test_untyped_binary_model_hides_secret():
-    file = create_model("File", parts=(list[bytes], ...), word=(SecretStr, ...))(parts=[b"\xff"], word=SECRET)
+    file = create_model("File", parts=(list[bytes], ...), word=(Masked, ...))(parts=[b"\xff"], word=SECRET)
 
     shown = as_topic_message(in_dataclass(Any, file)[1], "msgpack")
 
-    assert set(shown) == {'{"item":{"parts":["/w=="],"word":"**********"}}'}
+    assert set(shown) == {'{"item":{"parts":["/w=="],"word":"****"}}'}
 
 
 def test_revealing_array_message_is_rejected():
@@ -282,17 +291,20 @@ def test_revealing_array_message_is_rejected():
     serializers.register(Pair)
 
     with pytest.raises(SerializationError, match="cannot hide secrets"):
-        serializers.encode(Pair(WAYS["secret"][1]))
+        serializers.encode(Pair(WAYS["exclude"][1]))
 
 
 @pytest.mark.parametrize("name", WAYS)
 def test_list_message_hides_what_pydantic_hides(name):
     annotation, value = WAYS[name]
-    messages = [
-        pydantic.RootModel[list[annotation]].model_construct([value]),
-        pydantic.RootModel[list[Any]]([value, [value], {"user": value}, SecretStr(SECRET)]),
-        pydantic.RootModel[Any](value),
-    ]
+    messages = [] if "subclass" in name else [pydantic.RootModel[list[annotation]].model_construct([value])]
+    untyped = [pydantic.RootModel[list[Any]]([value, [value], {"user": value}]), pydantic.RootModel[Any](value)]
+    for message in untyped:
+        if "SecretStr" in repr(value):
+            with pytest.raises(SerializationError, match="would arrive as clear text"):
+                as_topic_message(message, "json")
+        else:
+            messages.append(message)
 
     for message in messages:
         is_public = SECRET in message.model_dump_json(warnings=False)
@@ -302,8 +314,8 @@ def test_list_message_hides_what_pydantic_hides(name):
 
 
 def test_list_message_is_plain_json_for_older_members():
-    message = pydantic.RootModel[list[Any]]([SecretStr(SECRET), WAYS["exclude"][1]])
-    older_payload = b'["hunter2",{"name":"ada","word":"hunter2"}]'
+    message = pydantic.RootModel[list[Any]]([1, WAYS["exclude"][1]])
+    older_payload = b'[1,{"name":"ada","word":"hunter2"}]'
     serializers = Serializers()
     serializers.register(type(message))
 
@@ -312,7 +324,7 @@ def test_list_message_is_plain_json_for_older_members():
     decode = serializers.decoder(wire)
     assert json.loads(payload) == decode(payload).root == json.loads(older_payload)
     assert decode(older_payload) == as_shown(decode, older_payload) == decode(payload)
-    assert as_shown(decode, payload).root == ["**********", {"name": PUBLIC}]
+    assert as_shown(decode, payload).root == [1, {"name": PUBLIC}]
     for cut in (1, 4):
         with pytest.raises((ValueError, SerializationError), match="trailer"):
             as_shown(decode, payload[:-cut])
@@ -331,7 +343,7 @@ def test_computed_fields_do_not_enlarge_list_message():
     serializers.register(lines)
 
     _, payload = serializers.encode(lines([Line(cents=50), {"more": [Line(cents=1)]}]))
-    with_secret = as_topic_message(lines([Line(cents=50), SecretStr(SECRET)]), "json")
+    with_secret = as_topic_message(lines([Line(cents=50), WAYS["exclude"][1]]), "json")
 
     assert payload == b'[{"cents":50},{"more":[{"cents":1}]}]'
-    assert set(with_secret) == {'[{"cents":50,"euros":0.5},"**********"]'}
+    assert set(with_secret) == {'[{"cents":50,"euros":0.5},{"name":"ada"}]'}

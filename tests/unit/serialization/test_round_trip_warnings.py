@@ -1,4 +1,4 @@
-"""The warning for classes whose `__post_init__` changes a value during deserialization."""
+"""Values that change during deserialization: a class that is not idempotent, a subclass, and an ambiguous union."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import threading
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
 from typing import Any, NamedTuple
 
@@ -19,8 +19,8 @@ from structlog.testing import capture_logs
 from typing_extensions import TypedDict
 
 from dbgrains.core.grains.codec import Parameter, TypedArguments
+from dbgrains.errors import SerializationError
 from dbgrains.remote.serializer import Serializers
-from dbgrains.serialization import changes as read_back
 from dbgrains.serialization.codec import AnnotationCodec
 from tests.support.serialization import reset_warnings
 
@@ -74,11 +74,11 @@ def as_argument(cls: type) -> Callable[[Any], object]:
     return lambda value: arguments.pack((value,))
 
 
-def as_result_or_state(cls: type) -> Callable[[Any], object]:
-    return AnnotationCodec(cls).pack
+def as_result(cls: type) -> Callable[[Any], object]:
+    return AnnotationCodec(cls, adds_web_form=True).pack
 
 
-WAYS = pytest.mark.parametrize("way", [as_message, as_argument, as_result_or_state])
+WAYS = pytest.mark.parametrize("way", [as_message, as_argument, as_result])
 
 
 @pytest.fixture
@@ -108,17 +108,6 @@ def test_normalising_class_does_not_warn(logs: list[Any], way: Any):
     way(Reading)(Reading(" a ", math.nan, Reading("b", 1)))
 
     assert logs == []
-
-
-def test_later_change_is_detected(logs: list[Any]):
-    encode = as_message(Comment)
-    for _ in range(read_back.FIRST_VALUES):
-        encode(Comment("plain"))
-
-    for _ in range(read_back.SAMPLE_INTERVAL):
-        encode(Comment("a & b"))
-
-    assert len(logs) == 1
 
 
 class Limit(BaseModel):
@@ -208,18 +197,12 @@ class Place(NamedTuple):
     lon: float
 
 
-@pytest.mark.parametrize("way", [as_argument, as_result_or_state])
+@pytest.mark.parametrize("way", [as_argument, as_result])
 @pytest.mark.parametrize(
     ("annotation", "value", "names"),
     [
         (deque[Comment], deque([Comment("&")]), ["text"]),
-        (list[Comment], [Comment("&")] * 2000, ["text"]),
-        (Offer, Offer(price={"amount": Decimal(7)}), ["price"]),
-        (Code, Code(text=Decimal(7)), ["text"]),
-        (Setting, Setting(value=Decimal(7)), ["value"]),
-        (Limit, NamedLimit(count=5, name="a"), ["name"]),
-        (Empty, Filled(5), ["count"]),
-        (Payment, ForeignPayment(5), ["currency"]),
+        (list[Comment], [Comment("&")] * 200, ["text"]),
     ],
 )
 def test_changed_value_warns(logs, way, annotation, value, names):
@@ -228,11 +211,53 @@ def test_changed_value_warns(logs, way, annotation, value, names):
     assert [one["fields"] for one in logs] == [names]
 
 
-@pytest.mark.parametrize("way", [as_argument, as_result_or_state])
+@pytest.mark.parametrize("way", [as_argument, as_result])
+@pytest.mark.parametrize(
+    "value", [Offer(price={"amount": Decimal(7)}), Code(text=Decimal(7)), Setting(value=Decimal(7))], ids=repr
+)
+def test_scalar_that_a_union_would_read_as_text_is_refused(way, value):
+    with pytest.raises((SerializationError, ValueError), match=r"Decimal in this .* would be read as a str"):
+        way(type(value))(value)
+
+
+SUBCLASSES = pytest.mark.parametrize(
+    ("annotation", "value", "name"),
+    [
+        (Limit, NamedLimit(count=5, name="a"), "name"),
+        (Empty, Filled(5), "count"),
+        (Payment, ForeignPayment(5), "currency"),
+    ],
+)
+
+
+@SUBCLASSES
+def test_subclass_that_would_lose_a_field_is_refused_every_time(annotation, value, name):
+    holder = make_dataclass("Holder", [("items", list[annotation])])
+
+    for encode in (as_argument(holder), as_message(holder)):
+        for _ in range(30):
+            encode(holder([]))
+            with pytest.raises(SerializationError, match=f"would lose its field '{name}'"):
+                encode(holder([value]))
+
+
+@SUBCLASSES
+def test_result_has_only_the_fields_of_its_annotation(logs, annotation, value, name):
+    codec = AnnotationCodec(annotation, adds_web_form=True)
+
+    results = [codec.decode(codec.pack(value)) for _ in range(2)]
+
+    assert [type(one) for one in results] == [annotation] * 2
+    assert [one["fields"] for one in logs] == [[name]]
+
+
+@pytest.mark.parametrize("way", [as_argument, as_result])
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [
         (Limit, PlainLimit(count=5)),
+        (Limit, NamedLimit(count=5)),
+        (Code, Code(text="7")),
         (Guarded, Guarded("a")),
         (Limit, {"count": 5}),
         (Filled, {"count": 5, "name": None}),
@@ -252,10 +277,10 @@ def test_class_coercion_does_not_warn(logs, way, annotation, value):
     assert logs == []
 
 
-def test_check_uses_custom_codec(logs):
+def test_json_message_refuses_infinity():
     serializers = Serializers()
     measured = serializers.register(msgspec.defstruct("Measured", [("value", float | None)]), codec="json")
 
-    serializers.encode(measured(math.inf))
-
-    assert [one["fields"] for one in logs] == [["value"]]
+    assert serializers.encode(measured(None))[1] == b'{"value":null}'
+    with pytest.raises(SerializationError, match="JSON has no infinity"):
+        serializers.encode(measured(math.inf))

@@ -67,9 +67,6 @@ def state(annotation):
     [
         (Box[PositiveInt], Box(0), "constraint"),
         (Stock, {"count": 0}, "constraint"),
-        (Loose, Loose(data=(1, 2)), "does not round-trip"),
-        (Loose, Loose(due=datetime.date(2026, 1, 2)), "does not round-trip"),
-        (collections.deque, collections.deque([(1, 2)]), "does not round-trip"),
     ],
 )
 def test_doubtful_legacy_value_warns_once(annotation, value, warning):
@@ -79,6 +76,20 @@ def test_doubtful_legacy_value_warns_once(annotation, value, warning):
         state(annotation).encode(value)
 
     assert [warning in one["event"] for one in logs] == [True]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "part"),
+    [
+        (Loose, Loose(data=(1, 2)), "value.data is of type tuple"),
+        (Loose, Loose(data={"on": [datetime.date(2026, 1, 2)]}), r"value.data\['on'\]\[0\] is of type date"),
+        (Loose, Loose(due=datetime.date(2026, 1, 2)), "value.due is of type date"),
+        (collections.deque, collections.deque([(1, 2)]), "value is of type tuple"),
+    ],
+)
+def test_untyped_part_that_would_load_as_another_type_is_refused(annotation, value, part):
+    with pytest.raises(TypeError, match=part):
+        state(annotation).encode(value)
 
 
 def test_generic_constraints_are_enforced():

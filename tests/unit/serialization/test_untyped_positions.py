@@ -26,7 +26,6 @@ class Order(pydantic.BaseModel):
 
 class User(pydantic.BaseModel):
     name: str
-    password: pydantic.SecretStr = pydantic.SecretStr("hunter2")
     note: str = pydantic.Field(default="pays late", exclude=True)
     orders: list[Order] = []
 
@@ -126,21 +125,19 @@ def test_model_becomes_complete_dict(annotation: Any, value: Any, arrives: Any):
         assert type(came) is type(arrives)
 
 
-def test_secrets_reach_only_grains():
-    hidden = {"name": "ada", "password": "**********", "orders": [PLAIN]}
-    open_ = {"name": "ada", "password": "hunter2", "note": "pays late", "orders": [PLAIN]}
+def test_excluded_fields_reach_only_grains():
+    hidden = {"name": "ada", "orders": [PLAIN]}
+    open_ = {"name": "ada", "note": "pays late", "orders": [PLAIN]}
     ada = User(name="ada", orders=[TEA])
-    key = pydantic.SecretStr("hunter2")
     for annotation, value, for_grains, for_clients in [
         (Any, ada, open_, hidden),
         (dict[str, Any], {"users": [ada]}, {"users": [open_]}, {"users": [hidden]}),
-        (dict, {"key": key}, {"key": "hunter2"}, {"key": "**********"}),
         (tuple[Order, Any], (TEA, ada), (TEA, open_), (TEA, hidden)),
         (Event, Event(order=TEA, payload=ada), Event(order=TEA, payload=open_), Event(order=TEA, payload=hidden)),
         (Mixed, Mixed(either={"a": ada}), Mixed(either={"a": open_}), Mixed(either={"a": hidden})),
         (deque[Any], deque([ada]), deque([open_]), deque([hidden])),
         (Taxed, Taxed(Rate.LOW, TEA, ada), Taxed(Rate.LOW, TEA, open_), Taxed(Rate.LOW, TEA, hidden)),
-        (User, ada, ada, ada),  # the declared class hides the secrets itself
+        (User, ada, ada, ada),  # the declared class hides the field itself
     ]:
         codec = AnnotationCodec(annotation, adds_web_form=True)
         payload = codec.pack(value)
@@ -149,7 +146,40 @@ def test_secrets_reach_only_grains():
         assert as_shown(codec.decode, payload) == for_clients
 
 
-async def test_large_secret_result_is_decoded_for_display():
+class Key(pydantic.BaseModel):
+    key: pydantic.SecretStr
+
+
+KEY = Key(key="hunter2")
+
+
+@pytest.mark.parametrize("options", [{}, {"adds_web_form": True}, {"is_stored": True}])
+@pytest.mark.parametrize(
+    ("annotation", "value", "path"),
+    [
+        (Any, KEY.key, ""),
+        (Any, KEY, ""),
+        (dict[str, Any], KEY.model_dump(), "['key']"),
+        (dict, {"keys": ([{KEY.key}],)}, "['keys']"),
+        (Event, Event(order=TEA, payload={"key": pydantic.SecretBytes(b"hunter2")}), ".payload"),
+        (list[Entry], [Entry(TEA), Entry(TEA, about=Entry(TEA, about=KEY))], "[1].about"),
+    ],
+)
+def test_secret_is_refused(annotation, value, path, options):
+    with pytest.raises(ValueError, match="in an untyped position would arrive as clear text") as caught:
+        AnnotationCodec(annotation, **options).pack(value)
+
+    assert str(caught.value).endswith(f"at `${path}`" if path else "holds it")
+    assert "hunter2" not in str(caught.value)
+
+
+def test_annotated_secret_is_sent_beside_an_untyped_value():
+    codec = AnnotationCodec(tuple[Key, pydantic.SecretStr, Any])
+
+    assert codec.decode(codec.pack((KEY, KEY.key, TEA))) == (KEY, KEY.key, PLAIN)
+
+
+async def test_large_result_with_hidden_field_is_decoded_for_display():
     codec = AnnotationCodec(list, adds_web_form=True)
 
     payload = codec.pack([User(name="a" * 200_000)])
@@ -159,7 +189,7 @@ async def test_large_secret_result_is_decoded_for_display():
 
 
 class Login(pydantic.BaseModel):
-    password: pydantic.SecretStr = pydantic.Field(min_length=11)  # longer than its mask of asterisks
+    password: str = pydantic.Field(exclude=True)
     digest: str = pydantic.Field(exclude=True)
 
 
