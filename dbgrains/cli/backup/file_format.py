@@ -225,9 +225,7 @@ class ExportWriter:
             self.roll_back_to((0, self._digest))
             self._write(head)
             return
-        found = _head(self._path, first)
-        # Only the format version may differ.
-        if msgspec.structs.replace(found, dbgrains_export=head.dbgrains_export) != head:
+        if (found := _head(self._path, first)) != head:
             raise ConfigError(f"{self._path}: this is an export of {_described(found)}; expected another file name")
         self._digest.update(_normalized(first.removeprefix(codecs.BOM_UTF8)))
         resume_point = self.checkpoint()
@@ -241,10 +239,6 @@ class ExportWriter:
                 self._names.add(name_digest(key_form(part.kind, part.identity)))
                 resume_point = self.checkpoint()
         self.roll_back_to(resume_point)  # truncates the file, and restores the digest
-        if found != head:  # an earlier release has started this file in its own format, so start over
-            self._names.clear()
-            self.roll_back_to((0, hashlib.sha256()))
-            self._write(head)
 
 
 def _make_private(path: Path) -> bool:

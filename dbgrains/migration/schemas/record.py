@@ -91,10 +91,9 @@ class Record:
         self.histories = defaultdict[str, History](History)
         self._positions: dict[Recorded, int] = {}
         self._read_histories(entries)
-        self.old_record = OldRecord(_with_prefix(entries, OLD_SCHEMA))
-        """The entries that 0.8.0 has written. They stay, because its members may still use them."""
-        if self.old_record.entries and self.old_record.digest.encode() != entries.get(_CONVERTED):
-            self._convert_old_record()
+        old_record = OldRecord(_with_prefix(entries, OLD_SCHEMA))
+        if old_record.entries and old_record.digest.encode() != entries.get(_CONVERTED):
+            self._convert(old_record)
 
     @classmethod
     async def read(cls, store: SchemaStore) -> Self:
@@ -140,10 +139,6 @@ class Record:
         self.abandoned |= other.abandoned
         self.renamed_kinds |= other.renamed_kinds
 
-    def drop_old_record(self) -> None:
-        """Remove the entries of 0.8.0. A member of 0.8.0 that starts later records its schemas again."""
-        self.old_record = OldRecord({})
-
     def has_states(self, kind: str) -> bool:
         return kind != MESSAGES and any(entry.schema.states for entry in self.histories[kind].entries)
 
@@ -153,17 +148,14 @@ class Record:
         entries |= {_RENAMED + old: new.encode() for old, new in self.renamed_kinds.items()}
         for history in self.histories.values():
             entries |= self._entries_of(history)
-        if self.old_record.entries:
-            entries |= {OLD_SCHEMA + digest: data for digest, data in self.old_record.entries.items()}
-            entries[_CONVERTED] = self.old_record.digest.encode()
         return entries
 
-    def _convert_old_record(self) -> None:
-        """Add the deployments that 0.8.0 has recorded to the histories."""
-        for kind, history in self.old_record.histories().items():
+    def _convert(self, old_record: OldRecord) -> None:
+        """Add the deployments that 0.8.0 has recorded to the histories. `save` then removes its entries."""
+        for kind, history in old_record.histories().items():
             self.histories[kind].add_newer(history)
             self.histories[kind].drop_redundant()
-        self.abandoned |= self.old_record.abandoned_paths()
+        self.abandoned |= old_record.abandoned_paths()
 
     def _read_histories(self, entries: Mapping[str, bytes]) -> None:
         """Decode the stored schemas, and append each to the history of its kind."""

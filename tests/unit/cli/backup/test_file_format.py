@@ -191,15 +191,12 @@ def test_resume_keeps_grains_rewrites_topics(tmp_path: Path):
         ExportWriter(path, Head(FORMAT, "shop"))
 
 
-def test_old_unfinished_export_is_rewritten(tmp_path: Path):
+def test_unfinished_export_in_another_format_is_not_resumed(tmp_path: Path):
     path = tmp_path / "shop.jsonl"
     path.write_bytes(b'{"dbgrains_export":1,"cluster":"shop"}\n{"kind":"cart","identity":"ada"}\n')
 
-    with ExportWriter(path, Head(FORMAT, "shop")) as writer:
-        writer.finish()
-
-    head, end = check_export(path)
-    assert (head.dbgrains_export, end.grains) == (FORMAT, 0)
+    with pytest.raises(ConfigError, match="expected another file name"):
+        ExportWriter(path, Head(FORMAT, "shop"))
 
 
 @pytest.mark.parametrize("fields", [b'""', b'"a","subscribers":{"ada":"at_most_once"}', b'"a","batches":[1]'])
