@@ -4,8 +4,8 @@ A `State` that replaces it reads only the state store, and would start at its de
 because old members may still write to Redis. For the same reason an empty result is not remembered: only the operator's
 *mark* ends the search for a kind. The mark is in Redis, so it lasts as long as the values.
 
-Such a value is unnamed, and has no owner. A `State` records its name as the owner, so the data that remains in Redis
-after a move to PostgreSQL is not mistaken for it.
+Such a value is unnamed, and has no owner. A `State` normally records its name as the owner, so the data that remains in
+Redis after a move to PostgreSQL is not mistaken for it. One with `name=""` records none, so its kind needs the mark.
 """
 
 from __future__ import annotations
@@ -16,11 +16,10 @@ from shlex import quote
 from typing import TYPE_CHECKING
 
 from dbgrains.backends.redis.identity import RedisIdentityStorage
-from dbgrains.backends.redis.identity_keys import layout_key
 from dbgrains.core.grains.kind import GrainKind
 from dbgrains.errors import StorageConfigError
 from dbgrains.interfaces.state_store import OWNER, UNNAMED
-from dbgrains.migration.checks.report import Finding
+from dbgrains.migration.checks.report import Finding, FindingWithCommands
 from dbgrains.migration.schemas.program import application_kinds
 from dbgrains.migration.schemas.risks import Cause
 from dbgrains.model.identity import encoded, from_key_form, shard_of
@@ -41,7 +40,7 @@ async def find_unmoved_values(cluster: CoreCluster, redis: RedisIdentityStorage)
     if cluster.states is None:
         return []
     kinds = [name for name, kind in application_kinds(cluster).items() if _may_have_state(kind)]
-    marks = await redis._command("HMGET", layout_key(cluster.name), *map(_mark_of, kinds)) if kinds else ()
+    marks = await redis._command("HMGET", _marks_key(cluster.name), *map(encoded, kinds)) if kinds else ()
     unchecked = {kind for kind, mark in zip(kinds, marks, strict=True) if mark is None}
     if not unchecked:
         return []
@@ -70,20 +69,23 @@ async def _with_unowned_value(redis: RedisIdentityStorage, shard: int, grains: S
     return [grain for grain, value in zip(unowned, values, strict=True) if value]
 
 
-def _mark_of(kind: str) -> str:
-    """A field of the cluster's layout."""
-    return f"moved:{encoded(kind)}"
+def _marks_key(cluster: str) -> str:
+    """A hash with a field for each marked kind. The cluster's ACL rules cover this name."""
+    return f"{{dg:{cluster}:moved}}"
 
 
 def _finding(cluster: str, kind: str, example: str) -> Finding:
     file = f"{encoded(kind)}.jsonl"
-    consequence = f"RedisGrainState has stored values in Redis, as for {example}, and a State would not read them there"
+    consequence = (
+        f'RedisGrainState or a State with name="" has stored values in Redis, as for {example}, and this program would '
+        "not read them there"
+    )
     remedy = (
-        "stop the members that use RedisGrainState, and move the values. Run both commands without --program or "
+        "stop any members that still write them, and move the values. Run both commands without --program or "
         "DBGRAINS_PROGRAM. The import skips and lists the grains that already have state.\n"
         f"    dbgrains export --cluster {cluster} --redis URL --kind {quote(kind)} --out {file}\n"
         f"    dbgrains import {file} --cluster {cluster} --postgres URL\n"
-        "  Once the values are moved, or if they are obsolete, mark that in Redis:\n"
-        f"    HSET {layout_key(cluster)} {_mark_of(kind)} 1"
+        "  Once the values are moved, now or by an earlier import, or if they are obsolete, mark that in Redis:\n"
+        f"    HSET {_marks_key(cluster)} {encoded(kind)} 1"
     )
-    return Finding(kind, Cause.RENAMED, consequence, remedy, examples=[example])
+    return FindingWithCommands(kind, Cause.RENAMED, consequence, remedy, examples=[example])

@@ -8,7 +8,7 @@ import msgspec
 
 from dbgrains.cli.commands.workflows_check import RunReport, print_report
 from dbgrains.cli.output import counted, say
-from dbgrains.migration.checks.report import Finding
+from dbgrains.migration.checks.report import Finding, FindingWithCommands
 
 EXAMPLES_SHOWN: Final = 5
 
@@ -81,7 +81,9 @@ def _print_finding(finding: Finding, remedy_label: str) -> None:
     if finding.examples:
         more = ", ..." if len(finding.examples) > EXAMPLES_SHOWN else ""
         say(f"  In: {', '.join(finding.examples[:EXAMPLES_SHOWN])}{more}")
-    say(f"  {remedy_label}: {finding.remedy}")
+    remedy = f"  {remedy_label}: {finding.remedy}"
+    for line in remedy.split("\n") if isinstance(finding, FindingWithCommands) else [remedy]:
+        say(line)
 
 
 def _conclusion(result: Result) -> str:

@@ -30,6 +30,10 @@ class Finding(msgspec.Struct):
     """The first grains, jobs, runs or topics that are affected."""
 
 
+class FindingWithCommands(Finding):
+    """A finding whose remedy has several lines. In any other, a line break comes from user input, and is escaped."""
+
+
 _Confirmed: TypeAlias = dict[tuple[Subject, str, Cause], Finding]
 """By subject, path and cause."""
 

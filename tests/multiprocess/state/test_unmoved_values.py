@@ -93,7 +93,8 @@ async def test_member_starts_only_after_the_move_that_its_error_names(redis, pos
     async with member(kinds=[Stateless, ClusterKind("meter", Props.from_function(lambda _: None))]):
         pass  # these read no value
     checked = await check()
-    assert (checked.returncode, "dbgrains export" in checked.stdout) == (1, True), checked.stdout + checked.stderr
+    assert checked.returncode == 1, checked.stdout + checked.stderr
+    assert set(re.findall(r"^    .*", error, re.MULTILINE)) <= set(checked.stdout.splitlines())
 
     export, import_, mark = (shlex.split(line) for line in re.findall(r"^    (.*)", error, re.MULTILINE))
     assert (await python(*[redis.url if word == "URL" else word for word in export])).returncode == 0
@@ -110,6 +111,26 @@ async def test_member_starts_only_after_the_move_that_its_error_names(redis, pos
     await python("dbgrains", "export", "--cluster", "bank", "--redis", redis.url, "--kind", "meter", "--out", "m.jsonl")
     _, meter, _ = map(json.loads, (tmp_path / "m.jsonl").read_text().splitlines())
     assert (meter["identity"], list(base64.b64decode(meter["values"][""]))) == ("gas", [42])
+
+
+async def test_mark_may_precede_the_first_start(redis, postgres):
+    redis.command("HSET", "{dg:bank:moved}", "account", 1)
+
+    async with Cluster("bank", kinds=[Account], redis=redis.url, postgres=postgres) as cluster:
+        assert await cluster.grain(Account, "ada", timeout=30).add(1) == 1
+
+
+async def test_error_is_true_of_an_unnamed_state(redis, postgres):
+    class Unnamed(Account, kind="account"):
+        balance = State(int, default=0, name="")
+
+    async with Cluster("bank", kinds=[Unnamed], redis=redis.url) as cluster:
+        await cluster.grain(Unnamed, "ada", timeout=30).add(500)
+
+    error = await refusal(Cluster("bank", kinds=[Unnamed], redis=redis.url, extensions=[PostgresStateStore(postgres)]))
+
+    assert 'or a State with name=""' in error
+    assert "HSET {dg:bank:moved} account 1" in error
 
 
 async def test_state_that_was_moved_from_redis_needs_no_mark(redis, postgres, python):
