@@ -25,7 +25,6 @@ from dbgrains.reminders.queue import QueueActor
 from dbgrains.reminders.rules import PAUSE_MAX_S
 from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.sending import jobs_max_of
-from dbgrains.reminders.stepped_jobs import HAS_STEPS
 from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
@@ -93,7 +92,7 @@ class JobHealth:
             problem = self._problem_of(row)
             # An entry that has failed is late because of its error, which says nothing about the member's capacity.
             awaits_first_attempt = problem in (None, JobProblem.OVERDUE) and not row.failures
-            if awaits_first_attempt and row.error != HAS_STEPS:
+            if awaits_first_attempt:
                 report.include_backlog((self._reminders.store.now_us - row.due_us) // SECOND_US)
             if problem is not None:
                 report.counts[problem] += 1

@@ -213,9 +213,7 @@ def _state(row: ReminderRow) -> str:
     if row.is_handled:
         return f"failed, passed to on_failure: {row.error}"
     if row.failed:
-        return f"failed: {row.error}"
-    if row.error == HAS_STEPS:
-        return f"held: {row.error}"
+        return f"{'held' if row.error == HAS_STEPS else 'failed'}: {row.error}"
     return f"retrying: {row.error}" if row.error else ""
 
 

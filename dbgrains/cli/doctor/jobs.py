@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.cli.doctor.finding import Finding
 from dbgrains.management.client.reminders import read_job_problems
 from dbgrains.reminders.messages import JobProblem, ReminderRow
+from dbgrains.reminders.stepped_jobs import HAS_STEPS, REMEDY
 
 if TYPE_CHECKING:
     from dbgrains.api.cluster import Cluster
@@ -31,6 +32,8 @@ async def examine_jobs(cluster: Cluster) -> list[Finding]:
             named = ", ".join(map(_name_of, problems.examples[problem][:NAMED_MAX]))
             more = ", ..." if count > NAMED_MAX else ""
             findings.append(Finding("jobs", "warning", f"{count:,} {state}: {named}{more}", advice))
+    if held := [row for row in problems.examples.get(JobProblem.FAILED, ()) if row.error == HAS_STEPS]:
+        findings.append(Finding("jobs", "warning", f"{_name_of(held[0])} is held half-way through its steps", REMEDY))
     if problems.counts and not findings:
         unchecked = f" (not checked: the queues of {', '.join(silent)})" if silent else ""
         findings.append(Finding("jobs", "ok", f"none has failed or is overdue{unchecked}"))

@@ -6,12 +6,13 @@ that finds this record is skipped. `grain` is the one with which the job is stor
 Records are fenced writes of the activation. They are pruned some time after their job has left the outbox. A duplicate
 that arrives even later finds no stored job, and so commits nothing.
 
-A record whose name has further words is a step of 0.10.0 or earlier: see `reminders/stepped_jobs`.
+A record whose name has further words is a step of 0.10.0 or earlier: see `reminders/stepped_jobs`. Those releases have
+also stored the signals for such jobs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -23,7 +24,9 @@ from dbgrains.actor.cells.urgent import run_later
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.reminders.calls import CallId
 from dbgrains.reminders.job_entries import ended_jobs
+from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.slot import REMINDERS
+from dbgrains.serialization.stored import decode_stored
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.reader import StateReader
 from dbgrains.state.store_selection import declared_state_store
@@ -37,6 +40,14 @@ if TYPE_CHECKING:
 
 PREFIX: Final = "@call "
 """Starts the name of each record. No state has a name with a space."""
+
+SIGNAL_PREFIX: Final = "@signal "
+
+SIGNAL_RETENTION_US: Final = 7 * 86_400 * SECOND_US
+"""As in 0.10.0, where a job that has not started yet may still consume the signal."""
+
+_SIGNAL_DECODER: Final = msgspec.msgpack.Decoder(tuple[int, bytes])
+"""The time at which a signal was sent, and its value."""
 
 PRUNE_S: Final = 10.0
 """Delay before pruning. A database that has just lost its last writes may have a deleted job again."""
@@ -60,6 +71,8 @@ class JobRecords(msgspec.Struct):
     """An ordered set, which starts with the jobs that pruning checks next."""
     steps: dict[CallId, list[str]] = {}
     """For each job that has recorded steps, the names of those records."""
+    signals: dict[str, bytes] = {}
+    """The records of unconsumed signals, by name."""
     has_prune_timer: bool = False
 
 
@@ -96,10 +109,11 @@ class Journal:
     def __init__(self, session: StateSession) -> None:
         self.session = session
 
-    def load(self, value_names: Iterable[str]) -> None:
+    def load(self, values: Mapping[str, bytes]) -> None:
         """Pick the records out of the values that the grain has loaded."""
-        records = job_records_among(value_names)
-        if records.committed or records.steps:
+        records = job_records_among(values)
+        records.signals = {name: value for name, value in values.items() if name.startswith(SIGNAL_PREFIX)}
+        if records.committed or records.steps or records.signals:
             self.session.job_records = records
             self._start_pruning(records)
 
@@ -145,14 +159,21 @@ class Journal:
     # --- pruning ------------------------------------------------------------------------------------------
 
     async def prune_loaded(self, records: JobRecords) -> None:
-        """Prune steps and a backlog at the start: the timer never fires in activations shorter than `PRUNE_S`."""
+        """Prune steps, signals and a backlog at the start: no timer fires in activations shorter than `PRUNE_S`."""
         with suppress(DbgrainsError):  # the next activation retries
             if records.steps and (ended := await ended_jobs(self._store, list(records.steps))):
                 names = [name for job in ended for name in records.steps.pop(job)]
                 await self.session.save(Changes(values=dict.fromkeys(names)))
+            signals, records.signals = records.signals, {}
+            if not records.steps and (expired := [name for name in signals if self._has_expired(name, signals[name])]):
+                await self.session.save(Changes(values=dict.fromkeys(expired)))
         while len(records.committed) > BACKLOG_MAX:
             if await self._prune(records) < PAGE_MAX // 2:
                 return
+
+    def _has_expired(self, name: str, signal: bytes) -> bool:
+        sent_us, _ = decode_stored(_SIGNAL_DECODER, signal, f"the record {name!r}")
+        return sent_us < self._store.now_us - SIGNAL_RETENTION_US
 
     def _start_pruning(self, records: JobRecords) -> None:
         if records.committed and not records.has_prune_timer:

@@ -11,6 +11,7 @@ from datetime import timedelta
 from functools import partial
 
 from dbgrains import Cluster, ClusterConfig, Grain, GrainOutbox, LeaseConfig, NonRetryableError, State, reentrant, run
+from dbgrains.reminders.queue_calls import QueueCalls
 from dbgrains.testing.member_process import announce, parent_gone
 
 STATUSES = {
@@ -19,6 +20,7 @@ STATUSES = {
     "retrying": "pending",
     "waiting": "waiting",
     "sleeping": "waiting",
+    "signalled": "waiting",
 }
 
 
@@ -30,7 +32,7 @@ class Sale(Grain):
             await self.record("charged")
             return
         await self.outbox.step("charge", self.record, "charged")
-        if self.context.identity == "waiting":
+        if self.context.identity in ("waiting", "signalled"):
             await self.outbox.wait("approval", timeout=timedelta(days=1))
         if self.context.identity == "sleeping":
             await self.outbox.sleep(3)
@@ -48,8 +50,15 @@ class Sale(Grain):
     async def record(self, event: str) -> None:
         await self.history.save([*self.history.value, event])
 
+    async def send(self, name: str) -> str:
+        sale = self.context.cluster.grain(Sale, name)
+        return await self.outbox.options(on_failure=partial(sale.record, "refunded")).call(sale.fulfil)
+
     async def approve(self) -> None:
         await self.outbox.signal("approval")
+
+    async def close(self) -> None:
+        await self.forget()
 
     @reentrant
     async def events(self) -> list[str]:
@@ -65,10 +74,12 @@ async def store(cluster: Cluster) -> None:
     jobs = {}
     for name, status in STATUSES.items():
         sale = cluster.grain(Sale, name)
-        refund = None if status == "failed" else partial(sale.record, "refunded")
-        job = jobs[name] = await cluster.outbox.options(on_failure=refund).call(sale.fulfil)
+        sender, outbox = cluster.grain(Sale, "sender"), cluster.outbox.options()
+        job = jobs[name] = await (outbox.call(sale.fulfil) if status == "failed" else sender.send(name))
         while await cluster.outbox.status(job) != status or not await sale.events():
             await asyncio.sleep(0.05)
+    QueueCalls._wake_job = lambda *_: asyncio.Event().wait()  # the member is killed before it delivers this signal
+    await cluster.grain(Sale, "signalled").approve()
     await serve(cluster, jobs=jobs)
 
 
