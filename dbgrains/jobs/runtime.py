@@ -6,12 +6,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
 from dbgrains.core.cluster.slots import JOB_TRACKER
-from dbgrains.jobs.attempts import record_attempt
+from dbgrains.jobs.attempts import check_reminder, record_attempt
 from dbgrains.jobs.grain_outbox import GrainOutbox
 from dbgrains.jobs.outbox import Outbox
 from dbgrains.reminders.calls import parse_job_header
 from dbgrains.reminders.job_entries import ended_jobs
 from dbgrains.reminders.runtime import ReminderRuntime
+from dbgrains.reminders.store import database_time_us
 from dbgrains.state.receipts.job_journal import has_stored_steps
 
 if TYPE_CHECKING:
@@ -48,6 +49,12 @@ class _JobTracker:
 
     def run_attempt(self, grain: GrainBase, turn: Turn, attempt: Callable[[], Awaitable[object]]) -> Awaitable[object]:
         return record_attempt(self._store, grain, turn, attempt)
+
+    def check_reminder(self, turn: Turn) -> Awaitable[None]:
+        return check_reminder(self._store, turn)
+
+    def database_time_ms(self) -> int:
+        return database_time_us(self._store) // 1000
 
     async def ended_jobs(self, headers: Sequence[str]) -> set[str]:
         by_job = {parse_job_header(header): header for header in headers}

@@ -37,10 +37,11 @@ from dbgrains.errors import (
     SerializationError,
 )
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER, TRACKED_HEADER
-from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.identity import ClusterIdentity, key_form
 from dbgrains.reminders.calls import (
     FORGET,
     MethodMissingError,
+    check_still_due,
     is_publish,
     job_of,
     names_of_parameters,
@@ -150,6 +151,7 @@ async def _start_run(cluster: CoreCluster, request: CallReminded, workflow: Grai
         await RUN_JOBS.require(cluster).start_run_of_job(request, workflow)
         return
     name, _ = parse_reminder_header(request.headers[REMINDER_HEADER])
+    await check_still_due(REMINDERS.require(cluster).store, key_form(request.kind, request.identity), request.headers)
     await RUN_STARTER.require(cluster).start_run(
         request.identity,
         _reminder_call(workflow, request.due_us),

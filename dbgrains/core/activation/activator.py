@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ClusterConfig
     from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.protocols import ActivationClient, AroundJob, Outbound, PendingSaves
+    from dbgrains.core.activation.protocols import ActivationClient, AroundJob, BeforeReminder, Outbound, PendingSaves
     from dbgrains.core.grains.kind import ClusterKind
     from dbgrains.interfaces.plugins import Activation, IdentityLookup
     from dbgrains.model.topology import Member
@@ -127,6 +127,7 @@ class Activator:
 
         # Optional hooks, which capabilities set later.
         self.around_job: AroundJob | None = None
+        self.before_reminder: BeforeReminder | None = None
         self.migration: MigrationHooks | None = None
         self.write_behind: PendingSaves | None = None
         """The member's `state.write_behind.WriteBehind`, once a grain has called `save_later`."""

@@ -25,6 +25,7 @@ from dbgrains.model.headers import (
     MAX_ACTIVE_HEADER,
     OUTBOX_HEADER,
     PROBE_HEADER,
+    REMINDER_HEADER,
     UNSURE_HEADER,
 )
 
@@ -91,8 +92,8 @@ def _deliver_once(cell: GrainCell, message: object, sender: ReplyTo, headers: He
         if not is_call_to_itself:
             cell.note_use()  # resets the grain's idle time, although no method runs
         return
-    if OUTBOX_HEADER in headers and isinstance(cell.actor, InlineGrainActor):
-        # A job stores its completion, so it suspends even if its method does not. Switch to an actor that can wait.
+    if (OUTBOX_HEADER in headers or REMINDER_HEADER in headers) and isinstance(cell.actor, InlineGrainActor):
+        # Such a call uses the database, so it suspends even if its method does not. Switch to an actor that can wait.
         WaitingGrainActor.replace_inline_actor(cell, cell.actor)
     # The run replaces the sender, and passes the reply to all duplicates. It has no deadline: theirs may be later.
     cell.post_user(message, new_run, headers, None)

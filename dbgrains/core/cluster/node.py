@@ -106,6 +106,7 @@ class Node:
         self.activator = Activator(system, config, self.kinds.values(), cluster.lookup, outbound)
         jobs = JOB_TRACKER.get(cluster)
         self.activator.around_job = None if jobs is None else jobs.run_attempt
+        self.activator.before_reminder = None if jobs is None else jobs.check_reminder
         self.dispatcher: Dispatcher | None = None
         self.gc_manager: GcManager | None = None
         self.heartbeat = Heartbeat(lambda: self.member, self.activator.kinds.values(), system.coarse)

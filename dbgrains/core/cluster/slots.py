@@ -21,6 +21,14 @@ class JobTracker(Protocol):
         """Run one attempt of a job, in the job's turn."""
         ...
 
+    def check_reminder(self, turn: Turn) -> Awaitable[None]:
+        """Raise if the reminder that has started `turn` is no longer due."""
+        ...
+
+    def database_time_ms(self) -> int:
+        """The Unix timestamp on the clock of the database that stores jobs. All members agree on it."""
+        ...
+
     async def ended_jobs(self, headers: Sequence[str]) -> set[str]:
         """Take values of `PUBLISHER_HEADER`, and return those whose jobs are no longer stored."""
         ...

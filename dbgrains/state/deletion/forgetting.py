@@ -23,13 +23,13 @@ from dbgrains.errors import ConfigError, StateFencedError
 from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import MapWrite, ReminderWrite
-from dbgrains.model.identity import key_form, shard_of
+from dbgrains.model.identity import key_form
 from dbgrains.pubsub.slot import PUBSUB
 from dbgrains.reminders.calls import CallId, calling_outbox
 from dbgrains.reminders.job_entries import drop_later_successor, find_job, remove_job, without_later_successor
 from dbgrains.reminders.rules import Plan
 from dbgrains.reminders.slot import REMINDERS
-from dbgrains.reminders.store import Place, ReminderStore, StoredReminder
+from dbgrains.reminders.store import ReminderStore, StoredReminder, exact_time_us
 from dbgrains.state.commit.changes import Changes, stores_job
 from dbgrains.state.commit.writer_state import Ended
 from dbgrains.state.declaration import declarations_of, new_session
@@ -101,12 +101,6 @@ async def _open_session(context: GrainCell, cls: type | None) -> StateSession | 
         if error.retryable:  # the database has refused a login
             raise
     return session
-
-
-async def _exact_time_us(store: ReminderStore, grain: str) -> int:
-    """The database's time, which comes with each page. `store.now_us` may lag, so that a new job would not seem due."""
-    page = await store.due(shard_of(grain, store.queues), Place(), 1)
-    return page.now_us
 
 
 class _Deletion:
@@ -281,7 +275,7 @@ class _Deletion:
         store, grain = self._reminder_store, self._grain_key
         if store is None or not (entries := await store.of_grain(grain)):
             return
-        now_us = await _exact_time_us(store, grain)
+        now_us = await exact_time_us(store, grain)
         for entry in entries:
             if entry.name in interrupted_jobs or not entry.is_due_call(now_us):
                 await store.cancel(grain, entry.name)

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, StateError, StorageUnavailableError
 from dbgrains.reminders.schedule import SECOND_US
-from dbgrains.reminders.store import idle_us_of
+from dbgrains.reminders.store import idle_us_of, latest_us
 from dbgrains.util.full_database import freeing_memory, is_database_full
 from dbgrains.workflows.records import (
     AnyInput,
@@ -316,7 +316,8 @@ class Driver:
         received = [*finished.outcomes, *inputs]
         if not received and (self._is_timer_due or self._can_restore_signals):
             received = [Timer()]  # timers fire, and signals are restored, only as part of an input
-        await self._run_workflow_code(partial(self._deliver, received, change))  # appends entries to `change`
+        at_us = await self._time_of_inputs()
+        await self._run_workflow_code(partial(self._deliver, received, at_us, change))  # appends entries to `change`
 
         if execution is not None:
             change = self._with_new_state(change, execution, finished)
@@ -327,6 +328,21 @@ class Driver:
             self._act_on_decisions(execution, change)
         if not self._is_stopped:  # a `stop` during the write has released the run, and the host must not track it again
             self._host.update(self._cell, self._store.record, self._attempts)
+
+    async def _time_of_inputs(self) -> int:
+        """The method's time for the inputs that have arrived. Its timers start at this time, and expire by it.
+
+        So it must not be before their arrival, and it must have passed if it makes a timer expire.
+        """
+        store = self._store
+        try:
+            at_us = max(await latest_us(store.reminders.store, store.name.key_form), store.now_us)
+        except DbgrainsError:  # the results of steps must not be lost, so leave it to the write to wait for the store
+            return store.now_us
+        timer_us = None if self._execution is None else self._execution.loop.next_timer_us
+        if timer_us is not None and timer_us <= at_us and (ahead_us := at_us - store.now_us) > 0:
+            await asyncio.sleep(ahead_us / SECOND_US)
+        return at_us
 
     def _with_new_state(self, change: Change, execution: Execution, finished: Finished) -> Change:
         """Complete a write with the run's state after the new entries. After a restart, it has a new journal."""
@@ -341,10 +357,10 @@ class Driver:
         abandoned, execution.abandoned_watches = execution.abandoned_watches, []
         return [] if execution.problem else abandoned
 
-    def _deliver(self, inputs: Sequence[AnyInput], change: Change) -> None:
+    def _deliver(self, inputs: Sequence[AnyInput], at_us: int, change: Change) -> None:
         """Add a journal entry for each input to `change`, with the method's decision if the method can run."""
         for received in inputs:
-            entry = change.new_entry(received, self._store.now_us)
+            entry = change.new_entry(received, at_us)
             if self._execution is not None and not self._execution.problem:
                 # After many retries, tracebacks are omitted to keep the journal small.
                 entry = replace(entry, input=self._execution.usage.trimmed(received))
