@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, runtime_checkable
 
 from dbgrains.errors import DbgrainsError
+from dbgrains.pubsub.persistence.log_clock import ago_ms
 
 if TYPE_CHECKING:
     from dbgrains.pubsub.runtime import TopicRuntime
@@ -52,6 +53,6 @@ async def _sweep(runtime: TopicRuntime, log: SweptLog) -> None:
     async for unused in log.unused():
         if (keep_s := runtime.keep_s(unused.topic)) is None:
             continue  # a forgotten entry in `keep` must not delete messages
-        before_ms = int((runtime.system.clock.wall() - keep_s) * 1000)
+        before_ms = ago_ms(runtime, keep_s)
         if unused.oldest_ms < before_ms:
             await log.expire(unused.topic, unused.epoch, before_ms)

@@ -3,7 +3,6 @@
 import asyncio
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
 
 import pytest
 
@@ -26,7 +25,6 @@ def jobs(sim):
 def test_commits_publish_once_under_faults(seed):
     async def scenario(sim):
         draw = sim.random("faults")
-        sim.add_member = partial(sim.add_member, offset_s=0)  # the search for duplicates needs clocks that agree
         client = await start_with_client(sim, ("one", "two"))
         hall = client.cluster.grain(Hall, "main", timeout=60)
 
@@ -44,13 +42,17 @@ def test_commits_publish_once_under_faults(seed):
     Simulation(STAGE, seed=seed).run(scenario)
 
 
-def test_backlog_publishes_in_order_after_outage():
-    """The member crashes after it has published a message, and before it has deleted that message's job."""
+@pytest.mark.parametrize(("first_s", "second_s"), [(0, 0), (0, 900), (-900, 0), (900, -900), (0, 2 * 86_400)])
+def test_backlog_publishes_in_order_after_outage(first_s, second_s):
+    """The member crashes after it has published a message, and before it has deleted that message's job.
+
+    The members' clocks are ahead of the database's by `first_s` and `second_s`.
+    """
     numbers = list(range(200))
 
     async def scenario(sim):
         await sim.open_database()
-        member = await sim.add_member("one", offset_s=0)
+        member = await sim.add_member("one", offset_s=first_s)
         member.cluster.reminders.store.change = lambda *_: asyncio.Event().wait()  # never reaches the database
         await member.process.run(member.cluster.grain(Hall, "main").book(numbers))
         await member.process.run(anext(member.cluster.messages("bookings", start="first")))
@@ -58,7 +60,7 @@ def test_backlog_publishes_in_order_after_outage():
         await sim.sleep(600)
         assert len(jobs(sim)) == len(numbers)
 
-        member = await sim.add_member("two", offset_s=0)
+        member = await sim.add_member("two", offset_s=second_s)
         await sim.until(lambda: not jobs(sim), timeout_s=300)
 
         assert await member.process.run(published(member.cluster)) == numbers
