@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, TypeAlias
 from dbgrains.actor.pid import LOCAL_ADDRESS, PID
 from dbgrains.actor.process import Process
 from dbgrains.errors import InvalidIdentityError, NameTakenError
-from dbgrains.model.identity import check_name
+from dbgrains.model.identity import check_name, plain
 
 if TYPE_CHECKING:
     from dbgrains.actor.dead_letter import DeadLetters
@@ -117,7 +117,7 @@ class ProcessRegistry:
 
 def check_actor_name(name: object) -> str:
     """Validate a user's actor name. It follows the rules for identities, and must not start with $ or @."""
-    checked = check_name("actor name", name)
+    checked = check_name("actor name", plain(name))
     if checked[0] in "$@":
         raise InvalidIdentityError(
             f"actor name: got {checked!r:.80}; names that begin with $ or @ belong to the system"

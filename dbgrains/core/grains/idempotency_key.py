@@ -13,6 +13,7 @@ from dbgrains.actor.fence import with_header
 from dbgrains.actor.process import Headers
 from dbgrains.errors import ConfigError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, KEEP_HEADER, UNSURE_HEADER
+from dbgrains.model.identity import exact_name
 
 KEEP_MAX_S: Final = 7 * 86_400
 
@@ -32,7 +33,7 @@ def key_of_caller(names: Sequence[str], method: str, key: str) -> str:
 
     A caller that chooses another caller's key must not get that caller's reply. Anonymous callers share one scope.
     """
-    check_key(key)
+    key = check_key(key)
     if not names:
         plain = f"{method}:{key}"
         if len(plain) <= KEY_CHARACTERS_MAX:
@@ -60,6 +61,8 @@ def requested_retention_s(headers: Headers) -> int:
 def check_key(key: object) -> str:
     if not isinstance(key, str):
         raise TypeError(f"idempotency_key must be str, got {type(key).__name__}")
+    if type(key) is not str:
+        key = exact_name("idempotency_key", key)
     if not 0 < len(key) <= KEY_CHARACTERS_MAX or not key.isprintable():
         raise ConfigError(f"idempotency_key: got {key!r:.80}; expected 1 to {KEY_CHARACTERS_MAX} printable characters")
     return key

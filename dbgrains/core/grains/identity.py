@@ -5,10 +5,14 @@ from __future__ import annotations
 from typing import TypeAlias, cast
 from uuid import UUID
 
+from dbgrains.model.identity import exact_name
+
 Identity: TypeAlias = str | int | UUID
 """The ID of a grain. `7` and `"7"` name the same grain."""
 
 
 def identity_text(identity: Identity) -> str:
-    """Convert an int or a UUID to a string. Other values, such as a bool, are returned for `check_name` to reject."""
+    """Convert an identity to an exact `str`. Other values, such as a bool, are returned for `check_name` to reject."""
+    if isinstance(identity, str):
+        return exact_name("identity", identity)
     return str(identity) if type(identity) is int or isinstance(identity, UUID) else cast("str", identity)

@@ -160,7 +160,7 @@ class ClusterKind:
         stays: bool | None = None,
         always: Iterable[Identity] = (),
     ) -> None:
-        self.name = check_name("kind", name)
+        self.name = name = check_name("kind", name)
         if not isinstance(props, Props):
             raise ConfigError(
                 f"kind {name!r}: got {props!r:.80}; expected Props, which describe how its actors are created: "

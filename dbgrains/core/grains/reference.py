@@ -319,9 +319,8 @@ def _with_idempotency_key(requests: RequestSender, key: object) -> Callable[...,
     # alike, and for objects that print their memory address, which is reused.
     text = f"{key}"
     is_secret = hasattr(key, "get_secret_value") or "'**********'" in f"{text}{key!r}"  # also nested
-    if isinstance(key, bool) or callable(key) or is_secret or " at 0x" in text:
-        check_key(key)  # raises TypeError, unless the key really is a string
-    check_key(text)
+    must_be_string = isinstance(key, bool | str) or callable(key) or is_secret or " at 0x" in text
+    text = check_key(key if must_be_string else text)
 
     def request(
         identity: str, kind: str, message: CallMessage, timeout: float | None = None, headers: Headers | None = None

@@ -22,7 +22,7 @@ from dbgrains.core.membership.gossip_state import Agreement, State, StateEntry, 
 from dbgrains.core.membership.heartbeat import GossipKeys
 from dbgrains.errors import ConfigError, MessageTooLargeError
 from dbgrains.logger import get_logger
-from dbgrains.model.identity import check_name
+from dbgrains.model.identity import check_name, plain
 from dbgrains.remote.serializer import Serializers
 from dbgrains.util.failure_text import failure_fields
 from dbgrains.util.tasks import settle
@@ -84,6 +84,7 @@ class Gossip:
 
         Raises ConfigError on a client or for an invalid key, and a MessageError if the value cannot be serialized.
         """
+        key = plain(key)
         self._check_key(key)
         if self._gossiper is not None and self._gossiper.is_client:
             raise ConfigError(f"gossip key {key!r}: a client cannot publish; call a grain that publishes the value")

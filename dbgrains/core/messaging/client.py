@@ -83,6 +83,8 @@ class Requests:
         """
         if type(identity) is not str:
             identity = identity_text(identity)
+        if type(kind) is not str:
+            kind = check_name("kind", kind)
         sent = self.system.copy_for_wire(message)
         own = _headers_for(self.system, sent, headers, idempotency_key)
         timeout = None if timeout is None else in_seconds(timeout)
@@ -103,6 +105,8 @@ class Requests:
         """
         if type(identity) is not str:
             identity = identity_text(identity)
+        if type(kind) is not str:
+            kind = check_name("kind", kind)
         sent = self.system.copy_for_wire(message)
         own = _headers_for(self.system, sent, headers, idempotency_key)
         timeout = None if timeout is None else in_seconds(timeout)
@@ -267,9 +271,9 @@ class MessagingClient(Requests):
         # Hosted kinds, and the names in the location cache, have been validated before.
         cached = _NOTHING_CACHED if self._dispatcher is None else self._dispatcher.cache.locations
         if type(kind) is not str or not (kind in self._hosted or kind in cached):
-            check_name("kind", kind)
+            kind = check_name("kind", kind)
         if type(identity) is not str or kind not in cached or identity not in cached[kind]:
-            check_name("identity", identity)
+            identity = check_name("identity", identity)
         dispatcher = self._dispatcher or self._dispatcher_while_joining()
         if dispatcher is None:
             raise self._not_running(f"request to {kind}/{identity:.80}")

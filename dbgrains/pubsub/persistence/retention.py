@@ -17,7 +17,7 @@ from dbgrains.config import described
 from dbgrains.config.durations import timedelta_or_none
 from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
-from dbgrains.model.identity import check_topic
+from dbgrains.model.identity import check_topic, plain
 from dbgrains.pubsub.messages import REDELIVERED_TOPIC
 
 if TYPE_CHECKING:
@@ -81,8 +81,8 @@ def _checked(keep: object) -> dict[str, float]:
             f'Topics: keep: got {described(keep)}; expected names and times: {{"orders": timedelta(days=7)}}'
         )
     found = {}
-    for name, time in keep.items():
-        check_topic(name)
+    for given, time in keep.items():
+        name = check_topic(plain(given))
         if "*" in name[:-1]:
             raise ConfigError(f"Topics: keep: got {name!r}; expected the name of a topic, or a prefix followed by *")
         retention = timedelta_or_none(time)

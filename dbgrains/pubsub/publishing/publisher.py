@@ -160,8 +160,8 @@ class Publisher:
         With an `idempotency_key`, the publish is retried even if it may have been accepted, and the topic deduplicates
         it until the key expires. The error code is `idempotency_key_reused` if the key was used for another message.
         All publishers of a topic share its keys. A non-persistent topic remembers them only within one activation. A
-        persistent topic stores them with the messages, so its retention must exceed `timeout`, and the members' clocks
-        must agree.
+        persistent topic stores them with the messages, so its retention must exceed `timeout`. In a cluster without
+        `Reminders`, the members' clocks must also agree.
 
         If a `"delivered"` publish reuses the key of an `"accepted"` one, it waits for the delivery on a persistent
         topic, and fails with `idempotency_key_reused` on any other.
@@ -190,7 +190,7 @@ class Publisher:
         idempotency_key: str | None,
         digest: str | None,
     ) -> PublishResult:
-        self._check(topic, wait_for)
+        topic = self._check(topic, wait_for)
         await self.turn()
         payload = self.encoded(message)
         content = self.content(topic, [object_of(message)], [] if payload is None else [payload])
@@ -228,7 +228,7 @@ class Publisher:
         digest: str | None,
     ) -> PublishResult:
         """Publish the messages that can be encoded, and list the others in the result. Raises if there are none."""
-        self._check(topic, wait_for)
+        topic = self._check(topic, wait_for)
         await self.turn()
         items: list[object] = []
         payloads: list[Payload] = []
@@ -411,12 +411,14 @@ class Publisher:
             failed=reply.failed,
         )
 
-    def _check(self, topic: object, wait_for: object) -> None:
-        check_topic(topic)
+    def _check(self, topic: object, wait_for: object) -> str:
+        """Return the name of the topic."""
+        name = check_topic(topic)
         if wait_for not in ("accepted", "delivered"):
             raise ConfigError(f"wait_for: got {wait_for!r:.80}; expected 'accepted' or 'delivered'")
         check_direct_effect("publish directly")
         record_direct_call("publish")
+        return name
 
     def __repr__(self) -> str:
         return f"Publisher({self._requests!r})"

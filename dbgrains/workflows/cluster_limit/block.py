@@ -62,7 +62,8 @@ class LimitBlock:
         self._close(claim)
 
     def _check(self, enclosing: tuple[Claim, ...]) -> None:
-        what = f"workflow.limit {check_name('workflow.limit: name', self._name, NAME_BYTES_MAX)!r}"
+        self._name = check_name("workflow.limit: name", self._name, NAME_BYTES_MAX)
+        what = f"workflow.limit {self._name!r}"
         if self._concurrency is None and self._per_second is None:
             raise ConfigError(f"{what} limits nothing. Pass `concurrency`, `per_second` or both")
         if self._concurrency is not None:
