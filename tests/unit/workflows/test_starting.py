@@ -48,7 +48,7 @@ async def test_each_due_time_starts_run(cluster):
     for run in [run async for run in cluster.runs(Report.send)]:
         await run.signal("approval")
         times.append(await run.result())
-    assert times == [times[0].replace(hour=6, minute=30) + days * DAY for days in range(3)]
+    assert sorted(times) == [min(times).replace(hour=6, minute=30) + days * DAY for days in range(3)]
 
 
 async def test_duplicate_due_time_starts_one_run(cluster):
