@@ -26,7 +26,7 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     tree                            chooses the node for an annotation
     nodes, records, annotated       collections and unions; classes with fields; `Annotated`
     models, model_reader            write and read pydantic models
-    protobuf                        Protobuf messages in stored values
+    protobuf, protobuf_input        Protobuf messages in stored values; what their JSON parser lets through
     aliases, name_fallback          read data from before a model gained aliases
     conversions                     finds the old keys that the application converts itself
     stored_names, stand_ins         `stored_as` of a dataclass field; applies it to a value without an annotation

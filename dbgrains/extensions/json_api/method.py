@@ -23,8 +23,8 @@ from dbgrains.core.grains.protobuf import request_class
 from dbgrains.core.grains.reference import GrainCalls
 from dbgrains.errors import Outcome, SerializationError
 from dbgrains.extensions.json_api.large_values import PROTOBUF_QUICK_BYTES_MAX
-from dbgrains.extensions.json_api.protobuf_input import check_json
 from dbgrains.serialization.nodes import MismatchError, Node
+from dbgrains.serialization.protobuf_input import check_json
 from dbgrains.serialization.references import in_name_of
 from dbgrains.serialization.tree import node_of
 from dbgrains.serialization.web import describable, json_reader, shown_json

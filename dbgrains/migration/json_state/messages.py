@@ -11,6 +11,7 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
+from dbgrains.serialization.protobuf_input import check_json
 
 
 def message_to_json(cls: type[Message], data: bytes) -> Any:
@@ -23,10 +24,12 @@ def message_to_json(cls: type[Message], data: bytes) -> Any:
 def message_from_json(cls: type[Message], given: object, stored: object) -> bytes:
     """The message with the unknown fields of `stored`, if those are its bytes. Raises ValueError."""
     message = cls()
+    text = msgspec.json.Encoder(decimal_format="number").encode(given)
     try:
-        json_format.Parse(msgspec.json.Encoder(decimal_format="number").encode(given), message)
+        json_format.Parse(text, message)
     except json_format.Error as error:
         raise ValueError(str(error).splitlines()[0]) from None
+    check_json(text, cls.DESCRIPTOR)
     if isinstance(stored, bytes):
         with suppress(*PARSE_ERRORS):
             _keep_unknown_fields(cls.FromString(stored), message)

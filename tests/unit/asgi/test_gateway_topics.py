@@ -65,7 +65,11 @@ async def events(url: str, count: int, last: str | None = None) -> list[tuple[st
 
 
 @pytest.mark.gate
-async def test_remote_message_hides_secret_in_untyped_field():
+async def test_remote_message_hides_excluded_field_in_untyped_field():
+    class User(pydantic.BaseModel):
+        name: str = "ada"
+        note: str = pydantic.Field("pays late", exclude=True)
+
     class Joined(pydantic.BaseModel, extra="forbid"):
         text: dict[str, Any]
 
@@ -74,12 +78,12 @@ async def test_remote_message_hides_secret_in_untyped_field():
         cluster_of(2, kinds=[Room], messages=[Joined], extensions=topics) as cluster,
         a_server(gateway(cluster.members[0], topics=["room/*"])) as url,
     ):
-        await cluster.members[1].publisher().publish("room/7", Joined(text={"token": pydantic.SecretStr("hunter2")}))
+        await cluster.members[1].publisher().publish("room/7", Joined(text={"user": User()}))
 
         [(_, shown)] = await events(f"{url}/topics/room/7?after=first", 1)
         received = await anext(cluster.members[0].messages("room/7", start="first"))
 
-    assert (shown, received.value.text) == ({"token": "**********"}, {"token": "hunter2"})
+    assert (shown, received.value.text) == ({"user": {"name": "ada"}}, {"user": {"name": "ada", "note": "pays late"}})
 
 
 @pytest.mark.gate

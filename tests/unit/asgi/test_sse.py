@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import Any
 
 import httpx
 import pydantic
@@ -38,7 +37,7 @@ class Feed(Grain):
         for text in TEXTS[start:]:
             yield text
 
-    async def accounts(self) -> AsyncIterator[tuple[Account, Any]]:
+    async def accounts(self) -> AsyncIterator[tuple[Account, Account | None]]:
         yield ADA, ADA
 
     async def endless(self) -> AsyncIterator[int]:

@@ -485,6 +485,11 @@ def test_message_keeps_its_unknown_fields():
         put(state, {"nme": "b"}, before)
 
 
+def test_message_with_invalid_base64_is_refused():
+    with pytest.raises(InvalidJsonError, match="base64"):
+        put(state_of(descriptor_pb2.UninterpretedOption), {"string_value": "data:image/png;base64,aGk="})
+
+
 def test_message_with_an_extension_and_without_a_module_is_repaired():
     file = descriptor_pb2.FileDescriptorProto(name="stop.proto", package="transit", syntax="proto2")
     message = file.message_type.add(name="Stop")
