@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import pytest
 from structlog.testing import capture_logs
@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 from dbgrains import Cluster, Grain, Reminders, State, transaction, workflow
 from dbgrains.backends.redis.reminders import RedisReminderStore
 from dbgrains.reminders.memory import MemoryReminderStore
+from dbgrains.reminders.schedule import from_us
 from dbgrains.testing.virtual_clock import run
 from dbgrains.testing.waiting import until
 
@@ -185,3 +186,30 @@ async def test_delay_is_not_shortened_by_slow_responses(redis_url, monkeypatch, 
         await until(lambda: len(STARTS) == 2)
 
     assert STARTS[1] - STARTS[0] >= DELAY_S - 0.001
+
+
+@pytest.mark.parametrize("transactional", [False, True])
+@pytest.mark.parametrize("option", ["at", "until"])
+async def test_recurring_reminder_that_on_started_moves_is_called_once_per_period(option, transactional):
+    calls = []
+
+    class Digest(Grain, transactional=transactional):
+        sent = State(int, default=0)
+
+        async def on_started(self) -> None:
+            later = {"at": timedelta(hours=1), "until": timedelta(days=30)}[option]
+            now = from_us(cluster.reminders.store.now_us)
+            await self.reminders.set("digest", self.send, every=timedelta(hours=1), **{option: now + later})
+
+        async def send(self, due: datetime) -> None:
+            calls.append(due)
+
+        async def leave(self) -> None:
+            self.context.deactivate()
+
+    async with Cluster("mail", kinds=[Digest]) as cluster:
+        for _ in range(3):
+            await cluster.grain(Digest, "ada").leave()
+            await cluster.reminders.pass_time(timedelta(hours=1, seconds=1))
+
+    assert len(calls) == len(set(calls)) == 3
