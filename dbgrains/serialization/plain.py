@@ -98,7 +98,8 @@ def _extended(plain: Any, keeps_zones: bool) -> object:
     if cls is dict:
         if any(_extended(key, keeps_zones).__class__ is Ext for key in plain):
             raise TypeError(
-                "an int beyond 64 bits, a string with lone surrogates and an untyped local time cannot be dict keys"
+                "an int beyond 64 bits and a string with lone surrogates cannot be dict keys, and in a signal or an "
+                "untyped position, a datetime that is a key must be in UTC"
             )
         return {key: _extended(item, keeps_zones) for key, item in plain.items()}
     if cls is list or cls is tuple:

@@ -106,6 +106,8 @@ def _name_of_zone(value: datetime.datetime | datetime.time) -> str:
         if offset % _MINUTE:
             raise TypeError(f"the UTC offset {offset} is not a whole number of minutes; convert the value to UTC")
         return ""
+    if value.tzname() == "UTC" and not value.utcoffset():  # dateutil reads it from a file, like any other zone
+        return ""
     raise TypeError(
         f"a datetime would lose its time zone, a {type(zone).__module__}.{type(zone).__qualname__}; convert it, as in "
         'value.astimezone(zoneinfo.ZoneInfo("Europe/Berlin")) or value.astimezone(datetime.UTC)'

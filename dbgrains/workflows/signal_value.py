@@ -6,13 +6,20 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
+from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.pydantic_api import is_model, is_secret
+from dbgrains.serialization.references import NO_CALLER
 from dbgrains.serialization.stand_ins import with_stand_ins
+from dbgrains.serialization.times import has_suffix, without_zones
 from dbgrains.serialization.tree import dump, node_of
+from dbgrains.workflows.records import Signal
 
 if TYPE_CHECKING:
+    from dbgrains.core.grains.method import GrainMethod
     from dbgrains.serialization.nodes import Node
 
 _CODEC: Final = AnnotationCodec(tuple[Any], is_stored=True)
@@ -20,15 +27,33 @@ _CODEC: Final = AnnotationCodec(tuple[Any], is_stored=True)
 
 def pack_signal(value: object) -> bytes:
     """Raises TypeError or ValueError if `value` is not serializable."""
-    return _CODEC.pack((with_stand_ins(_with_declared_secrets(value)),))
+    with suppress(ValueError):
+        return _CODEC.pack((with_stand_ins(value),))
+    try:
+        return _CODEC.pack((with_stand_ins(_with_declared_secrets(value)),))
+    except RecursionError:
+        raise ValueError("cannot be encoded: it contains itself, or is nested too deeply") from None
 
 
-def _with_declared_secrets(value: Any) -> object:
+def without_zones_of_signal(method: GrainMethod, payload: bytes) -> bytes:
+    """The arguments of a call, for its digest. `without_zones` cannot reach into the bytes of a signal among them."""
+    arguments = method.arguments
+    if not (has_suffix(payload) and isinstance(arguments, TypedArguments)):
+        return payload
+    signal, *others = arguments.unpack_for(NO_CALLER, payload)
+    if not isinstance(signal, Signal):
+        return payload
+    return arguments.pack((replace(signal, payload=without_zones(signal.payload)), *others))
+
+
+def _with_declared_secrets(value: Any, *, is_in_dict: bool = False) -> object:
     """Write the secrets that have a type: the signal itself, its items, and the fields that a class annotates."""
     cls: type = type(value)
     if cls is list or cls is tuple:
-        return list(map(_with_declared_secrets, value))
-    if is_model(cls) or is_secret(cls):
+        return [_with_declared_secrets(item, is_in_dict=is_in_dict) for item in value]
+    if cls is dict:
+        return {key: _with_declared_secrets(item, is_in_dict=True) for key, item in value.items()}
+    if is_model(cls) or (is_secret(cls) and not is_in_dict):  # the result of `model_dump` has lost its annotations
         return dump(value)
     tree = _tree_with_secret(cls)
     return value if tree is None else tree.written(value)

@@ -44,7 +44,7 @@ PREFIX: Final = "@call "
 SIGNAL_PREFIX: Final = "@signal "
 
 SIGNAL_RETENTION_US: Final = 7 * 86_400 * SECOND_US
-"""As in 0.10.0, where a job that has not started yet may still consume the signal."""
+"""The retention of 0.10.0, where a job that has not started yet may still consume the signal."""
 
 _SIGNAL_DECODER: Final = msgspec.msgpack.Decoder(tuple[int, bytes])
 """The time at which a signal was sent, and its value."""

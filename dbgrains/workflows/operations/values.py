@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.core.grains.codec import TypedArguments, TypedValue
 from dbgrains.serialization.field_options import hidden_dict_keys
+from dbgrains.serialization.losses import has_untyped
 from dbgrains.serialization.plain import as_shown
 from dbgrains.serialization.references import in_name_of
 from dbgrains.serialization.tree import node_of
@@ -84,6 +85,8 @@ class RunValues:
         waits = [one for one in declared_waits(self._host.function, owner) if one.names.fullmatch(name)]
         types = [one.value_type for one in [one for one in waits if one.has_known_name] or waits]
         if not types or any(one is UNKNOWN or one != types[0] for one in types):
+            return UNTYPED
+        if has_untyped(node_of(types[0], is_stored=True)):  # the sender's class may have had a secret there
             return UNTYPED
         self._add_hidden_keys(types[0])
         return SignalType(name, types[0]).decode(payload, self._cluster)

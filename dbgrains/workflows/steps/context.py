@@ -20,6 +20,7 @@ from dbgrains.workflows.names import RunName
 from dbgrains.workflows.replay.attempt import NO_RETRIES
 from dbgrains.workflows.replay.execution import require_execution, running_execution
 from dbgrains.workflows.replay.matching import Signature, digest_of
+from dbgrains.workflows.signal_value import without_zones_of_signal
 from dbgrains.workflows.steps.call_step import Call, CallStep
 from dbgrains.workflows.steps.step import check_renames, run_step
 
@@ -131,7 +132,7 @@ class WorkflowContext(GrainCalls):
                 check_renames(execution, method.full_name, ended.payload, result)
             return method.reply(result)
 
-        in_order, stable = method.arguments.normalized(payload)
+        in_order, stable = method.arguments.normalized(without_zones_of_signal(method, payload))
         step = CallStep(
             cell=self._cell,
             # A replay finds the recorded step by this name and either hash of the arguments. The stable one still

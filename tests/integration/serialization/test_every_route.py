@@ -56,6 +56,7 @@ def a_datetime(draw):
             *(naive.replace(tzinfo=zone) for zone in ZONES),
             naive.replace(tzinfo=offset, fold=0),
             naive.replace(tzinfo=dt.UTC, fold=0),
+            naive.replace(tzinfo=tz.gettz("UTC"), fold=0),
             pendulum.datetime(2027, 3, 27, 9, tz="Europe/Berlin"),
             Refused(naive.replace(tzinfo=tz.gettz("Europe/Berlin"))),
             Refused(naive.replace(tzinfo=dt.timezone(dt.timedelta(seconds=30)))),
@@ -239,6 +240,10 @@ async def passed(cluster, kind, message, route, value, identity):
     return await asyncio.wait_for(kind.got.get(), 30)
 
 
+def is_local(value):
+    return isinstance(value.tzinfo, ZoneInfo) or bool(value.utcoffset())
+
+
 def text_of(value, route):
     if route == "signal" and getattr(value, "fold", 0) and value.tzinfo is None:
         return value.isoformat(timespec="microseconds") + "00095571"
@@ -262,7 +267,7 @@ def expected_of(drawn, shape_name, route):
         return None if is_stored and "model" not in shape_name else meaning_of(dict(value))
     is_json = route == "topic" and "model" in shape_name
     if isinstance(value, dt.datetime) and value.tzinfo is not None and not is_json:
-        return None if route == "topic" and value.tzinfo.utcoffset(None) != dt.timedelta() else meaning_of(value)
+        return None if route == "topic" and is_local(value) else meaning_of(value)
     if isinstance(value, BECOME_TEXT):
         return None if is_stored else meaning_of(text_of(value, route))
     return meaning_of(value)

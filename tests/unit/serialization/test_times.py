@@ -161,7 +161,7 @@ def test_untyped_key_must_be_in_utc():
     codec = AnnotationCodec(dict)
 
     assert codec.decode(codec.pack({AT.astimezone(UTC): 1})) == {AT: 1}
-    with pytest.raises(ValueError, match="untyped local time cannot be dict keys"):
+    with pytest.raises(ValueError, match="a datetime that is a key must be in UTC"):
         codec.pack({AT: 1})
 
 

@@ -8,7 +8,7 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 from typing_extensions import TypedDict
 
-from dbgrains import Cluster, Grain, workflow
+from dbgrains import Cluster, ConfigError, Grain, workflow
 from dbgrains.asgi import dashboard
 from tests.support.waiting import until
 
@@ -65,6 +65,12 @@ class Signup(Grain):
         return await workflow.wait("login", Login)
 
     @workflow
+    async def collect(self) -> list[str]:
+        await workflow.wait("any")
+        await workflow.wait("dict", dict)
+        return [login.user for login in (await workflow.wait("logins", dict[str, Login])).values()]
+
+    @workflow
     async def check(self, login: Login) -> None:
         await workflow.options(attempts=1).step("fail", fail, login)
 
@@ -111,6 +117,22 @@ async def test_values_of_a_run_are_masked_like_state(cluster):
         ("signal", "undeclared"): UNTYPED,
     }
     assert len(logins) == 1
+
+
+async def test_signal_for_an_untyped_wait_is_hidden(cluster):
+    run, login = await cluster.grain(Signup, "ada").collect.start(), Login(user="bob", password=SecretStr(SECRET))
+    with pytest.raises(ConfigError, match="would arrive as clear text"):
+        await run.signal("dict", login.model_dump())
+
+    for name, value in (("any", login), ("dict", login), ("logins", {"a": login})):
+        await run.signal(name, value)
+
+    assert await run.result() == ["bob"]
+    assert values_in(await page(cluster, "run", run.id)) == {
+        "any": UNTYPED,
+        "dict": UNTYPED,
+        "logins": {"a": {"user": "bob", "password": STARS}},
+    }
 
 
 async def test_results_are_hidden_if_the_code_no_longer_has_their_steps(cluster, monkeypatch):

@@ -56,7 +56,8 @@ class Trip(Grain):
         await diary.book(at, {"at": at})
         await diary.book_with(diary, at)
         child = await self.meet.start(at)
-        await child.signal("time", at)
+        for _ in range(2):  # a replay is blocked if the digest of a repeated step differs
+            await child.signal("time", at)
         labels.append(await child.result())
         for _ in range(3):
             await workflow.wait("go")
@@ -65,7 +66,8 @@ class Trip(Grain):
 
     @workflow
     async def meet(self, at: datetime) -> str:
-        return label(at) if await workflow.wait("time", datetime) == at else ""
+        times = [await workflow.wait("time", datetime) for _ in range(2)]
+        return label(at) if {one.timestamp() for one in times} == {at.timestamp()} else ""
 
 
 def diaries(redis: str, **options: Any) -> Cluster:
