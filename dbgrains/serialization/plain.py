@@ -104,13 +104,13 @@ def _extended(plain: Any, keeps_zones: bool) -> object:
         return {key: _extended(item, keeps_zones) for key, item in plain.items()}
     if cls is list or cls is tuple:
         return [_extended(item, keeps_zones) for item in plain]
-    if keeps_zones and isinstance(plain, datetime.datetime | datetime.time) and needs_text(plain):
-        is_timestamp = isinstance(plain, datetime.datetime) and plain.tzinfo is not None
-        return zoned_extension(plain) if is_timestamp else with_zone(plain)
     if cls is int and not -(2**63) <= plain < 2**64:
         return Ext(LARGE_INT, plain.to_bytes(plain.bit_length() // 8 + 1, "big", signed=True))
     if cls is str and not plain.isascii() and plain.encode(errors="ignore").decode() != plain:
         return Ext(SURROGATES, plain.encode("utf-8", "surrogatepass"))
+    if keeps_zones and isinstance(plain, datetime.datetime | datetime.time) and needs_text(plain):
+        is_timestamp = isinstance(plain, datetime.datetime) and plain.tzinfo is not None
+        return zoned_extension(plain) if is_timestamp else with_zone(plain)
     return plain
 
 

@@ -27,7 +27,7 @@ _CODEC: Final = AnnotationCodec(tuple[Any], is_stored=True)
 
 def pack_signal(value: object) -> bytes:
     """Raises TypeError or ValueError if `value` is not serializable."""
-    with suppress(ValueError):
+    with suppress(ValueError):  # most signals have no secret, and need no search for one
         return _CODEC.pack((with_stand_ins(value),))
     try:
         return _CODEC.pack((with_stand_ins(_with_declared_secrets(value)),))
