@@ -17,9 +17,12 @@ import pydantic
 import pytest
 from dateutil import tz
 
-from dbgrains import DbgrainsError, Grain, State, StateMap, workflow
+from dbgrains import ClusterConfig, DbgrainsError, Grain, LeaseConfig, State, StateMap, workflow
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.support.parameters import thorough_after_first
+
+PATIENT = ClusterConfig(request_timeout_s=60, lease=LeaseConfig(ttl_s=30.0, margin_s=4.0, quarantine_s=30.0))
+"""With this many classes, a garbage collection on a busy machine can outlast the usual lease of tests."""
 
 ZONES = [ZoneInfo(name) for name in ("Europe/Berlin", "Europe/London", "America/St_Johns", "Australia/Lord_Howe")]
 
@@ -287,7 +290,7 @@ async def test_value_comes_back_the_same_or_is_refused(count, seed):
     kinds, messages = [kind for kind, _, _ in used], [message for _, _, message in used if message]
 
     wrong = []
-    async with cluster_of(1, kinds=kinds, messages=messages, client=True, topics=True) as cluster:
+    async with cluster_of(1, kinds=kinds, messages=messages, client=True, topics=True, config=PATIENT) as cluster:
         for number, (leaf, shape_name) in enumerate(examples):
             kind, shape, message = kind_of(leaf, shape_name)
             drawn, route = LEAVES[leaf](draw), draw.choice(ROUTES)
