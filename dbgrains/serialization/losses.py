@@ -10,6 +10,7 @@ import datetime
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, compress, repeat
 from typing import Any, Final, TypeAlias
@@ -44,17 +45,25 @@ _UNCHECKED_LEVELS: Final = 20
 """Below this depth, containers are deduplicated too. A serializer may have hidden a cycle from the encoder."""
 
 
+class Unresolved(Untyped):
+    """Stands for the part of a tree that cannot be compiled yet, and so may hold any type."""
+
+
 def known_nodes(tree: Node) -> Iterator[Node]:
-    """`walk`, up to the first model with forward references, because the classes that it names may not exist yet."""
-    for node in tree.walk():
-        yield node
-        if is_incomplete(node.cls):
+    """`walk`, which ends with `Unresolved` at the first class that names one which may not exist yet."""
+    with suppress(TypeError, NameError):  # inside a model, those are raised when a value is written
+        for node in tree.walk():
+            yield node
+            if is_incomplete(node.cls):
+                break
+        else:
             return
+    yield Unresolved(Any, tree.mode)
 
 
 def has_untyped(node: Node) -> bool:
-    """True if the tree has an untyped position, or may get one when a model's forward references are resolved."""
-    return any(isinstance(one, Untyped | Timestamp) or is_incomplete(one.cls) for one in known_nodes(node))
+    """True if the tree has an untyped position, or may get one when its forward references are resolved."""
+    return any(isinstance(one, Untyped | Timestamp) for one in known_nodes(node))
 
 
 def check_untyped(plain: object) -> list[Any]:

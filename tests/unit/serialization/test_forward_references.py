@@ -5,6 +5,7 @@ import enum
 from datetime import datetime
 from typing import Annotated
 from unittest.mock import Mock
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
@@ -164,3 +165,20 @@ def test_model_may_name_enclosing_model(way):
     sent = Order(lines=[{"voucher": "free tea", "order": {"lines": [{"voucher": "free milk"}]}}])
 
     assert way(Order, sent) == sent
+
+
+class Delivery(msgspec.Struct):
+    stop: "LaterStop"
+
+
+def test_message_is_registered_before_a_class_that_its_struct_names(monkeypatch):
+    route = create_model("Route", __config__={"arbitrary_types_allowed": True}, delivery=(Delivery, ...))
+    serializers = Serializers()
+    serializers.register(route)
+    stop = msgspec.defstruct("LaterStop", [("at", datetime)])
+    monkeypatch.setitem(globals(), "LaterStop", stop)
+    at = datetime(2027, 3, 27, 9, tzinfo=ZoneInfo("Europe/Berlin"))
+
+    wire, payload = serializers.encode(route(delivery=Delivery(stop(at))))
+
+    assert repr(serializers.decoder(wire)(payload).delivery.stop.at) == repr(at)
