@@ -41,7 +41,7 @@ CALLERS: Final = 200
 TIMEOUT_S: Final = 300.0
 
 
-class Worker(Grain):
+class Worker(Grain, transactional=False):
     """Runs empty jobs without a transaction, as Celery does."""
 
     done = 0

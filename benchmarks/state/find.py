@@ -44,7 +44,7 @@ SLOW_LOG: Final = {"slowlog-log-slower-than": str(int(1000 * COMMAND_MS_MAX)), "
 CONFIG: Final = ClusterConfig(request_timeout_s=60.0)
 
 
-class Order(Grain, listed=True):
+class Order(Grain, listed=True, transactional=False):
     """Is found by its number."""
 
     number = State(int, default=0, index=True)
@@ -54,7 +54,7 @@ class Order(Grain, listed=True):
         await self.number.save(number)
 
 
-class Note(Grain):
+class Note(Grain, transactional=False):
     """Saves the same, and is found by nothing."""
 
     number = State(int, default=0)

@@ -20,7 +20,7 @@ from dbgrains.core.grains.hooks import HOOKS, awaitable
 from dbgrains.core.grains.method import IS_TRANSACTION
 from dbgrains.errors import ConfigError
 from dbgrains.state.checks import mistakes
-from dbgrains.state.declaration import attach_loader
+from dbgrains.state.declaration import attach_loader, declarations_of
 from dbgrains.state.receipts.exactly_once import in_block
 from dbgrains.state.session import session_of
 from dbgrains.state.transaction import Transaction
@@ -44,6 +44,15 @@ def apply_transactional(
                 f"{cls.__qualname__}: transactional=False is not possible, because its base class relies on "
                 "transactions. To exempt a method, mark it @readonly or @reentrant"
             )
+        cls.__dbgrains_has_chosen__ = True
+    elif not cls.__dbgrains_has_chosen__ and declarations_of(cls):
+        # Neither can be the default: True rolls back a `save` before a `raise`, and False stores nothing by itself.
+        raise ConfigError(
+            f"{cls.__qualname__} declares state, so it must choose how that is stored. Add transactional=True, as in "
+            f"`class {cls.__name__}({cls.__bases__[-1].__name__}, transactional=True)`: each method then stores its "
+            "changes when it returns. If the class calls `save`, `save_later` or `transaction` itself, "
+            "transactional=False keeps its behavior"
+        )
     if not (option or cls.__dbgrains_transactional__):
         return
     cls.__dbgrains_transactional__ = True

@@ -57,7 +57,7 @@ class EnteredZone:
     position: Position
 
 
-class Vehicle(Grain):
+class Vehicle(Grain, transactional=False):
     """The last position of one vehicle, and its geofence.
 
     The class is not transactional, because that would make each report a write.

@@ -56,7 +56,7 @@ def test_protected_gateway_admits_only_staff(names, user, status):
 
 
 def test_retried_save_is_applied_once():
-    class Meter(Grain):
+    class Meter(Grain, transactional=False):
         total = State(int, default=0)
 
         async def add(self, amount: int) -> None:

@@ -13,7 +13,7 @@ from dbgrains.state.receipts.stored_keys import KEYS
 from dbgrains.state.session import session_of
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0)
 
     @transaction

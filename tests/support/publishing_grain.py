@@ -3,7 +3,7 @@
 from dbgrains import Grain, State, transaction
 
 
-class Hall(Grain):
+class Hall(Grain, transactional=False):
     sold = State(list[int], default_factory=list)
 
     @transaction

@@ -40,7 +40,7 @@ class Cart(Grain):
         return message
 
 
-class Treasury(Grain):
+class Treasury(Grain, transactional=False):
     paid = State(int, default=0)
     heard = State(list[str], default=[])
 

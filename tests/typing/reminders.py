@@ -44,7 +44,7 @@ class Subscription(Grain):
     async def report(self, due: datetime) -> None: ...
 
 
-class Order(Grain):
+class Order(Grain, transactional=False):
     parcel = State(str, default="")
 
     async def place(self, other: Order) -> None:

@@ -35,7 +35,7 @@ class Seat:
     name: str
 
 
-class Hall(Grain):
+class Hall(Grain, transactional=False):
     """Each way to declare a state."""
 
     sold = State(int, default=0)
@@ -93,7 +93,7 @@ cluster = Cluster(
 )
 
 
-class Order(Grain, listed=True):
+class Order(Grain, listed=True, transactional=False):
     """Is found by what it has saved."""
 
     status = State(str, default="new", index=True)

@@ -47,7 +47,7 @@ class Sender(Grain, transactional=True):
             await self.outbox.publish(_topic(feed, self.context.identity), sent_at)
 
 
-class DirectSender(Grain):
+class DirectSender(Grain, transactional=False):
     """Saves first, and then tells its reader without the outbox."""
 
     changes = State(int, default=0)

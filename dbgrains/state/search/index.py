@@ -1,6 +1,6 @@
 """Secondary indexes on declared state.
 
-    class Order(Grain, listed=True):
+    class Order(Grain, listed=True, transactional=True):
         status = State(str, default="new", index=True)
 
     cluster.find(Order, Order.status == "open")

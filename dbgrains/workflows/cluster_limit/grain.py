@@ -57,7 +57,7 @@ class Request(NamedTuple):
     ticket: Ticket
 
 
-class LimitGrain(Grain, kind=LIMIT_KIND):
+class LimitGrain(Grain, kind=LIMIT_KIND, transactional=False):
     """One cluster-wide limit on concurrency and rate. Runs queue their *tickets* in `waiting`, and become `holders`
     when those are granted. A periodic *audit* recovers the slots of holders that have ended without a release.
     """

@@ -64,7 +64,7 @@ STANDBY_US: Final = 2 * SECOND_US
 _ENTRY: Final = msgspec.msgpack.Decoder(Entry)
 
 
-class StoredRun(Grain):
+class StoredRun(Grain, transactional=False):
     """The stored form of a run. An activation does not have these attributes: it uses them through `_store`."""
 
     _store: RunStore

@@ -309,7 +309,7 @@ async def test_batch_splits_during_slot_migration(cluster_servers):
         assert (await grains.values())[1:3] == [b"new 1", b"new 2"]
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0)
 
     async def deposit(self, *, retries: bool = False) -> int:

@@ -28,7 +28,7 @@ def _no_starts():
     STARTS.clear()
 
 
-class Game(Grain):
+class Game(Grain, transactional=False):
     moves = State(int, default=0)
 
     async def begin(self, after_s: float) -> None:

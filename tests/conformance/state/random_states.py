@@ -155,7 +155,7 @@ class Event:
     is_transaction: bool
 
 
-class Notebook(Grain, listed=True):
+class Notebook(Grain, listed=True, transactional=False):
     """Has a state of each kind."""
 
     count = State(int, default=0, index=True)

@@ -58,7 +58,7 @@ HISTORIES: dict[str, History] = {}
 NUMBERS = itertools.count(1)
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=False):
     """Transactions add positive numbers to `items`, and plain saves add negative ones."""
 
     count = State(int, default=0)

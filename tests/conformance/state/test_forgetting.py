@@ -40,7 +40,7 @@ Known = tuple[str, int, int, list[str], int]
 """The address, the numbers of orders and notes, the reminders, and their number with the calls of the outbox."""
 
 
-class Customer(Grain):
+class Customer(Grain, transactional=False):
     email = State(str, default="")
     orders = StateMap(str, int)
     notes = StateList(str, maxlen=10)
@@ -95,7 +95,7 @@ class Customer(Grain):
                 raise ValueError("changed its mind")
 
 
-class Friend(Grain):
+class Friend(Grain, transactional=False):
     heard = State(list[str], default=[])
 
     async def hear(self, name: str) -> None:
@@ -105,7 +105,7 @@ class Friend(Grain):
         return self.heard.value
 
 
-class Parcel(Grain):
+class Parcel(Grain, transactional=False):
     number = State(str, default="")
 
     async def track(self, way: str, delay: timedelta = timedelta(0)) -> str:
@@ -313,7 +313,7 @@ async def test_forget_needs_no_second_connection(
     postgres: PostgresServer,
     monkeypatch,
 ):
-    class Account(Grain):
+    class Account(Grain, transactional=False):
         balance = State(int, default=0)
 
         async def pay(self, other: str) -> None:

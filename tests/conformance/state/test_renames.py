@@ -48,7 +48,9 @@ def grain(kind="wallet", saves=None, **states):
         return str(state.value if isinstance(states[name], State) else next(iter(state), None))
 
     members = {"write": write, "read": read, "__module__": __name__, **states}
-    return new_class(kind.title(), (Grain,), {"kind": kind}, lambda namespace: namespace.update(members))
+    return new_class(
+        kind.title(), (Grain,), {"kind": kind, "transactional": False}, lambda namespace: namespace.update(members)
+    )
 
 
 @pytest.fixture

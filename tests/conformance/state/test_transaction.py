@@ -28,7 +28,7 @@ from tests.conformance.support.accounts import on_redis
 View = tuple[int, list[str], list[str], list[tuple[str, int]], int]
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=100)
     tags = State(list[str], default=[])
     journal = StateList(str, maxlen=2)

@@ -25,7 +25,7 @@ from dbgrains.testing.cluster_fixture import open_storage
 from tests.support.waiting import until
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=100)
     notes = State(list[int], default_factory=list)
 

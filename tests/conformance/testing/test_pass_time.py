@@ -17,7 +17,7 @@ from tests.architecture.source import ROOT
 DAY = timedelta(days=1)
 
 
-class Meter(Grain):
+class Meter(Grain, transactional=False):
     readings = State(int, default=0)
 
     async def begin(self) -> None:
@@ -29,7 +29,7 @@ class Meter(Grain):
         await self.readings.save(self.readings.value + 1)
 
 
-class Bill(Grain):
+class Bill(Grain, transactional=False):
     days = State(list[datetime], default=[])
 
     @transaction

@@ -22,7 +22,7 @@ from dbgrains.testing.redis_server import RedisServer
 from tests.support.waiting import until
 
 
-class Counter(Grain):
+class Counter(Grain, transactional=False):
     state = State(int, default=0)
 
     async def increment(self) -> int:

@@ -10,7 +10,7 @@ from dbgrains import ConfigError, Grain, NonRetryableError, State, SyncCluster, 
 HOUR = timedelta(hours=1)
 
 
-class Tally(Grain):
+class Tally(Grain, transactional=False):
     total = State(int, default=0)
 
     async def add(self, amount: int) -> int:

@@ -13,7 +13,7 @@ from tests.support.postgres_servers import new_postgres
 from tests.support.waiting import until
 
 
-class Cart(Grain):
+class Cart(Grain, transactional=False):
     total = State(int, default=0)
     items = StateMap(str, int)
 

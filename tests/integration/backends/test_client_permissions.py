@@ -25,7 +25,7 @@ PAGE = (Path(__file__).parents[3] / "docs/operations/security.md").read_text(enc
 CONFIG = ClusterConfig(request_timeout_s=60)
 
 
-class Till(Grain):
+class Till(Grain, transactional=False):
     total = State(int, default=0, index=True)
 
     async def pay(self, amount: int) -> int:

@@ -339,7 +339,7 @@ async def test_duplicate_key_runs_once(served, kitchen):
 
 
 async def test_transaction_key_outlives_activation(kitchen):
-    class Oven(kitchen.Oven):
+    class Oven(kitchen.Oven, transactional=False):
         cakes = State(int, default=0)
 
         @transaction

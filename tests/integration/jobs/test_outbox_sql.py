@@ -38,7 +38,7 @@ pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not in
 AWKWARD = "O'Neil \"; -- %s :name $1 ? {x} \\ é"
 
 
-class Diary(Grain):
+class Diary(Grain, transactional=False):
     lines = State(list[str], default_factory=list)
 
     @transaction

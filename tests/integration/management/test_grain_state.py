@@ -25,7 +25,7 @@ class Booking:
     card: str = field(default="", repr=False)
 
 
-class Hall(Grain):
+class Hall(Grain, transactional=False):
     sold = State(int, default=0)
     best = State(Booking)
     seats = StateMap(int, Booking)
@@ -119,7 +119,7 @@ class Staff(pydantic.BaseModel):
     login: Login
 
 
-class Office(Grain):
+class Office(Grain, transactional=False):
     login = State(Login)
     staff = StateList(Staff, maxlen=9)
 

@@ -16,7 +16,7 @@ from dbgrains.testing.postgres_server import PostgresServer, binaries
 HOUR_US = 3_600_000_000
 
 
-class Cart(Grain):
+class Cart(Grain, transactional=False):
     total = State(int, default=0)
 
     @transaction

@@ -28,7 +28,7 @@ WEEK = timedelta(days=7)
 received = []
 
 
-class Reader(Grain):
+class Reader(Grain, transactional=False):
     saves = State(int, default=0)
 
     async def on_receive(self, message: str) -> None:

@@ -40,7 +40,7 @@ from tests.support.waiting import until
 KEEP = {"kept": timedelta(hours=1)}
 
 
-class Ledger(Grain, kind="ledger"):
+class Ledger(Grain, kind="ledger", transactional=False):
     """Writes down what it gets, in one transaction with its count."""
 
     seen = State(list[int], default=[])

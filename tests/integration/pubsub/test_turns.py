@@ -65,7 +65,7 @@ async def test_background_reader_outlives_caller():
 
 
 async def test_on_error_can_save_after_failed_transaction():
-    class Feed(Grain):
+    class Feed(Grain, transactional=False):
         errors = State(int, default=0)
 
         async def send(self) -> int:
@@ -96,7 +96,7 @@ async def test_transactional_callback_survives_interleaved_topic():
         await both_came.wait()
         return len(order)
 
-    class Till(Grain):
+    class Till(Grain, transactional=False):
         total = State(int, default=0)
 
         @transaction
@@ -125,7 +125,7 @@ async def test_transactional_callback_survives_interleaved_topic():
 async def test_retried_block_in_callback_is_applied_once():
     fails, other_came = {"order", "mail"}, asyncio.Event()
 
-    class Book(Grain):
+    class Book(Grain, transactional=False):
         lines = State(list[str], default=[])
 
         @transaction

@@ -87,7 +87,7 @@ def keeper(number: int, value: Any, got: list[Any]) -> Any:
 
     take.__annotations__, give.__annotations__ = {"value": type(value), "return": None}, {"return": type(value)}
     methods = {method.__name__: method for method in (take, give, save, look, on_receive)}
-    return type(f"Keeper{number}", (Grain,), methods | {"kept": State(type(value), default=None)})
+    return type(f"Keeper{number}", (Grain,), methods | {"kept": State(type(value), default=None)}, transactional=False)
 
 
 @pytest.mark.thorough

@@ -6,7 +6,7 @@ from dbgrains import Cluster, Grain, State, reentrant, transaction
 from dbgrains.testing.redis_server import EmbeddedRedis
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=False):
     lines = State(list[int], default_factory=list)
 
     @reentrant

@@ -22,7 +22,7 @@ class Meter(Grain):
         raise GrainError("no", details={"missing": ["card"]})
 
 
-class Till(Grain):
+class Till(Grain, transactional=False):
     paid = State(int, default=0)
 
     async def on_started(self) -> None:

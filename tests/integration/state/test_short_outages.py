@@ -67,7 +67,7 @@ class Meter(Grain, transactional=True):
         return await self.add(3)
 
 
-class Planner(Grain):
+class Planner(Grain, transactional=False):
     plans = State(int, default=0)
 
     async def on_started(self) -> None:

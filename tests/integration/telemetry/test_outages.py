@@ -38,7 +38,7 @@ pytestmark = pytest.mark.timeout(180)
 RULES = Path(__file__).parents[3] / "deploy" / "prometheus" / "rules.yml"
 
 
-class Wallet(Grain):
+class Wallet(Grain, transactional=False):
     balance = State(int, default=0)
 
     async def save(self) -> None:

@@ -22,7 +22,7 @@ async def square(number: int) -> int:
     return number * number
 
 
-class Batch(Grain):
+class Batch(Grain, transactional=False):
     entries = State(list[str], default_factory=list)
 
     @transaction

@@ -19,7 +19,7 @@ from tests.support.old_steps import fail_after_a_step
 DAY = timedelta(days=1)
 
 
-class Billing(Grain):
+class Billing(Grain, transactional=False):
     plan = State(str, default="")
 
     async def schedule(self) -> None:

@@ -26,7 +26,7 @@ class Book(msgspec.Struct, frozen=True):
     balance: int
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     """Money, and the names of the calls that changed it, in their order."""
 
     balance = State(int, default=0)

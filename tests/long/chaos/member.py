@@ -191,7 +191,7 @@ def now() -> float:
 _LAST_TOKENS: dict[str, int] = {}
 
 
-class Counter(Grain):
+class Counter(Grain, transactional=False):
     """Counts in Redis, and leaves a trace of each effect."""
 
     count = State(int, default=0)

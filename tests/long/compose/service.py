@@ -7,7 +7,7 @@ from dbgrains import Cluster, Grain, State, oneway
 from dbgrains.asgi import cluster_lifespan
 
 
-class Page(Grain):
+class Page(Grain, transactional=False):
     views = State(int, default=0)
 
     async def record(self, work_s: float) -> None:

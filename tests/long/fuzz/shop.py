@@ -48,7 +48,7 @@ class Order:
     note: Any = None
 
 
-class Cart(Grain):
+class Cart(Grain, transactional=False):
     items = State(dict[str, int], default_factory=dict)
 
     @transaction

@@ -24,7 +24,7 @@ PATIENCE_S = 120.0
 activations: Counter[str] = Counter()
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0)
 
     async def on_started(self) -> None:

@@ -11,7 +11,7 @@ from tests.long.chaos.member import serve
 CARRIER_ERRORS = [503, 503]
 
 
-class Cart(Grain):
+class Cart(Grain, transactional=False):
     items = State(dict[str, int], default_factory=dict)
 
     @transaction

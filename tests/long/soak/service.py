@@ -47,7 +47,7 @@ LEASE = LeaseConfig(ttl_s=15, renew_interval_s=2, margin_s=3.75, gap_s=3.3, quar
 """Long enough for a busy machine."""
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0)
     history = StateList(int, maxlen=3)
 

@@ -6,7 +6,7 @@ from dbgrains import Cluster, ClusterConfig, Grain, GrainError, State, run, tran
 from dbgrains.testing.member_process import announce, parent_gone
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=100)
 
     @transaction
@@ -20,7 +20,7 @@ class Account(Grain):
         await self.withdraw(amount)
 
 
-class Loan(Grain):
+class Loan(Grain, transactional=False):
     debt = State(int, default=0)
 
     async def read(self) -> int:

@@ -16,7 +16,7 @@ from dbgrains.testing.redis_server import free_port
 from tests.support.waiting import until
 
 
-class Order(Grain, listed=True):
+class Order(Grain, listed=True, transactional=False):
     is_paid = State(bool, default=False)
 
     async def pay(self) -> None:

@@ -27,7 +27,7 @@ NAME = "orders"
 IDENTITIES = [f"Zürich {{{number}}}/a:b" for number in range(60)]
 
 
-class Order(Grain):
+class Order(Grain, transactional=False):
     """Its status is the only value that it keeps."""
 
     if hasattr(dbgrains, "State"):

@@ -25,7 +25,7 @@ from tests.released.packages import environment_of, unpack
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(200)]
 
 
-class BeforeOrder(Grain, kind="order"):
+class BeforeOrder(Grain, kind="order", transactional=False):
     status = State(str, default="new")
     number = State(int, default=0)
 
@@ -34,7 +34,7 @@ class BeforeOrder(Grain, kind="order"):
         await self.number.save(number)
 
 
-class Order(Grain, listed=True):
+class Order(Grain, listed=True, transactional=False):
     status = State(str, default="new", index=True)
     number = State(int, default=0, index=True)
 
@@ -110,7 +110,7 @@ async def test_indexes_are_added_to_stored_grains():
     assert (len(found), active) == (61, 1), "looking activates nothing"
 
 
-class StoredOrder(Grain, kind="order", listed=True):
+class StoredOrder(Grain, kind="order", listed=True, transactional=False):
     """The class of `stored_orders`, as it is today."""
 
     status = State(str, default="new", index=True)

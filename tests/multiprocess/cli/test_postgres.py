@@ -30,7 +30,7 @@ pytestmark = [
 PROGRAM = "tests.multiprocess.cli.test_postgres:shop"
 
 
-class Till(Grain):
+class Till(Grain, transactional=False):
     total = State(int, default=0, index=True)
 
     @transaction

@@ -16,7 +16,7 @@ BANK = """
 import logging, os
 from dbgrains import Cluster, Grain, State
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0)
 
     async def add(self) -> None:

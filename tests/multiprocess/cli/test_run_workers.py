@@ -23,7 +23,7 @@ CONFIG = ClusterConfig(lease=replace(LeaseConfig(), ttl_s=600, margin_s=100, qua
 """The lease outlasts the test, so only a proof of death can move a grain."""
 
 
-class Diary(Grain):
+class Diary(Grain, transactional=False):
     hosts = State(list[int], default=[])
 
     @idempotent

@@ -9,7 +9,7 @@ from dbgrains import Cluster, ClusterConfig, Grain, LeaseConfig, State, run
 from tests.multiprocess.support.announce import announce_and_stay
 
 
-class Parcel(Grain):
+class Parcel(Grain, transactional=False):
     steps = State(list[str], default_factory=list)
 
     async def send(self) -> None:

@@ -62,7 +62,7 @@ class Line(NamedTuple):
     balance: int
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     """Keeps a balance, and a book of all payments."""
 
     last = State(Line, default=Line(0, 0, AT_FIRST))

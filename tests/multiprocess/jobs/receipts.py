@@ -9,7 +9,7 @@ from dbgrains import Cluster, ClusterConfig, Grain, LeaseConfig, State, run, tra
 from tests.multiprocess.support.announce import announce_and_stay
 
 
-class Till(Grain):
+class Till(Grain, transactional=False):
     issued = State(int, default=0)
 
     @transaction

@@ -24,7 +24,7 @@ STATUSES = {
 }
 
 
-class Sale(Grain):
+class Sale(Grain, transactional=False):
     history = State(list[str], default_factory=list)
 
     async def fulfil(self) -> None:

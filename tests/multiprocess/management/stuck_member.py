@@ -19,7 +19,7 @@ class Store(Grain):
         await asyncio.Event().wait()  # blocks forever
 
 
-class Order(Grain):
+class Order(Grain, transactional=False):
     note = State(str, default="")
 
     async def pay(self, store: str) -> None:

@@ -53,7 +53,7 @@ class Order:
     number: int
 
 
-class Ledger(Grain, kind="ledger"):
+class Ledger(Grain, kind="ledger", transactional=False):
     """Counts orders, and keeps a book of them by their positions."""
 
     count = State(int, default=0)

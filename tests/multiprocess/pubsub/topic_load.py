@@ -44,7 +44,7 @@ def is_poison(number: int) -> bool:
     return number % 3 == 0
 
 
-class Archive(Grain):
+class Archive(Grain, transactional=False):
     numbers = State(list[int], default=[])
 
     async def on_receive(self, number: object) -> None:

@@ -19,7 +19,7 @@ LOG = "DBGRAINS_TEST_REMINDER_LOG"
 """Variable with the path of the file. Each line: identity, name, due time, process, and the times of begin and end."""
 
 
-class Alarm(Grain):
+class Alarm(Grain, transactional=False):
     """Has several reminders, which come `times` times, every `every_s`."""
 
     counted = State(int, default=0)

@@ -11,7 +11,7 @@ from dbgrains import Cluster, Grain, PostgresStateStore, RemoteConfig, State, ru
 from dbgrains.testing.member_process import announce, parent_gone
 
 
-class Order(Grain, listed=True):
+class Order(Grain, listed=True, transactional=False):
     status = State(str, default="", index=True)
     number = State(int, default=0, index=True)
 

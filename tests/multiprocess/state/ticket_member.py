@@ -20,7 +20,7 @@ from dbgrains.testing.member_process import announce, parent_gone
 COUNT = 12
 
 
-class FirstTicket(Grain, kind="ticket"):
+class FirstTicket(Grain, kind="ticket", transactional=False):
     status = State(str, default="new", index=True)
     number = State(int, default=0, index=True)
 
@@ -29,7 +29,7 @@ class FirstTicket(Grain, kind="ticket"):
         await self.number.save(number)
 
 
-class Ticket(Grain):
+class Ticket(Grain, transactional=False):
     status = State(str, default="new", index=True, upgrade=lambda old: "pending" if old == "open" else old)
     number = State(int, default=0, index=True)
 

@@ -23,7 +23,7 @@ IDLE_TIMEOUT_S = 1.0
 """Carts end often, and start again on a member of any version."""
 
 _SOURCE = """
-class Cart(Grain):
+class Cart(Grain, transactional=False):
     state = State(Data, default=Data(), version={state_version})
 
     async def add(self, number: int{arguments}) -> int:

@@ -99,7 +99,7 @@ class Probe:
         return Here(context.system.id, os.getpid(), context.token, self.turns)
 
 
-class Keeper(Grain, kind=KEEPER):
+class Keeper(Grain, kind=KEEPER, transactional=False):
     """Keeps its sum in the database."""
 
     state = State(int, default=0)

@@ -42,7 +42,7 @@ class Statistics(Grain):
     async def on_receive(self, message: object) -> None: ...
 
 
-class Order(Grain):
+class Order(Grain, transactional=False):
     state = State(str, default="new")
 
     async def place(self) -> None:

@@ -7,7 +7,7 @@ from dbgrains import Cluster, ClusterConfig, Grain, State, run, transaction, wor
 from dbgrains.testing.member_process import announce, parent_gone
 
 
-class Dock(Grain):
+class Dock(Grain, transactional=False):
     inside = State(int, default=0)
 
     @transaction

@@ -18,7 +18,7 @@ def convert() -> None:
     time.sleep({step_s})
     print("converted", flush=True)
 
-class Video(Grain):
+class Video(Grain, transactional=False):
     status = State(str, default="new")
 
     @workflow

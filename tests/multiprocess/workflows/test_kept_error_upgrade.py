@@ -33,7 +33,7 @@ def describe(error):
 async def echo(text: str) -> str:
     return text
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0)
 
     @transaction

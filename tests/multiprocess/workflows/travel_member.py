@@ -33,7 +33,7 @@ async def insurer(broken_in: str) -> str:
     return "insured"
 
 
-class Trip(Grain):
+class Trip(Grain, transactional=False):
     effects = State(list[str], default=[])
 
     @transaction

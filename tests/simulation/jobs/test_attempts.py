@@ -26,7 +26,7 @@ async def note(event: str) -> None:
     await asyncio.sleep(60 if event == "poison" else 1)
 
 
-class Worker(Grain):
+class Worker(Grain, transactional=False):
     credits = State(int, default=0)
 
     async def work(self, name: str) -> None:
@@ -97,7 +97,7 @@ class Picture(Grain):
         SEEN.append("resized")
 
 
-class StoredPicture(Picture):
+class StoredPicture(Picture, transactional=False):
     size = State(int, default=0)
 
 
@@ -179,7 +179,7 @@ def test_client_waits_for_member_until_timeout():
 @pytest.mark.gate
 @pytest.mark.parametrize("is_successor_in_transaction", [True, False])
 def test_forgetting_job_with_successor_commits_once(is_successor_in_transaction):
-    class Lease(Grain):
+    class Lease(Grain, transactional=False):
         deposit = State(int, default=0)
 
         async def plan(self, method: str) -> None:

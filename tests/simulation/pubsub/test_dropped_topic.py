@@ -12,7 +12,7 @@ from dbgrains.testing.simulation.storm import quiet
 from tests.support.parameters import thorough_after_first
 
 
-class Revenue(Grain):
+class Revenue(Grain, transactional=False):
     total = State(int, default=0)
 
     @transaction

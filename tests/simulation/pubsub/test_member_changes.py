@@ -117,7 +117,7 @@ class History:
                     self.context.deactivate()
                 await history.handle(self.context.identity, note)
 
-        class Counter(Grain):
+        class Counter(Grain, transactional=False):
             notes = State(list[tuple[int, int]], default=[])
 
             @transaction

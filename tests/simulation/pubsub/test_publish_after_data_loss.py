@@ -14,7 +14,7 @@ from dbgrains.testing.simulation.storm import quiet
 def test_lost_message_is_stored_and_applied_once(is_job_deleted):
     attempts, has_failed_over = [], False
 
-    class Ledger(Grain):
+    class Ledger(Grain, transactional=False):
         entries = StateList(str, maxlen=10)
 
         @transaction

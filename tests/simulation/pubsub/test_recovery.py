@@ -51,7 +51,7 @@ class Price:
         self.cents = cents
 
 
-class Revenue(Grain):
+class Revenue(Grain, transactional=False):
     orders = State(int, default=0)
 
     @transaction

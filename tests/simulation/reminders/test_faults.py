@@ -68,7 +68,7 @@ def due_times(first: datetime) -> list[int]:
     return [to_us(first + number * PERIOD) for number in range(ROUNDS)]
 
 
-class Alarm(Grain):
+class Alarm(Grain, transactional=False):
     seen = State(list[int], default_factory=list)
 
     def __init__(self, log: Log) -> None:

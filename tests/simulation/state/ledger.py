@@ -23,7 +23,7 @@ from dbgrains.state.session import session_of
 from tests.support.simulation import run_on_member, topic_stage
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=False):
     seen = State(list[str], default=[])
     counts = StateMap(str, int)
 

@@ -35,7 +35,7 @@ class Increment:
     """Count, and save the count."""
 
 
-class Counter(Grain):
+class Counter(Grain, transactional=False):
     count = State(int, default=0)
 
     async def on_receive(self, message: Increment) -> int | str:

@@ -63,7 +63,7 @@ class Mailer(Grain):
         await STEPS[step](self)
 
 
-class Directory(Grain):
+class Directory(Grain, transactional=False):
     entries = State(int, default=0)
 
     @readonly
@@ -109,7 +109,7 @@ STEPS = KEYED_STEPS | {
 }
 
 
-class Meter(Grain):
+class Meter(Grain, transactional=False):
     readings = State(list[str], default_factory=list)
     notes = StateMap(str, str)
 

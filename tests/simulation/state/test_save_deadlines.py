@@ -12,7 +12,7 @@ from dbgrains.telemetry.metrics import METRICS
 from tests.support.simulation import on_memory_database
 
 
-class Sensor(Grain):
+class Sensor(Grain, transactional=False):
     count = State(int, default=0)
 
     async def record(self, within: float = 1, then_sleep: float = 0) -> int:

@@ -28,7 +28,7 @@ from tests.support.parameters import thorough_after_first
 from tests.support.simulation import on_memory_database, start_members
 
 
-class Diary(Grain):
+class Diary(Grain, transactional=False):
     lines = State(list[str], default_factory=list)
     count = State(int, default=0)
 

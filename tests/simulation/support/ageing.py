@@ -124,7 +124,7 @@ class Order(Grain, transactional=True):
         return await workflow.step("ship", ship)
 
 
-class Visitor(Grain):
+class Visitor(Grain, transactional=False):
     views = State(int, default=0)
 
     @oneway

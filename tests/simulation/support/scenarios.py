@@ -84,7 +84,7 @@ class Actor(Grain):
         return None
 
 
-class SavingActor(Actor, kind=KIND):
+class SavingActor(Actor, kind=KIND, transactional=False):
     """The actor of the scenarios. `STAGE` has a stateless one, since it also runs without a database."""
 
     token = State(int, default=0)

@@ -50,7 +50,7 @@ def _generate():
 generated = _generate()
 
 
-class Warehouse(Grain):
+class Warehouse(Grain, transactional=False):
     shipped = State(list[str], default=[])
 
     async def reserve(self) -> None: ...
@@ -87,7 +87,7 @@ async def _sell(till, order: str) -> int:
     return len(till.sold.value) - 1
 
 
-class Till(Grain):
+class Till(Grain, transactional=False):
     sold = State(list[str], default=[])
 
     @transaction
@@ -103,7 +103,7 @@ class Till(Grain):
         return self.sold.value
 
 
-class ProtoTill(generated.TillBase):
+class ProtoTill(generated.TillBase, transactional=False):
     sold = State(list[str], default=[])
 
     @transaction

@@ -118,7 +118,7 @@ class Stored:
         return value
 
 
-class Tally(Grain):
+class Tally(Grain, transactional=False):
     """A total, and the call that made it. They are two values, so a partial commit would show."""
 
     total = State(int, default=0)

@@ -23,7 +23,7 @@ async def note(event: str) -> None:
     SEEN.append(event)
 
 
-class Order(Grain):
+class Order(Grain, transactional=False):
     status = State(str, default="")
 
     async def place(self, way: str, delay: timedelta, key: str | None = None) -> None:

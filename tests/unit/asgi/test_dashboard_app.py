@@ -17,7 +17,7 @@ from dbgrains.asgi.protocols import Scope
 HOST = "http://127.0.0.1:8642"
 
 
-class Order(Grain):
+class Order(Grain, transactional=False):
     note = State(str, default="two teas")
 
     async def ping(self) -> str:

@@ -52,7 +52,7 @@ async def test_group_is_retried_unless_all_errors_are_final(other, expected):
 
 @pytest.mark.parametrize("decorate", [transaction, lambda method: method])
 async def test_only_failed_job_warns_when_it_absorbs_call(decorate):
-    class Article(Grain):
+    class Article(Grain, transactional=False):
         text = State(str, default="")
 
         @decorate

@@ -19,7 +19,7 @@ from tests.support.simulation import start_members
 NONE = {"failed": 0, "without_method": 0, "overdue": 0}
 
 
-class Order(Grain):
+class Order(Grain, transactional=False):
     total = State(int, default=0)
 
     async def fail(self) -> None:

@@ -12,7 +12,7 @@ from dbgrains.testing import virtual_clock
 def test_edit_during_keyed_job(receiver, expected):
     indexed, is_indexing = [], asyncio.Event()
 
-    class Article(Grain):
+    class Article(Grain, transactional=False):
         text = State(str, default="")
 
         @transaction

@@ -42,7 +42,7 @@ async def test_key_is_reusable_after_awaited_job():
 async def test_job_with_successor_is_retried(way):
     rounds, jobs = [], []
 
-    class Monitor(Grain):
+    class Monitor(Grain, transactional=False):
         status = State(str, default="")
 
         async def plan(self, number: int) -> str:

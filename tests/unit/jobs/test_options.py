@@ -32,7 +32,7 @@ class BadAddressError(NonRetryableError):
     code = "bad_address"
 
 
-class Mailer(Grain):
+class Mailer(Grain, transactional=False):
     sent = State(int, default=0)
 
     async def send(self, subject: str) -> None:

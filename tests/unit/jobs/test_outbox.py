@@ -39,7 +39,7 @@ SECOND = timedelta(seconds=1)
 SEEN: list[Any] = []
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=100)
 
     async def send(self, to: Account, amount: int, *, fails: bool = False) -> None:

@@ -9,7 +9,7 @@ from dbgrains.core.cluster.internals import internals
 from dbgrains.testing import virtual_clock
 
 
-class Till(Grain):
+class Till(Grain, transactional=False):
     cents = State(int, default=0)
 
     async def ask(self, other: Till, printing_s: list[float]) -> None:

@@ -30,7 +30,7 @@ class Refunds(Grain):
     async def refund(self, amount: int) -> None: ...
 
 
-class Account(Refunds):
+class Account(Refunds, transactional=False):
     balance = State(int, default=0)
 
     async def send(self, method: str) -> None:

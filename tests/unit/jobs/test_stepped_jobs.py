@@ -37,7 +37,7 @@ class Refunding(Grain):
         effects.append("refunded")
 
 
-class Old(Refunding, kind="sale"):
+class Old(Refunding, kind="sale", transactional=False):
     total = State(int, default=0)
 
     async def fulfil(self, amount: int) -> None:
@@ -48,7 +48,7 @@ class Old(Refunding, kind="sale"):
         await session_of(self).save(Changes(values={"@signal 1 approval": record}))
 
 
-class Rewritten(Refunding, kind="sale"):
+class Rewritten(Refunding, kind="sale", transactional=False):
     total = State(int, default=0)
 
     async def fulfil(self, amount: int) -> None:
@@ -66,7 +66,7 @@ class Stateless(Refunding, kind="sale"):
         effects.append("charged")
 
 
-class WithoutMethod(Refunding, kind="sale"):
+class WithoutMethod(Refunding, kind="sale", transactional=False):
     total = State(int, default=0)
 
 

@@ -109,7 +109,7 @@ async def test_redelivery_targets_failed_subscriber():
 async def test_transaction_applies_letter_once():
     broken = {2}
 
-    class Revenue(Grain):
+    class Revenue(Grain, transactional=False):
         total = State(int, default=0)
 
         @transaction
@@ -138,7 +138,7 @@ async def test_transaction_applies_letter_once():
 async def test_transaction_applies_letter_older_than_dedup():
     broken, hanging = set(range(3, 50, 2)), {1}
 
-    class Ledger(Grain):
+    class Ledger(Grain, transactional=False):
         entries = State(list[int], default=[])
 
         @transaction

@@ -26,7 +26,7 @@ class Cancelled:
 Namesake = make_dataclass("Placed", [("sku", str)])
 
 
-class Warehouse(Grain):
+class Warehouse(Grain, transactional=False):
     seen = State(list[str], default_factory=list)
 
     @transaction

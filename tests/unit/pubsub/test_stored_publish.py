@@ -20,7 +20,7 @@ class Booked:
     number: int
 
 
-class Hall(Grain):
+class Hall(Grain, transactional=False):
     sold = State(list[int], default_factory=list)
 
     @transaction

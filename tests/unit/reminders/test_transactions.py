@@ -22,7 +22,7 @@ from dbgrains.reminders.schedule import to_us
 DAY = timedelta(days=1)
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     """Pays a fee each day."""
 
     paid = State(int, default=0)
@@ -155,7 +155,7 @@ async def test_reminder_can_reschedule_itself(reminders: Reminders):
 async def test_cancelled_reminder_call_has_no_effect():
     reminders = Reminders()
 
-    class Contract(Grain):
+    class Contract(Grain, transactional=False):
         renewed = State(int, default=0)
 
         async def sign(self) -> None:
@@ -212,7 +212,7 @@ async def test_transactional_reminder_needs_same_database():
     class Elsewhere(MemoryReminderStore):
         is_in_this_process = False
 
-    class Plan(Grain):
+    class Plan(Grain, transactional=False):
         paid = State(int, default=0)
 
         async def begin(self, method: str) -> None:
@@ -239,7 +239,7 @@ def test_redis_server_id_omits_secrets():
     assert one.location == "redis://:***@localhost:6379/1"
 
 
-class Membership(Grain):
+class Membership(Grain, transactional=False):
     fees = State(int, default=0)
 
     async def open(self) -> None:

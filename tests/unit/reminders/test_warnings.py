@@ -23,7 +23,7 @@ DAY = timedelta(days=1)
 async def test_reminder_in_on_started(schedule, days, calls, warnings):
     stopped = []
 
-    class Tenant(Grain):
+    class Tenant(Grain, transactional=False):
         calls = State(int, default=0)
 
         async def on_started(self) -> None:
@@ -59,7 +59,7 @@ async def test_reminder_in_on_started(schedule, days, calls, warnings):
 async def test_missed_all_reports_what_it_skips(decorate, passed, options, skipped):
     billed = []
 
-    class Meter(Grain):
+    class Meter(Grain, transactional=False):
         total = State(int, default=0)
 
         async def start(self) -> None:

@@ -113,7 +113,7 @@ async def test_distinguishable_value_round_trips(annotation, value):
 
 
 async def test_ambiguous_state_is_not_saved():
-    class Account(Grain):
+    class Account(Grain, transactional=False):
         last = State(Booking, default=None)
 
         async def withdraw(self) -> None:

@@ -153,7 +153,7 @@ def log_in() -> Card:
     return {"color": SECRET}
 
 
-class Shop(Grain):
+class Shop(Grain, transactional=False):
     color = State(Color, default=Color.RED, index=True)
     opened = State(datetime.date | None, default=None, index=True)
 

@@ -124,7 +124,7 @@ def test_invalid_and_mutated_defaults_round_trip(cls):
     assert [dict(one) for one in (*copies, call.decode(call.pack(contact)))] == [dict(contact)] * 3
 
 
-class Profile(Grain):
+class Profile(Grain, transactional=False):
     contact = State(Contact, default_factory=Contact)
 
     async def rename(self, nick: str, phone: str | None) -> None:

@@ -276,7 +276,7 @@ async def test_web_clients_see_the_new_name():
 
 
 def declare_state(cls):
-    types.new_class("Shop", (Grain,), {}, lambda names: names.update(last=State(cls)))
+    types.new_class("Shop", (Grain,), {"transactional": True}, lambda names: names.update(last=State(cls)))
 
 
 def declare_method(cls):

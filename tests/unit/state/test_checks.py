@@ -31,7 +31,7 @@ from dbgrains.testing import cluster_of, virtual_clock
 BODIES = []
 
 
-class Wallet(Grain):
+class Wallet(Grain, transactional=False):
     balance = State(int, default=0)
     tags = State(list[str], default=[])
     cards = StateMap(str, list[int])
@@ -408,7 +408,7 @@ async def test_a_late_rollback_is_reported_once(cluster, reported, action, is_mi
 
 
 async def test_a_rollback_in_a_hook_or_handler_names_it(reported):
-    class Listener(Grain):
+    class Listener(Grain, transactional=False):
         count = State(int, default=0)
 
         async def on_started(self) -> None:

@@ -56,7 +56,7 @@ class Packed(msgspec.Struct):
     pairs: tuple[tuple[int, str], ...]
 
 
-class Everything(Grain):
+class Everything(Grain, transactional=False):
     """One state of each sort of type, one of them defined below."""
 
     model: State[Model | None] = State(default=None)
@@ -123,7 +123,7 @@ def test_direct_instantiation_gives_hint():
 
 def test_invalid_declaration_is_rejected():
     def of(**states: Any) -> Callable[[], object]:
-        return lambda: type("Cart", (Grain,), {"__module__": __name__, **states})
+        return lambda: type("Cart", (Grain,), {"__module__": __name__, **states}, transactional=False)
 
     for make, why in [
         (of(items=State(object())), "cannot be stored"),  # type: ignore[call-overload]
@@ -154,7 +154,7 @@ def test_conflicting_arguments_are_rejected():
             make()  # type: ignore[no-untyped-call]
 
 
-class Counter(Grain):
+class Counter(Grain, transactional=False):
     count = State(int, default=0)
 
     async def increment(self) -> int:
@@ -162,7 +162,7 @@ class Counter(Grain):
         return self.count.value
 
 
-class UnnamedCounter(Grain, kind="counter"):
+class UnnamedCounter(Grain, kind="counter", transactional=False):
     state = State(int, default=0, name="")
 
     async def increment(self) -> int:
@@ -170,7 +170,7 @@ class UnnamedCounter(Grain, kind="counter"):
         return self.state.value
 
 
-class CounterWithMore(Grain, kind="counter"):
+class CounterWithMore(Grain, kind="counter", transactional=False):
     """A later version of the class, with another state above."""
 
     other = State(int, default=100)
@@ -234,7 +234,7 @@ async def test_in_process_members_share_state(lookup: Callable[[], Any]):
         assert [await cluster.members[0].grain(Counter, name).increment() for name in names] == [2] * 8
 
 
-class Prices(Grain):
+class Prices(Grain, transactional=False):
     prices = StateMap(str, int)
 
     async def set(self, sku: str, price: int) -> None:
@@ -264,7 +264,7 @@ async def test_older_class_preserves_newer_entries():
         assert [await prices.price(sku) for sku in ("tea", "milk")] == [200, 150]
 
 
-class Store(Grain, Generic[T]):
+class Store(Grain, Generic[T], transactional=False):
     """Keeps items of a type that its subclasses name."""
 
     newest = State(T | None)
@@ -303,7 +303,7 @@ async def test_generic_state_uses_subclass_types(cls: type[Store[Any]], item: An
 def test_annotation_must_match_declaration():
     with pytest.raises(ConfigError, match=r"Cart.items: its annotation is <class 'int'>; expected State\[...\]"):
 
-        class Cart(Grain):
+        class Cart(Grain, transactional=False):
             items: int = State()
 
 
@@ -318,3 +318,35 @@ async def test_assignment_to_state_from_init_fails_the_call():
     async with Cluster("shop", kinds=[Wallet]) as cluster:
         with pytest.raises(GrainError, match="declare state in the class body, not in __init__"):
             await cluster.grain(Wallet, "a").fill()
+
+
+@pytest.mark.parametrize("state", [lambda: State(int), lambda: StateMap(str, int), lambda: StateList(int, maxlen=3)])
+def test_class_with_state_must_choose_how_it_is_stored(state):
+    mixin = type("HasItems", (), {"items": state()})
+
+    with pytest.raises(ConfigError, match=r"Cart declares state.*`class Cart\(Grain, transactional=True\)`"):
+        type("Cart", (Grain,), {"items": state()})
+    with pytest.raises(ConfigError, match="Cart declares state"):
+        type("Cart", (mixin, Grain), {})
+
+
+@pytest.mark.parametrize("choice", [True, False])
+async def test_subclass_inherits_the_choice(choice):
+    class Base(Grain, transactional=choice):
+        pass
+
+    class Logins(Base):
+        failures = State(int, default=0)
+
+        async def reject(self) -> None:
+            await self.failures.save(1)
+            raise GrainError("wrong password")
+
+        async def count(self) -> int:
+            return self.failures.value
+
+    async with Cluster("shop", kinds=[Logins]) as cluster:
+        with pytest.raises(GrainError):
+            await cluster.grain(Logins, "ada").reject()
+
+        assert await cluster.grain(Logins, "ada").count() == (0 if choice else 1)

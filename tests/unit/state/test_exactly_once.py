@@ -20,7 +20,7 @@ def twice_concurrently(method):
     return call
 
 
-class Till(Grain):
+class Till(Grain, transactional=False):
     total = State(int, default=0)
 
     @twice_concurrently

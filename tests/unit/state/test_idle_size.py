@@ -30,7 +30,7 @@ from tests.support.simulation import on_memory_database, run_on_member, topic_st
 BASE = ["DbgrainsStateField", "Meter", "SaveHistory", "StateSession", "TypedCell", "ValueInMemory", "WaitingGrainActor"]
 
 
-class Meter(Grain):
+class Meter(Grain, transactional=False):
     reading = State(int, default=0)
 
     @transaction
@@ -69,7 +69,7 @@ class Meter(Grain):
         return any(type(part) is dict for part in gc.get_referents(self))
 
 
-class Hall(Grain):
+class Hall(Grain, transactional=False):
     seats = StateMap(str, str)
 
     @transaction

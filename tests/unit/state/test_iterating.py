@@ -16,7 +16,7 @@ COUNT = 500
 """Entries of a map that is read in three pages."""
 
 
-class Room(Grain):
+class Room(Grain, transactional=False):
     lines = StateList(int, maxlen=5)
     seats = StateMap(int, int)
 
@@ -82,7 +82,7 @@ async def test_only_transient_read_error_is_retried(monkeypatch, error, expected
             raise errors.pop()
         return value
 
-    class Shelf(Grain):
+    class Shelf(Grain, transactional=False):
         books = StateMap(int, int)
 
         async def read(self) -> list[int | str]:

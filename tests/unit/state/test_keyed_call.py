@@ -26,7 +26,7 @@ class Auditor(Grain):
         return self.calls
 
 
-class Till(Grain):
+class Till(Grain, transactional=False):
     total = State(int, default=0)
 
     @transaction

@@ -21,7 +21,7 @@ class Text:
 texts = {}
 
 
-class Document(Grain):
+class Document(Grain, transactional=False):
     text = State(Text, default_factory=Text)
 
     async def save(self) -> None:

@@ -16,7 +16,7 @@ class Booking:
 async def warnings_of(body):
     """Run `body` in a transaction of two grains, and return the state fields that warnings name."""
 
-    class Hall(Grain):
+    class Hall(Grain, transactional=False):
         status = State(str, default="")
         wanted = State(str, default="")
         seats = StateMap(str, Booking)
@@ -104,7 +104,7 @@ async def test_stateless_transaction_is_rejected():
         async def announce(self) -> None:
             await self.outbox.publish("news", "paid")
 
-    class Counting(Announcer):
+    class Counting(Announcer, transactional=False):
         count = State(int, default=0)
 
     class Transactional(Announcer, transactional=True):

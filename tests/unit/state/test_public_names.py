@@ -9,7 +9,7 @@ def offered(thing):
     return {name for name in dir(thing) if not name.startswith("_")}
 
 
-class Hall(Grain):
+class Hall(Grain, transactional=False):
     sold = State(int, default=0)
     lines = StateList(str, maxlen=3)
     seats = StateMap(str, str)

@@ -9,7 +9,7 @@ from dbgrains.state.memory import MemoryStateStore
 async def test_on_stopped_precedes_new_start():
     hooks = []
 
-    class Meter(Grain):
+    class Meter(Grain, transactional=False):
         count = State(int, default=0)
 
         async def on_started(self) -> None:

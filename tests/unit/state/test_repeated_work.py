@@ -63,7 +63,7 @@ async def test_changes_after_a_read_commit_or_roll_back(calls, expected):
 
 
 def room_of(maxlen):
-    class Room(Grain):
+    class Room(Grain, transactional=False):
         lines = StateList(int, maxlen=maxlen)
 
         async def say(self, batches: list[list[int]]) -> list[int]:

@@ -32,7 +32,7 @@ class Model(pydantic.BaseModel):
 
 
 async def call_with_field(annotation, use):
-    class Person(Grain):
+    class Person(Grain, transactional=False):
         profile = State(annotation)
 
         @transaction

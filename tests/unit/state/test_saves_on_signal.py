@@ -14,7 +14,7 @@ from dbgrains.util import signals
 from tests.support.waiting import until
 
 
-class Page(Grain):
+class Page(Grain, transactional=False):
     views = State(int, default=0)
 
     async def record(self) -> None:

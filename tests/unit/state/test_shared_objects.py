@@ -262,7 +262,7 @@ class Order:
     status: str = "new"
 
 
-class Shop(Grain):
+class Shop(Grain, transactional=False):
     cart = State(Order, default_factory=Order)
     order = State(Order, default_factory=Order)
     history = StateList(Order, maxlen=3)

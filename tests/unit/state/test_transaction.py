@@ -43,7 +43,7 @@ class Book:
     lines: list[str] = field(default_factory=list)
 
 
-class Wallet(Grain, listed=True):
+class Wallet(Grain, listed=True, transactional=False):
     """Runs a test's function as its method."""
 
     count = State(int, default=0)

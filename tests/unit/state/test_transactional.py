@@ -452,7 +452,7 @@ async def test_a_deployment_adds_and_removes_the_option_and_keeps_unknown_fields
     class Noted(Voucher):
         note: str = ""
 
-    class Plain(Grain, kind="store"):
+    class Plain(Grain, kind="store", transactional=False):
         vouchers = StateMap(int, Noted)
 
         @transaction

@@ -7,7 +7,7 @@ import pytest
 from dbgrains import Cluster, Grain, State, transaction
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=False):
     lines = State(list[str], default_factory=list)
 
     @transaction

@@ -28,7 +28,7 @@ def see(what: object) -> None:
     SEEN.append(f"{what}: {request.kind}.{request.method} {values}")
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=False):
     total = State(int, default=0)
 
     async def on_started(self) -> None:

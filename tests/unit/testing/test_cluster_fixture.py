@@ -51,7 +51,7 @@ async def test_list_instead_of_factory_gives_hint():
         Stage(kinds=[Score])
 
 
-class Score(Grain):
+class Score(Grain, transactional=False):
     points = State(int, default=0)
 
     async def win(self) -> int:

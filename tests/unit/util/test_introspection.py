@@ -25,7 +25,7 @@ deferred = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs the defe
 DAY = date(2030, 1, 2)
 
 
-class Diary(Grain):
+class Diary(Grain, transactional=False):
     tags: State[set[str]] = State(default=set())
     moods: StateMap[date, int | None] = StateMap()
 
@@ -90,7 +90,7 @@ def test_self_and_optional_keys_round_trip():
 
 @deferred
 async def test_forward_references_need_no_quotes():
-    class Account(Grain):
+    class Account(Grain, transactional=False):
         connection: Connection
         last: State[Payment | None] = State(default=None)
 

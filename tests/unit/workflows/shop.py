@@ -43,7 +43,7 @@ async def broken(what: str) -> None:
     raise ConnectionError("carrier is down")
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=1000)
 
     @transaction
@@ -62,7 +62,7 @@ class Account(Grain):
         return self.balance.value
 
 
-class Order(Grain):
+class Order(Grain, transactional=False):
     status = State(str, default="new")
     CURRENCY = "EUR"
     fee = 0

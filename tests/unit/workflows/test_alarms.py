@@ -124,7 +124,7 @@ async def test_pages_list_failures_before_declines(cluster):
 
 
 async def test_0_4_0_search_finds_runs_with_cause(cluster):
-    class OldRun(Grain, kind="invoice.send"):
+    class OldRun(Grain, kind="invoice.send", transactional=False):
         run_state = State(str, default="", index=True)
         run_owner = State(str, default="", index=True)
 

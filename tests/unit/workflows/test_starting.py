@@ -9,7 +9,7 @@ from dbgrains import Cluster, ConfigError, Grain, State, transaction, workflow
 DAY = timedelta(days=1)
 
 
-class Report(Grain):
+class Report(Grain, transactional=False):
     edition = State(int, default=0)
 
     @transaction

@@ -88,7 +88,7 @@ class TestPostgresReminders(ReminderStoreSuite):
         return lambda: OnNewStates(server.dsn)
 
 
-class Hall(Grain):
+class Hall(Grain, transactional=False):
     sold = State(int, default=0)
     note = State(str, default="")
     seats = StateMap(str, str)
@@ -249,7 +249,7 @@ async def test_save_is_not_taken_for_sql_transaction_retry(
         assert await hall.count_sales() == 2
 
 
-class Till(Grain):
+class Till(Grain, transactional=False):
     cents = State(int, default=0)
 
     async def pay_in(self, cents: int) -> int:
@@ -313,7 +313,7 @@ async def test_store_serves_one_cluster():
         Cluster(name="b", lookup=SingleNodeIdentityLookup(), extensions=[store])
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     """Pays a fee each second."""
 
     paid = State(int, default=0)
@@ -424,7 +424,7 @@ async def test_pool_wait_lasts_while_pool_progresses(server: PostgresServer, mon
 
 @pytest.mark.parametrize("has_own_rows", [(True, True), (True, False), (False, True)])
 async def test_sql_transaction_does_not_duplicate_append(server, has_own_rows):
-    class Ledger(Grain):
+    class Ledger(Grain, transactional=False):
         lines = StateList(str, maxlen=9)
         failures = State(int, default=0)
 

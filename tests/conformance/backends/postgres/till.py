@@ -20,7 +20,7 @@ from dbgrains import (
 )
 
 
-class Till(Grain):
+class Till(Grain, transactional=False):
     total = State(int, default=0)
     prices = StateMap(str, int)
 

@@ -53,7 +53,7 @@ MANY = 2_500
 """Entries of a map that needs several parts."""
 
 
-class Cart(Grain):
+class Cart(Grain, transactional=False):
     total = State(int, default=0)
     lines = StateMap(str, int)
     notes = StateList(str, maxlen=10)
@@ -102,7 +102,7 @@ class Cart(Grain):
         return self.total.value, await self.lines.count(), self.notes[:], len(reminders), stored
 
 
-class Shelf(Grain, listed=True):
+class Shelf(Grain, listed=True, transactional=False):
     total = State(int, default=0)
 
     async def fill(self) -> None:

@@ -41,7 +41,7 @@ from dbgrains.testing.waiting import until
 pytestmark = pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0)
 
     @transaction

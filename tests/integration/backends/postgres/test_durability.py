@@ -20,7 +20,7 @@ pytestmark = [
 WRITERS = "abcdef"
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=False):
     entries = State(list[int], default=[])
 
     @transaction

@@ -30,7 +30,7 @@ from tests.support.postgres_standby import PostgresPair
 pytestmark = [pytest.mark.thorough, pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")]
 
 
-class Till(Grain):
+class Till(Grain, transactional=False):
     total = State(int, default=0)
 
     @transaction

@@ -16,14 +16,14 @@ pytestmark = [pytest.mark.thorough, pytest.mark.skipif(binaries() is None, reaso
 COLLATIONS = {"bytewise": "LOCALE 'C'", "linguistic": "LOCALE 'C' LOCALE_PROVIDER icu ICU_LOCALE 'en-US'"}
 
 
-class UnindexedOrder(Grain, kind="order"):
+class UnindexedOrder(Grain, kind="order", transactional=False):
     number = State(int, default=0)
 
     async def be(self, number: int) -> None:
         await self.number.save(number)
 
 
-class Order(Grain):
+class Order(Grain, transactional=False):
     number = State(int, default=0, index=True)
 
 
@@ -68,7 +68,7 @@ async def test_index_builds_among_kinds_and_survives_restart(collation, monkeypa
             assert await cluster.find(Order, Order.number >= 0).count() == 105_005
 
 
-class UnindexedPage(Grain, kind="page"):
+class UnindexedPage(Grain, kind="page", transactional=False):
     title = State(str, default="")
 
     async def rename(self, title: str) -> None:

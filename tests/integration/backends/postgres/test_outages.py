@@ -56,7 +56,7 @@ class Mailer(Grain):
         return self.sent
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=False):
     entries = State(int, default=0)
 
     @transaction

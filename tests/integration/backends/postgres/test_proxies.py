@@ -21,7 +21,7 @@ RDS_PROXY = {"known": BASIC | {"DateStyle", "TimeZone", "extra_float_digits", "s
 NEON = {"known": BASIC | {"options", "replication"}, "rejects_others": False}
 
 
-class Credits(Grain):
+class Credits(Grain, transactional=False):
     balance = State(int, default=0)
 
     @transaction

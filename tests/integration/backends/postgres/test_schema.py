@@ -43,7 +43,7 @@ from dbgrains import Cluster, Grain, State, transaction
 
 assert "dbgrains-0.4.0" in dbgrains.__file__
 
-class Credits(Grain):
+class Credits(Grain, transactional=False):
     balance = State(int, default=0)
 
     @transaction
@@ -67,7 +67,7 @@ with context.config.attributes["engine"].connect() as connection:
 """
 
 
-class Credits(Grain):
+class Credits(Grain, transactional=False):
     balance = State(int, default=0)
 
     @transaction

@@ -16,7 +16,7 @@ from dbgrains.testing.waiting import until
 pytestmark = pytest.mark.slow
 
 
-class Counter(Grain):
+class Counter(Grain, transactional=False):
     count = State(int, default=0)
 
     async def add(self) -> None:

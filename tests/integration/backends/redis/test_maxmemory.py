@@ -19,7 +19,7 @@ SOON = timedelta(seconds=2)
 attempts = Counter()
 
 
-class Shop(Grain):
+class Shop(Grain, transactional=False):
     sales = State(int, default=0)
 
     @transaction

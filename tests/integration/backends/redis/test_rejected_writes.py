@@ -162,7 +162,7 @@ async def answers(basket: Basket) -> bool:
     return True
 
 
-class Page(Grain):
+class Page(Grain, transactional=False):
     views = State(int, default=0)
 
     async def view(self) -> int:

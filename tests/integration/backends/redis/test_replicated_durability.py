@@ -45,7 +45,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.timeout(120)
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0)
 
     async def deposit(self) -> None:

@@ -18,7 +18,7 @@ OPTIONS = {"min-replicas-to-write": 1, "min-replicas-max-lag": 5, "repl-diskless
 WRITERS = 8
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=False):
     entries = State(list[int], default=[])
 
     @transaction

@@ -34,7 +34,7 @@ pytestmark = [
 ]
 
 
-class Wallet(Grain):
+class Wallet(Grain, transactional=False):
     cents = State(int, default=0)
 
     @transaction

@@ -379,7 +379,7 @@ async def test_offset_without_minutes(site):
     assert seen == [Shift(starts=moment), moment, time(9, tzinfo=UTC), at]
 
 
-class Board(Grain):
+class Board(Grain, transactional=False):
     """Calls change `hits`, and sometimes `both`. Repairs change `title`, and sometimes `both`."""
 
     hits = State(int, default=0)

@@ -254,7 +254,7 @@ async def test_rejected_identity_is_skipped(site):
     assert (changed, list(reasons)) == (1, ["session/?"])
 
 
-class Meter(Grain):
+class Meter(Grain, transactional=False):
     readings = State(dict[str, int], default_factory=dict)
 
     async def count(self, name: str, within: float) -> None:

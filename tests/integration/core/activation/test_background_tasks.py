@@ -197,7 +197,7 @@ async def test_old_task_cannot_see_sender_of_deletion(monkeypatch):
         await has_looked.wait()
         return await write(*arguments)
 
-    class Note(Grain):
+    class Note(Grain, transactional=False):
         text = State(str, default="")
 
         async def leave_task(self) -> None:

@@ -40,7 +40,7 @@ async def work(name: str) -> str:
     return name
 
 
-class Agent(Grain):
+class Agent(Grain, transactional=False):
     written = State(int, default=0)
 
     @cancellable

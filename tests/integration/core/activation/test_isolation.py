@@ -181,7 +181,7 @@ async def test_defaults_of_transactions_are_fresh_and_injectable() -> None:
 
         return wrapper
 
-    class Cart(Grain):
+    class Cart(Grain, transactional=False):
         count = State(int, default=0)
 
         @transaction

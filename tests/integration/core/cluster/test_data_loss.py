@@ -15,7 +15,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(180)]
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=False):
     entries = State(list[str], default_factory=list)
 
     def __init__(self, gate: asyncio.Event):
@@ -102,7 +102,7 @@ async def test_lost_work_is_redone(database, monkeypatch):
         assert await intact.visit() == 2
 
 
-class Payee(Grain):
+class Payee(Grain, transactional=False):
     payments = State(int, default=0)
 
     def __init__(self, barrier: asyncio.Barrier):

@@ -74,7 +74,7 @@ async def test_cross_thread_shutdown_uses_cluster_loop(part):
         assert loops == [asyncio.get_running_loop()]
 
 
-class Till(Grain):
+class Till(Grain, transactional=False):
     total = State(int, default=0)
 
     async def add(self) -> int:

@@ -17,7 +17,7 @@ from dbgrains.testing.cluster_fixture import cluster_of
 from tests.support.waiting import until
 
 
-class Ticket(Grain):
+class Ticket(Grain, transactional=False):
     status = State(str, default="", index=True)
 
     async def close(self) -> None:

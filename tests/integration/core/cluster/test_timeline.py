@@ -39,7 +39,7 @@ def delays_reply(method):
     return delayed
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0)
 
     def __init__(self, commit: Gate, reply: Gate):

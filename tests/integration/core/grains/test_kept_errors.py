@@ -36,7 +36,7 @@ class LateError(BankError, TimeoutError):
 HOLDS = [Hold(Decimal("2.50"))]
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0)
 
     async def withdraw(self) -> None:

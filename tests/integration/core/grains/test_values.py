@@ -170,7 +170,7 @@ async def test_models_may_hold_references(caller: Cluster):
 
 
 async def test_state_may_hold_references():
-    class Reader(Grain):
+    class Reader(Grain, transactional=False):
         books = State(dict[str, Book], default={})
 
         async def lend(self, book: Book) -> None:

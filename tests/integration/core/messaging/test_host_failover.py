@@ -6,7 +6,7 @@ from dbgrains import Grain, State
 from dbgrains.testing.cluster_fixture import cluster_of
 
 
-class Ticket(Grain):
+class Ticket(Grain, transactional=False):
     status = State(str, default="new", index=True)
 
     async def open(self) -> None:

@@ -315,7 +315,7 @@ class Seat(OldSeat):
     voucher: str = ""
 
 
-class OldHall(Grain, kind="hall"):
+class OldHall(Grain, kind="hall", transactional=False):
     best = State(OldSeat)
     seats = StateMap(str, OldSeat)
     last = StateList(OldSeat, maxlen=5)
@@ -327,7 +327,7 @@ class OldHall(Grain, kind="hall"):
         await self.last.append(seat)
 
 
-class Hall(Grain, kind="hall"):
+class Hall(Grain, kind="hall", transactional=False):
     best = State(Seat)
     seats = StateMap(str, Seat)
     last = StateList(Seat, maxlen=5)

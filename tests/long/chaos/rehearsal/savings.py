@@ -49,7 +49,7 @@ def number_bookings(reasons: tuple[str, ...]) -> tuple[Booking, ...]:
     return tuple(Booking(number, reason) for number, reason in enumerate(reasons))
 
 
-class Saver(Grain):
+class Saver(Grain, transactional=False):
     """Every workflow returns the saver's letter."""
 
     if CODE == "converting":

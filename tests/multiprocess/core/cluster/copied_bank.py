@@ -7,7 +7,7 @@ from dbgrains import Cluster, Grain, State, transaction
 from dbgrains.config import RemoteConfig
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0)
 
     @transaction

@@ -42,7 +42,7 @@ def stalls_after_commit(method):
     return wrapper
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     credits = State(list[int], default_factory=list)
     """The fencing token of the activation that applied each credit."""
 

@@ -16,7 +16,7 @@ SAVES = """
 import asyncio, sys
 from dbgrains import PID, Cluster, Grain, State
 
-class Notes(Grain):
+class Notes(Grain, transactional=False):
     text = State(str, default="")
 
     async def open(self) -> None: ...

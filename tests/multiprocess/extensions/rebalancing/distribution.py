@@ -26,7 +26,7 @@ CALL_EVERY_S = 10.0
 WATCHED_S = 120.0
 
 
-class Player(Grain):
+class Player(Grain, transactional=False):
     """A grain with something to remember."""
 
     moves = State(int, default=0)

@@ -30,7 +30,7 @@ STORED_STATES = {
 """The state in which `store` leaves the run of each account."""
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0, index=True)
 
     @transaction

@@ -29,7 +29,7 @@ else:
         currency: str = "EUR"
 
 
-class Card(Grain):
+class Card(Grain, transactional=False):
     charged = State(list[int], default_factory=list)
 
     @transaction

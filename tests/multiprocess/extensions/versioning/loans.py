@@ -15,7 +15,7 @@ async def read_payslip() -> None:
     raise FileNotFoundError(2, "missing", "payslip.pdf") from KeyError(17)
 
 
-class Loans(Grain):
+class Loans(Grain, transactional=False):
     notes = State(list[str], default_factory=list)
 
     @transaction

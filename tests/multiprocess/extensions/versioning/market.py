@@ -69,7 +69,7 @@ def purchase(number):
     return Purchase(number=number, coupon=COUPON, tags={"gift", "fragile", "express"})
 
 
-class Customer(Grain):
+class Customer(Grain, transactional=False):
     total = State(Total, default_factory=Total)
     last = State(Purchase | None, default=None)
     recent = StateList(Purchase, maxlen=RECENT_MAX)
@@ -132,7 +132,7 @@ async def release() -> str:
     return __version__
 
 
-class Desk(Grain):
+class Desk(Grain, transactional=False):
     notes = StateList(str, maxlen=100)
 
     @transaction

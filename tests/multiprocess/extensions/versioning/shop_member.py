@@ -52,7 +52,7 @@ class Stock(Grain):
         return f"goods for {stall} from {self.context.system.id}"
 
 
-class Stall(Grain):
+class Stall(Grain, transactional=False):
     """Counts its sales in Redis."""
 
     sold = State(int, default=0)
@@ -64,7 +64,7 @@ class Stall(Grain):
         return self.sold.value
 
 
-class Ledger(Grain):
+class Ledger(Grain, transactional=False):
     """Keeps the number of each stall's last sale. Sales arrive in order, and may arrive twice."""
 
     last = State(dict[str, int], default={})

@@ -12,7 +12,7 @@ from datetime import timedelta
 from dbgrains import Cluster, ClusterConfig, Grain, LeaseConfig, State, Topics
 
 
-class Invoice(Grain):
+class Invoice(Grain, transactional=False):
     status = State(str, default="new", index=True)
 
     async def be(self, status: str) -> None:

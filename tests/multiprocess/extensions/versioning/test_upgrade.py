@@ -235,7 +235,7 @@ def opener(number: int) -> type[Any]:
     """A current-version class that declares one of the values as its State, and saves it again."""
     annotation, value = saved_states.VALUES[number]
 
-    class Opener(Grain, kind=f"kind-{number}"):
+    class Opener(Grain, kind=f"kind-{number}", transactional=False):
         state = State(annotation)
 
         async def open(self) -> bool:

@@ -11,7 +11,7 @@ from dbgrains.testing.simulation.simulation import Simulation
 from tests.support.simulation import plain_stage, run_on_member, start_with_client
 
 
-class Chat(Grain):
+class Chat(Grain, transactional=False):
     stops = State(int, default=0)
 
     @reentrant

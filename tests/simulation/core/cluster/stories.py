@@ -79,7 +79,7 @@ class Deposit:
     takes_s: float = 0.0
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     """Keeps its balance in Redis, and tells what it does."""
 
     balance = State(int, default=0)

@@ -16,7 +16,7 @@ LOOKUPS = {
 archived = []
 
 
-class Vehicle(Grain):
+class Vehicle(Grain, transactional=False):
     position = State(int, default=0)
 
     async def report(self, position: int) -> None:

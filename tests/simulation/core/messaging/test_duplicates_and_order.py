@@ -28,7 +28,7 @@ from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_with_client
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     total = State(int, default=0)
 
     async def add(self) -> None:

@@ -248,7 +248,7 @@ def test_failed_migration_returns_grain():
     assert 0 < len(tried) <= TRIED_FIRST
 
 
-class Account(Plain):
+class Account(Plain, transactional=False):
     """Pays another one with each call."""
 
     balance = State(int, default=0)

@@ -10,7 +10,7 @@ from dbgrains.cli.backup.readable import Readable
 SCAN, THUMBNAIL, TEXT, LEDGER = bytes(20_000), bytes(1_000), "x" * 10_000, list(range(120))
 
 
-class Claim(Grain):
+class Claim(Grain, transactional=False):
     scan = State(bytes, default=b"")
     thumbnail = State(bytes, default=b"")
     text = State(str, default="")

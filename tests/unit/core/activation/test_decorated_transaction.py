@@ -29,7 +29,7 @@ def with_receipt(method):
     return wrapper
 
 
-class Wallet(Grain):
+class Wallet(Grain, transactional=False):
     balance = State(int, default=100)
     is_closed = False
 

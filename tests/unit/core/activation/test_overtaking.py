@@ -17,7 +17,7 @@ JOB_S = 0.1
 JOBS = 48
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     entries = State(tuple[str, ...], default=())
 
     @transaction

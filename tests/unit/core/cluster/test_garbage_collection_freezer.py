@@ -20,7 +20,7 @@ freezer.COLLECT_INTERVAL_S = freezer.FREEZE_AFTER_S = 0.0  # collect and freeze 
 freezer.available_bytes = lambda: 2**40
 alive = weakref.WeakSet()
 
-class Vehicle(Grain):
+class Vehicle(Grain, transactional=False):
     position = State(int, default=0)
 
     @transaction

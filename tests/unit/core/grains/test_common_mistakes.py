@@ -27,7 +27,7 @@ from dbgrains import (
 )
 
 
-class Account(Grain):
+class Account(Grain, transactional=False):
     balance = State(int, default=0)
 
     @transaction
@@ -265,7 +265,7 @@ def test_mutable_class_attribute_warns_at_its_class(value):
 def test_deliberate_class_attributes_do_not_warn():
     shared = []
 
-    class Cart(Grain):
+    class Cart(Grain, transactional=False):
         __slots__ = shared
         RATES = _LIMITS = __CODES = shared
         seen: ClassVar[list[int]] = shared

@@ -82,7 +82,7 @@ def test_a_decorator_on_a_workflow_is_rejected():
 
 
 async def test_a_hook_or_private_method_may_be_public_under_another_name(logs):
-    class Feed(Grain):
+    class Feed(Grain, transactional=False):
         loads = State(int, default=0)
 
         @reentrant

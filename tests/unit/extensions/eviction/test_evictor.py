@@ -61,7 +61,7 @@ def container(monkeypatch):
     return container
 
 
-class Order(Grain):
+class Order(Grain, transactional=False):
     total = State(int, default=0)
 
     async def on_started(self) -> None:

@@ -36,7 +36,7 @@ EDITS = {
 }
 
 
-class Cart(Grain):
+class Cart(Grain, transactional=False):
     lists = State(dict[str, list[Line]], default={})
     archive = StateMap(int, dict[str, list[Line]])
 
@@ -46,7 +46,7 @@ class Cart(Grain):
         await self.archive.put(1, self.lists.value)
 
 
-class OldCart(Grain, kind="cart"):
+class OldCart(Grain, kind="cart", transactional=False):
     lists = State(dict[str, list[OldLine]], default={})
     archive = StateMap(int, dict[str, list[OldLine]])
 

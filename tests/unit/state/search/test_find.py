@@ -21,7 +21,7 @@ from dbgrains.state.search.find import FindTyped, find_typed
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of, open_storage
 
 
-class Chat(Grain, listed=True):
+class Chat(Grain, listed=True, transactional=False):
     active = State(int, default=0, index=True)
 
     async def touch(self, at: int) -> None:
@@ -135,7 +135,7 @@ async def test_legacy_store_supports_only_paging():
             await cluster.find(Chat).count()
 
 
-class ChatInMillis(Grain, kind="chat", listed=True):
+class ChatInMillis(Grain, kind="chat", listed=True, transactional=False):
     active = State(int, default=0, index=True, upgrade=lambda seconds: seconds * 1000)
 
     async def touch(self, at: int) -> None:
@@ -158,7 +158,7 @@ async def test_changed_upgrade_rebuilds_index():
             assert names((await cluster.find(cls, cls.active == value).page(5)).items) == ["b"]
 
 
-class ChatInMicros(Grain, kind="chat", listed=True):
+class ChatInMicros(Grain, kind="chat", listed=True, transactional=False):
     active = State(int, default=0, index=True, version=3, upgrade={1: lambda s: s * 1000, 2: lambda ms: ms * 1000})
 
     async def touch(self, at: int) -> None:
@@ -219,7 +219,7 @@ async def test_first_build_raises_retryable_error(monkeypatch):
 
 
 async def test_failed_upgrade_names_grain():
-    class Broken(Grain, kind="chat"):
+    class Broken(Grain, kind="chat", transactional=False):
         active = State(int, default=0, index=True, upgrade=lambda seconds: 1 // seconds)
 
     store = MemoryStateStore()

@@ -96,7 +96,7 @@ def test_enums_literals_optionals_are_ordered(annotation: Any):
     IndexCodec("Order.status", annotation)
 
 
-class Order(Grain, listed=True):
+class Order(Grain, listed=True, transactional=False):
     status = State(str, default="new", index=True)
     level = State(Level, default=Level.LOW, index=True)
     weight: State[float | None] = State(index=True)
@@ -107,7 +107,7 @@ class Order(Grain, listed=True):
         await self.status.save(status)
 
 
-class Cart(Grain):
+class Cart(Grain, transactional=False):
     status = State(str, default="new", index=True)
 
 
@@ -154,7 +154,7 @@ def test_unsupported_search_is_rejected(find: Callable[[Cluster], Any], says: st
 def test_unordered_type_is_rejected(annotation: Any):
     with pytest.raises(ConfigError, match=r"Wrong.it: .*have no order in an index; expected one of str"):
 
-        class Wrong(Grain):
+        class Wrong(Grain, transactional=False):
             it = State(annotation, index=True)
 
 
@@ -213,7 +213,7 @@ async def test_finds_grain_after_lost_first_save():
         assert [found async for found in member.find(Parcel)] == [parcel]
 
 
-class Parcel(Grain, listed=True):
+class Parcel(Grain, listed=True, transactional=False):
     grams = State(int, default=0)
 
     async def weigh(self, grams: int) -> None:
@@ -223,7 +223,7 @@ class Parcel(Grain, listed=True):
         self.context.deactivate()
 
 
-class Hall(Grain):
+class Hall(Grain, transactional=False):
     seats = StateMap(str, str)
 
 
@@ -234,7 +234,7 @@ def test_unindexed_class_gives_hint():
         cluster.find(Hall)
 
 
-class EarlierOrder(Grain, kind="order"):
+class EarlierOrder(Grain, kind="order", transactional=False):
     """The class as it was before it had an index."""
 
     status = State(str, default="new")
@@ -397,7 +397,7 @@ def test_number_encoding_is_stable(number, stored):
 
 
 def test_naive_datetime_is_rejected():
-    class Invoice(Grain):
+    class Invoice(Grain, transactional=False):
         due: State[datetime.datetime | None] = State(index=True)
 
     with pytest.raises(ValueError, match=r"Invoice.due: .* cannot be indexed: it has no time zone"):
