@@ -45,6 +45,7 @@ class Capabilities:
     # State stores, and identity storages that hold state
     forgets_grains = _value_of("forgets_grains", default=False)
     forgets_inactive_grains = _value_of("_forgets_inactive_grains", default=False)  # see `past_activation`
+    forgets_in_part = _value_of("_forgets_in_part", default=False)  # `Write._keeps_keys` and `Write._keeps_reminders`
     drops_ranges = _value_of("drops_ranges", default=False)
 
     # Identity storages

@@ -20,6 +20,7 @@ from dbgrains.interfaces.state_store import (
     FencedContext,
     KeepsReminders,
     KeyRange,
+    NamesPage,
     SamplesGrains,
     SaveCode,
     SaveReply,
@@ -58,6 +59,12 @@ class VersionStorage(Protocol):
     async def _read_version(self, shard: int, key: str) -> int: ...
 
 
+class WalkingStorage(Protocol):
+    """A ValueStorage that reads the keys of a map without their order."""
+
+    async def _walk(self, shard: int, key: str, name: str, cursor: bytes, count: int) -> NamesPage | None: ...
+
+
 class DatabaseStateStore:
     """Stores grain state in an identity storage, which fences each write by the grain's activation record."""
 
@@ -73,6 +80,10 @@ class DatabaseStateStore:
     @property
     def _forgets_inactive_grains(self) -> bool:
         return self._capabilities.forgets_inactive_grains
+
+    @property
+    def _forgets_in_part(self) -> bool:
+        return self._capabilities.forgets_in_part
 
     @property
     def drops_ranges(self) -> bool:
@@ -138,6 +149,11 @@ class DatabaseStateStore:
         return await self._storage.scan(
             *_shard_and_key(self._storage, activation), name, key_range, count, backwards=backwards
         )
+
+    async def _walk(self, identity: FencedContext, name: str, cursor: bytes, count: int) -> NamesPage | None:
+        if (storage := capability(self._storage, WalkingStorage)) is None:
+            return None
+        return await storage._walk(*_shard_and_key(self._storage, identity), name, cursor, count)
 
     async def count(self, activation: FencedContext, name: str, key_range: KeyRange) -> int:
         return await self._storage.count(*_shard_and_key(self._storage, activation), name, key_range)

@@ -8,8 +8,7 @@ from dbgrains import (
     State,
     transaction,
 )
-from dbgrains.interfaces.state_store import KeyRange
-from dbgrains.state.receipts.stored_keys import KEYS
+from dbgrains.interfaces.state_store import KEYS, KeyRange
 from dbgrains.state.session import session_of
 
 

@@ -20,7 +20,7 @@ from dbgrains.backends.redis.identity_replies import number, save_reply
 from dbgrains.backends.redis.reminders import RedisReminderStore, ReminderKeys, write_arguments
 from dbgrains.errors import StorageCorruptError, StorageUnavailableError
 from dbgrains.interfaces.state_index import split_write_id
-from dbgrains.interfaces.state_store import SCAN_MAX, UNNAMED, KeyRange, StoredValues, Write
+from dbgrains.interfaces.state_store import KEYS, SCAN_MAX, UNNAMED, KeyRange, MapWrite, NamesPage, StoredValues, Write
 from dbgrains.lookups.db.storage import SaveReply
 from dbgrains.util.full_database import FREES_MEMORY, is_database_full
 
@@ -44,6 +44,7 @@ class RedisStateRecords(RedisStorageBase):
     forgets_grains = True
     drops_ranges = True
     _forgets_inactive_grains = True
+    _forgets_in_part = True
 
     _reminder_keys: ReminderKeys
     _groups: dict[tuple[int, bool], GroupCommit[_Call, Any]]
@@ -182,7 +183,10 @@ class RedisStateRecords(RedisStorageBase):
         arguments += write_arguments(key, write.reminders) if write.reminders else (0,)  # starts with their count
         if write.forgets:
             keys.append(names.entries)
-            for name in dict.fromkeys([*write.maps, *stored_maps]):
+            arguments += (int(write._keeps_reminders), int(write._keeps_keys))
+            if write._keeps_keys:
+                arguments += (*encode_changes(write.values), *encode_changes(write.maps.get(KEYS, MapWrite()).entries))
+            for name in dict.fromkeys([KEYS] * write._keeps_keys + [*write.maps, *stored_maps]):
                 keys += names.map(name, key)
             return "forget", keys, arguments
         arguments += encode_changes(write.values)
@@ -215,6 +219,10 @@ class RedisStateRecords(RedisStorageBase):
         arguments = (key_range.first, key_range.until or b"", min(count, SCAN_MAX), int(backwards))
         found = await self._run("scan", self._keys[shard].map(name, key), arguments)
         return list(zip(found[::2], found[1::2], strict=True))
+
+    async def _walk(self, shard: int, key: str, name: str, cursor: bytes, count: int) -> NamesPage | None:
+        found = await self._run("walk", self._keys[shard].map(name, key), (cursor, count))
+        return NamesPage(found[1:], found[0] or None) if found else None
 
     async def count(self, shard: int, key: str, name: str, key_range: KeyRange) -> int:
         _, order = self._keys[shard].map(name, key)

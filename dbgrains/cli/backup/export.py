@@ -23,9 +23,11 @@ from dbgrains.backends.postgres.small_grains import SmallGrain
 from dbgrains.cli.backup.databases import ExportBackend
 from dbgrains.cli.backup.file_format import ExportedGrain, ExportedReminder, ExportWriter, read_export
 from dbgrains.cli.backup.readable import Readable
+from dbgrains.cli.backup.scan import Page
 from dbgrains.cli.backup.throttle import throttled
 from dbgrains.cli.backup.topics import export_topics
 from dbgrains.interfaces.state_store import (
+    KEYS,
     SCAN_MAX,
     KeyRange,
     MapWrite,
@@ -33,6 +35,7 @@ from dbgrains.interfaces.state_store import (
     SaveCode,
     StoredValues,
     Write,
+    are_of_keys,
     is_last_page,
 )
 from dbgrains.model.identity import from_key_form, key_form, shard_of
@@ -41,7 +44,7 @@ from dbgrains.reminders.rules import Plan
 from dbgrains.reminders.schedule import NEVER_US
 from dbgrains.reminders.store import ReminderChange, StoredReminder
 from dbgrains.state.reader import StateReader
-from dbgrains.state.receipts.stored_keys import KEYS
+from dbgrains.state.receipts.key_entries import key_pages
 from dbgrains.state.session import IMPORTED, check_complete, is_partial
 from dbgrains.util.batches import batched
 
@@ -196,22 +199,27 @@ async def _parts(backend: ExportBackend, name: str, skipped: Collection[str] = (
     for map_name in maps:
         if map_name in skipped:
             continue
-        first = b""
-        is_last = False
-        while not is_last:
+        pages = key_pages(backend.states, reader) if map_name == KEYS else _pages(backend, reader, map_name)
+        async for page in pages:
             if size >= PART_BYTES or any(len(entries) >= SCAN_MAX for entries in part.maps.values()):
                 yield msgspec.structs.replace(part, more=True)
                 part, size = new_part(), 0
-            page = await backend.states.scan(reader, map_name, KeyRange(first), SCAN_MAX)
-            is_last = is_last_page(page, SCAN_MAX)
-            if page:
-                part.maps[map_name] = list(page)
-                size += sum(len(value) for _, value in page)
-                first = page[-1][0] + b"\x00"  # the smallest key after this page
+            part.maps.setdefault(map_name, []).extend(page)
+            size += sum(len(value) for _, value in page)
     if await backend.states.look(reader) != stored:  # a transaction may have changed state and reminders
         raise _ChangedError
     if stored.version or reminders:
         yield part
+
+
+async def _pages(backend: ExportBackend, reader: StateReader, name: str) -> AsyncIterator[Page]:
+    """The entries of a map or list, in key order."""
+    first = b""
+    while page := await backend.states.scan(reader, name, KeyRange(first), SCAN_MAX):
+        yield page
+        if is_last_page(page, SCAN_MAX):
+            return
+        first = page[-1][0] + b"\x00"  # the smallest key after this page
 
 
 def _by_due(reminders: Iterable[StoredReminder]) -> list[StoredReminder]:
@@ -279,9 +287,13 @@ class _ImportResult(Enum):
 
 
 async def _import_grain(backend: ExportBackend, name: str, token: int, parts: Sequence[ExportedGrain]) -> _ImportResult:
-    """Write a grain, unless it has stored data other than that of an interrupted import."""
+    """Write a grain, unless it has stored data other than that of an interrupted import.
+
+    State also replaces a record that has only idempotency keys, such as that of a grain that was deleted by mistake.
+    """
     stored = await backend.states.look(StateReader(from_key_form(name), None, backend.states))
-    if stored.version and not is_partial(stored):
+    is_restored = not stored.has_data and not all(are_of_keys(part.values, part.maps) for part in parts)
+    if stored.version and not is_partial(stored) and not is_restored:
         return _ImportResult.ALREADY_IMPORTED if stored.write_id == _digest_of(parts) else _ImportResult.CONFLICT
     has_state = stored.version or any(part.values or part.maps for part in parts)
     if not has_state and await backend.reminders.count(name):

@@ -14,7 +14,7 @@ import msgspec
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.cli.backup.file_format import LINE_MB_MAX, MB, ExportedGrain
-from dbgrains.interfaces.state_store import StoredValues
+from dbgrains.interfaces.state_store import StoredValues, has_only_keys
 from dbgrains.management.member.json_form import JsonForm
 from dbgrains.migration.json_state.states import StateJson, states_of
 from dbgrains.state.access.declared import DeclaredValue
@@ -38,6 +38,8 @@ class Readable:
 
     def add_to(self, part: ExportedGrain, *, is_first: bool = True) -> ExportedGrain:
         """The first part of a grain names all its states. Each other part has only its own entries and items."""
+        if has_only_keys(part.values, part.maps):  # the defaults would look like its state
+            return part
         converter = _PartConverter(part, self._program)
         for state in self._states_of(part.kind):
             if is_first or (state.is_collection and state.declared.name in part.maps):

@@ -81,11 +81,11 @@ async def read_grains(backend: ExportBackend, wanted: Mapping[str, Collection[st
         small = await backend.small_grains(list(wanted))
     readers = {name: StateReader(from_key_form(name), None, backend.states) for name in wanted}
     found = [
-        ScannedGrain(readers[name], StoredValues(one.version, one.values), one.maps, is_whole=True)
+        ScannedGrain(readers[name], StoredValues(one.version, one.values, maps=list(one.maps)), one.maps, is_whole=True)
         for name, one in small.items()
     ]
     found += await asyncio.gather(*(_read(readers[name], wanted[name]) for name in wanted if name not in small))
-    return [grain for grain in found if grain.stored.version]
+    return [grain for grain in found if grain.stored.has_data]
 
 
 async def _read(reader: StateReader, collections: Collection[str]) -> ScannedGrain:

@@ -8,13 +8,12 @@ from functools import lru_cache
 from hashlib import sha256
 from typing import Any, Generic, TypeAlias, TypeVar
 
-from dbgrains.interfaces.state_store import OWNER, UNNAMED, StoredValues
+from dbgrains.interfaces.state_store import KEYS, OWNER, UNNAMED, StoredValues
 from dbgrains.state.declaration import Declaration, check_unnamed, declarations_of, storage_key_of
 from dbgrains.state.encoding.keys import KeyCodec
 from dbgrains.state.encoding.versioned import Upgrade, VersionedCodec
 from dbgrains.state.list import StateList
 from dbgrains.state.map import StateMap
-from dbgrains.state.receipts.stored_keys import KEYS
 from dbgrains.state.value import State
 
 D = TypeVar("D", bound=Declaration[Any])

@@ -44,7 +44,8 @@ class LockedState:
     def __init__(self, session: StateSession, stored: StoredValues, cls: type, grain: GrainBase | None) -> None:
         self._session, self._cls, self._grain = session, cls, grain
         self._changes = Changes()
-        self.stored = stored
+        self.stored = stored if stored.has_data else StoredValues(0, {})
+        """Empty if the grain has only idempotency keys, so that a change creates it."""
 
     # --- reading ------------------------------------------------------------------------------------------
 

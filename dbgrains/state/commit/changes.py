@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from dbgrains.interfaces.state_index import IndexWrite
-from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, Write
+from dbgrains.interfaces.state_store import BUCKETS, KEYS, KEYS_ONLY, MapWrite, ReminderWrite, Write, are_of_keys
 from dbgrains.pubsub.rules import Position
 from dbgrains.reminders.rules import Plan
 from dbgrains.state.commit.value_save import SaveKind, ValueSave
@@ -77,8 +77,8 @@ class Changes:
     """
 
     __slots__ = (
-        "_callbacks", "done_calls", "external", "forgets", "handled", "included", "index", "is_commit", "lists", "maps",
-        "reminders", "saves", "size", "values",
+        "_callbacks", "done_calls", "external", "forgets", "handled", "included", "index", "is_commit",
+        "keeps_reminders", "lists", "maps", "reminders", "saves", "size", "values",
     )  # fmt: skip
 
     def __init__(
@@ -104,6 +104,8 @@ class Changes:
         """The saves that `values` come from. They update the grain's objects after the write."""
         self.forgets = forgets
         """True if the write deletes the grain's stored data, for `Grain.forget`."""
+        self.keeps_reminders = False
+        """With `forgets`: see `Write._keeps_reminders`. A transaction never has this."""
         self.is_commit = is_commit
         """True for the changes of a transaction, and False for a plain save."""
         self.done_calls: Sequence[tuple[str, str]] = ()
@@ -158,6 +160,13 @@ class Changes:
         copied.handled, copied.external = self.handled.copy(), self.external.copy()
         copied._callbacks, copied.size = self._callbacks.copy(), self.size
         return copied
+
+    @property
+    def has_only_keys(self) -> bool:
+        """True if these changes store or sweep idempotency keys, and do nothing else."""
+        if self.forgets or not (self.values or self.maps):
+            return False
+        return are_of_keys(self.values, [*self.maps, *self.lists, *self.reminders])
 
     def added_bytes(self) -> int:
         """The size of the map entries, list items, reminders and jobs."""
@@ -221,11 +230,25 @@ class Changes:
             for name, list_change in self.lists.items():  # a list is stored as a map from position to item
                 maps[name] = list_change.of._write_for(list_change)
 
-        if self.forgets:  # a deleted grain gets no index entries
-            index = None
-        elif index is not None and self.index:
+        if self.forgets:
+            return self._to_deletion(maps)
+        if index is not None and self.index:
             index = IndexWrite(index.versions, {**index.values, **self.index})
-        return Write(self.values, maps, self.reminders, forgets=self.forgets, index=index, done_calls=self.done_calls)
+        return Write(self.values, maps, self.reminders, index=index)
+
+    def _to_deletion(self, maps: Mapping[str, MapWrite]) -> Write:
+        """A deletion that lists buckets of idempotency keys leaves a record with only those keys."""
+        keeps_keys = self.values.get(BUCKETS) is not None
+        values = {name: value for name, value in self.values.items() if name.startswith(BUCKETS)}
+        return Write(
+            {**values, KEYS_ONLY: b""} if keeps_keys else {},
+            maps,
+            self.reminders,
+            forgets=True,
+            done_calls=self.done_calls,
+            _keeps_reminders=self.keeps_reminders,
+            _keeps_keys=keeps_keys,
+        )
 
     def _drop_overtaken_saves(self) -> None:
         """Drop each save that would overwrite a newer state of the same mutated object.
@@ -283,12 +306,15 @@ def _is_removal(change: ReminderWrite) -> bool:
 def is_retry_of(earlier: Write, later: Write) -> bool:
     """True if `later` requests the same changes as `earlier`.
 
-    Reminders and jobs are compared by their arguments, because a retry gives them a new time and number.
+    Reminders and jobs are compared by their arguments, because a retry gives them a new time and number. What a
+    deletion leaves of the idempotency keys is not compared, because it depends on the time too.
     """
 
     def requested(write: Write) -> tuple[object, ...]:
-        reminders = [change.asked or (name, change) for name, change in write.reminders.items()]
-        return write.forgets, write.values, write.maps, reminders
+        reminders = {name: change.asked or (name, change) for name, change in write.reminders.items()}
+        if write.forgets:
+            return ([change for name, change in reminders.items() if name != KEYS],)
+        return write.values, write.maps, list(reminders.values())
 
     return requested(earlier) == requested(later)
 

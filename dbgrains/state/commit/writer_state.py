@@ -66,6 +66,8 @@ class InDoubt:
     @property
     def may_have_stale_reads(self) -> bool:
         """True if later turns may have read the state from before this write."""
+        if self.changes.has_only_keys:  # a transaction settles the write before it looks for a key
+            return False
         saves = self.changes.saves
         has_turn_ended = self.turn is not None and self.turn.is_over
         if self.write.maps and has_turn_ended:  # reads of maps and lists are not tracked, so assume one

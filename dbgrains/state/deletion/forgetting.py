@@ -22,7 +22,7 @@ from dbgrains.core.activation.turns.open_transaction import check_direct_effect
 from dbgrains.errors import ConfigError, StateFencedError
 from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_index import IndexWrite
-from dbgrains.interfaces.state_store import MapWrite, ReminderWrite
+from dbgrains.interfaces.state_store import KEYS, MapWrite, ReminderWrite
 from dbgrains.model.identity import key_form
 from dbgrains.pubsub.slot import PUBSUB
 from dbgrains.reminders.calls import CallId, calling_outbox
@@ -37,7 +37,7 @@ from dbgrains.state.deletion.expiry import confirm_expiry, postpone_expiry
 from dbgrains.state.deletion.interrupted_jobs import find_interrupted_jobs
 from dbgrains.state.receipts.job_journal import PAGE_MAX
 from dbgrains.state.receipts.message_dedup import handles_message
-from dbgrains.state.receipts.stored_keys import KEYS, is_key_sweep
+from dbgrains.state.receipts.stored_keys import is_key_sweep
 from dbgrains.state.session import StateSession, session_of
 
 if TYPE_CHECKING:
@@ -87,7 +87,7 @@ async def _delete_expired_idempotency_keys(context: GrainCell, cls: type | None)
     versions = (await session.open()).index_versions
     # The state is not decoded, so this write cannot add the grain to a new index. It keeps the stored index versions.
     session.index = IndexWrite(versions) if versions else None
-    await session.sweep_keys()
+    await session.sweep_keys(is_active=False)
 
 
 async def _open_session(context: GrainCell, cls: type | None) -> StateSession | None:

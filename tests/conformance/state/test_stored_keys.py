@@ -8,8 +8,10 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import pytest
+from redis.asyncio import Redis
 
 from dbgrains import Cluster, ClusterConfig, GrainError, PostgresStateStore, RedisIdentityStorage, Reminders, Topics
+from dbgrains.cli.backup.file_format import read_export
 from dbgrains.model.identity import key_form
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.waiting import until
@@ -89,6 +91,47 @@ class TestRedis(KeysSuite):
     @pytest.fixture
     def stores(self, valkey):
         return {"redis": valkey.url}
+
+    @pytest.mark.parametrize("count", [3, pytest.param(1_500, marks=pytest.mark.thorough)])
+    async def test_keys_need_no_sorted_set(self, bank, valkey, tmp_path, count):
+        keys = [str(number) for number in range(count)]
+        balances = [await ada(bank, key).deposit(1) for key in keys]
+        async with Redis.from_url(valkey.url) as redis:
+            (sorted_set,) = await redis.keys(f"*{bank.name}*:O:dbgrains.keys:*")
+            await redis.delete(sorted_set)
+            await reactivate(bank)
+
+            assert [await ada(bank, key).deposit(1) for key in keys] == balances
+
+            await exported(redis_place(bank.name, valkey.url), tmp_path / "bank.jsonl", bank.name)
+            parts = read_export(tmp_path / "bank.jsonl")
+            assert len({name for part in parts for name, _ in part.maps["dbgrains.keys"]}) == count
+
+    async def test_sweep_needs_no_sorted_set(self, valkey):
+        brief = {"keep_keys": 0.1, "config": ClusterConfig(idempotency_ttl_s=0.1)}
+        async with bank_on(redis=valkey.url, **brief) as bank, Redis.from_url(valkey.url) as redis:
+
+            async def is_swept():
+                return not await redis.keys(f"*{bank.name}*dbgrains.keys*")
+
+            for number in range(1_500):
+                await ada(bank, str(number)).deposit(1)
+            await redis.delete(*await redis.keys(f"*{bank.name}*:O:dbgrains.keys:*"))
+
+            await until(is_swept, timeout=40)
+
+    @pytest.mark.thorough
+    @pytest.mark.parametrize("command", ["hscan", "info"])
+    async def test_user_may_lack_a_command(self, valkey, command):
+        keys, name = [str(number) for number in range(1_500)], f"bank-{uuid.uuid4().hex[:8]}"
+        await open_storage(RedisIdentityStorage(valkey.url), name)
+        async with Redis.from_url(valkey.url) as redis:
+            await redis.execute_command("ACL", "SETUSER", name, "on", ">secret", "~*", "+@all", f"-{command}")
+        async with bank_on(name=name, redis=valkey.url.replace("//", f"//{name}:secret@")) as bank:
+            balances = [await ada(bank, key).deposit(1) for key in keys]
+            await reactivate(bank)
+
+            assert [await ada(bank, key).deposit(1) for key in keys] == balances
 
 
 @pytest.mark.thorough

@@ -14,8 +14,8 @@ NEWEST: Final[Version] = (7, 2)
 
 ACL_COMMANDS: Final = (
     "+eval +evalsha +eval_ro +evalsha_ro +hget +hmget +hgetall +hkeys +hset +hdel +hincrby +hexists +hlen +exists "
-    "+type +del +unlink +persist +pexpire +sadd +srem +scard +scan +sscan +time +info +ping +hello +auth +select "
-    "+wait +asking +cluster|nodes +cluster|slots +client|setname +client|setinfo +zadd +zrem +zscore +zrank "
+    "+type +del +unlink +persist +pexpire +sadd +srem +scard +scan +hscan +sscan +time +info +ping +hello +auth "
+    "+select +wait +asking +cluster|nodes +cluster|slots +client|setname +client|setinfo +zadd +zrem +zscore +zrank "
     "+zcount +zrange +zrangebyscore +zrangebylex +zrevrangebylex +zlexcount +xadd +xdel +xlen +xrange +xrevrange +pttl"
 )
 """The commands that the stores and the provider run, inside or outside scripts."""

@@ -17,13 +17,14 @@ OTHER_VALUES = {
         "index": IndexWrite("~1"),
         "id": "other",
         "done_calls": [("k/1", "7")],
+        "_keeps_keys": True,
     },
     MapWrite: {"entries": {b"key": b""}, "drops_before": b"key", "clears": True},
     ReminderWrite: {"due_us": 2, "at_us": 2, "plan": "other", "progress": "other", "before": 2},
     IndexWrite: {"versions": "~1", "values": {"a": b""}},
 }
 
-NOT_STORED = {(ReminderWrite, "asked")}
+NOT_STORED = {(ReminderWrite, "asked"), (Write, "_keeps_reminders")}  # a batch deletes no reminder that is not named
 
 FIELDS = [(cls, one.name) for cls in OTHER_VALUES for one in fields(cls) if (cls, one.name) not in NOT_STORED]
 

@@ -48,6 +48,7 @@ def test_read_only_scripts_are_flagged():
         "renewals",
         "scan",
         "values",
+        "walk",
     }
 
 

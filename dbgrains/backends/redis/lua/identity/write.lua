@@ -32,8 +32,7 @@ for map = first_map, #KEYS - 1, 2 do
   if clears == '1' then
     redis.call('UNLINK', values, order)
   end
-  local kept, kept_count = list(2)
-  local removed, removed_count = list(1)
+  local kept_count = int(ARGV[at])
   local left = before == '' and 0 or kept_count + 1000 -- trim more than is added, so a backlog shrinks
   while left > 0 do
     local old = redis.call('ZRANGEBYLEX', order, '-', '(' .. before, 'LIMIT', 0, math.min(left, 1000))
@@ -44,16 +43,8 @@ for map = first_map, #KEYS - 1, 2 do
     redis.call('ZREM', order, unpack(old))
     left = left - #old
   end
-  for i = removed, removed + removed_count - 1 do
-    redis.call('HDEL', values, ARGV[i])
-    redis.call('ZREM', order, ARGV[i])
-  end
-  for i = kept, kept + kept_count * 2 - 1, 2 do
-    if redis.call('HSET', values, ARGV[i], ARGV[i + 1]) == 1 then
-      redis.call('ZADD', order, 0, ARGV[i])
-    end
-  end
-  local name = string.match(values, '}:E:([^:]*):')
+  change_entries(values, order)
+  local name = name_of_map(values)
   if kept_count > 0 and not string.find(' ' .. maps, ' ' .. name .. ' ', 1, true) then
     maps = maps .. name .. ' '
   end
@@ -62,9 +53,7 @@ end
 for i = gone, gone + gone_count - 1 do
   redis.call('HDEL', KEYS[2], ARGV[i] == '' and 'd' or '=' .. ARGV[i])
 end
-for i = first, first + count * 2 - 1, 2 do
-  redis.call('HSET', KEYS[2], ARGV[i] == '' and 'd' or '=' .. ARGV[i], ARGV[i + 1])
-end
+put_values(first, count)
 if maps ~= known_maps then
   redis.call('HSET', KEYS[2], 'm', maps)
 end

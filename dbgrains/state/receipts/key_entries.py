@@ -1,0 +1,86 @@
+"""The entries of a grain's map of idempotency keys: their format, and how to read them all.
+
+    <bucket> <hash of the key>   ->   <format> <expiry> <record>
+
+All times are milliseconds since the epoch. No reader needs the entries in order, so Redis needs no sorted set for them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from hashlib import blake2b
+from typing import Final
+
+from dbgrains.interfaces.capabilities import capability
+from dbgrains.interfaces.state_store import (
+    KEYS,
+    SCAN_MAX,
+    FencedContext,
+    KeyRange,
+    NamesPage,
+    StateStore,
+    WalksMaps,
+    is_last_page,
+)
+
+_FORMAT: Final = b"\xc1"
+"""The first byte of each entry. It is invalid as msgpack, so no entry looks like one of a map."""
+
+_TIME_BYTES: Final = 6
+
+_ORDERED: Final = b">"
+"""Starts the cursor of a `scan`. An import may bring a cursor of another database, which must not be taken for one."""
+
+
+def hash_of(key: str) -> bytes:
+    return blake2b(key.encode(), digest_size=16).digest()
+
+
+def entry_name(bucket: int, key_hash: bytes = b"") -> bytes:
+    return bucket.to_bytes(_TIME_BYTES) + key_hash
+
+
+def bucket_in(name: bytes) -> int:
+    return int.from_bytes(name[:_TIME_BYTES])
+
+
+def entry_of(expiry_ms: int, record: bytes) -> bytes:
+    return _FORMAT + expiry_ms.to_bytes(_TIME_BYTES) + record
+
+
+def expiry_in(entry: bytes) -> int:
+    return int.from_bytes(entry.removeprefix(_FORMAT)[:_TIME_BYTES])
+
+
+def record_in(entry: bytes) -> bytes:
+    return entry.removeprefix(_FORMAT)[_TIME_BYTES:]
+
+
+async def walk_names(
+    store: StateStore, grain: FencedContext, cursor: bytes, count: int, *, until: bytes | None = None
+) -> NamesPage:
+    """The next names of a grain's entries, as in `WalksMaps`. Names from `until` on are omitted."""
+    walking = capability(store, WalksMaps)
+    if walking is not None and (page := await walking._walk(grain, KEYS, cursor, count)) is not None:
+        return page if until is None else NamesPage([name for name in page.names if name < until], page.cursor)
+    first = cursor.removeprefix(_ORDERED) if cursor.startswith(_ORDERED) else b""
+    entries = await store.scan(grain, KEYS, KeyRange(first, until), count)
+    names = [name for name, _ in entries]
+    return NamesPage(names, None if is_last_page(entries, count) else _ORDERED + names[-1] + b"\0")
+
+
+async def read_entries(store: StateStore, grain: FencedContext, names: Sequence[bytes]) -> dict[bytes, bytes]:
+    """The stored entries among `names`."""
+    found: list[bytes | None] = []
+    while len(found) < len(names):  # the store may return only the first entries, if they are large
+        found += await store.read(grain, KEYS, names[len(found) : len(found) + SCAN_MAX])
+    return {name: entry for name, entry in zip(names, found, strict=True) if entry}
+
+
+async def key_pages(store: StateStore, grain: FencedContext) -> AsyncIterator[Sequence[tuple[bytes, bytes]]]:
+    """All entries of a grain, in pages that are not empty. An entry may be repeated."""
+    cursor: bytes | None = b""
+    while cursor is not None:
+        names, cursor = await walk_names(store, grain, cursor, SCAN_MAX)
+        if entries := await read_entries(store, grain, sorted(names)):
+            yield list(entries.items())
