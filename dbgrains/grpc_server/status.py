@@ -45,6 +45,9 @@ TEXT_BYTES_MAX: Final = 1024
 DETAILS_BYTES_MAX: Final = 2048
 """Size limit for the details of a GrainError. Larger details are omitted."""
 
+RETRY_AFTER_S: Final = 1.0
+"""The backoff for a retryable error that suggests none, as in the HTTP gateway."""
+
 _OWN_CODES: Final = {
     code.name.lower(): code for code in grpc.StatusCode if code is not grpc.StatusCode.OK
 } | {"not_implemented": grpc.StatusCode.UNIMPLEMENTED}  # fmt: skip
@@ -96,7 +99,7 @@ def status_of(error: DbgrainsError, service: str) -> tuple[grpc.StatusCode, str,
 
 
 def _details(error: DbgrainsError, service: str) -> list[Any]:
-    """The details of a gRPC status: an ErrorInfo, and a RetryInfo if the caller should retry after a delay."""
+    """The details of a gRPC status: an ErrorInfo, and a RetryInfo if the error is retryable."""
     if isinstance(error, GrainError):
         details = _as_text(error.details) if is_for_callers(error) else {}
         info = ErrorInfo(reason=encodable(error.code), domain=service, metadata=details)
@@ -106,9 +109,9 @@ def _details(error: DbgrainsError, service: str) -> list[Any]:
         # Use the nearest class in `dbgrains.errors`, because only those names are public.
         reason = next(cls.__name__ for cls in type(error).__mro__ if cls.__module__ == DbgrainsError.__module__)
         info = ErrorInfo(reason=reason, domain=DOMAIN, metadata={"outcome": error.outcome.value})
-    wait_s: float = getattr(error, "retry_after_s", 0.0)
-    if not error.retryable or not wait_s:
+    if not error.retryable:
         return [info]
+    wait_s: float = getattr(error, "retry_after_s", 0.0) or RETRY_AFTER_S
     delay = Duration()
     delay.FromMilliseconds(round(wait_s * 1000))
     return [info, RetryInfo(retry_delay=delay)]

@@ -35,9 +35,14 @@ def is_bug(error: BaseException) -> bool:
     return isinstance(error, Exception)
 
 
+def is_transient(error: DbgrainsError) -> bool:
+    """True if `error` is retryable because of an outage or overload, and not because the application has said so."""
+    return error.retryable and not (isinstance(error, GrainError) and error.raised is None)
+
+
 def is_deliberate(error: BaseException) -> bool:
     """True for a GrainError that does not wrap another exception."""
-    if not isinstance(error, GrainError) or error.retryable:
+    if not isinstance(error, GrainError) or is_transient(error):
         return False
     if error._class_record:  # this process lacks its class
         return True

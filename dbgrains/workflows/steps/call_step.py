@@ -31,6 +31,7 @@ from dbgrains.reminders.calls import skips_duplicates
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.serialization.references import in_name_of
 from dbgrains.util.backoff import backoff_s
+from dbgrains.util.bugs import is_transient
 from dbgrains.util.failure_text import headline_of
 from dbgrains.workflows.replay.attempt import NO_RETRIES, Attempt, RetryPolicy
 from dbgrains.workflows.steps.step_function import RESULT_BYTES_MAX
@@ -152,7 +153,7 @@ class CallStep:
         has_lost_result = isinstance(error, GrainError) and error.code in _LOST_RESULTS
         if has_lost_result or isinstance(error, AccessDeniedError | MessageTooLargeError):
             return attempt.unusable(error)
-        if error.retryable or error.outcome in (Outcome.NOT_STARTED, Outcome.MAY_HAVE_RUN):
+        if is_transient(error) or error.outcome in (Outcome.NOT_STARTED, Outcome.MAY_HAVE_RUN):
             return None
 
         # An outage inside the receiver's method is not the step's own failure, and must not reach the workflow.

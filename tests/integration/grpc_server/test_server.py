@@ -73,6 +73,11 @@ message Cake {
 OVEN = "kitchen.v1.Oven"
 
 
+class ColdError(GrainError, keep_class=False):
+    code = "cold"
+    retryable = True
+
+
 class BurntError(GrainError, TimeoutError, keep_class=True):
     """Clients must see it as they see a plain GrainError."""
 
@@ -102,6 +107,8 @@ def kitchen(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SimpleNamespac
                     raise BurntError("it is burnt", code="not_found", details={"minutes": 90, "who": "Ada"})
                 case "own code":
                     raise GrainError("ü" * 5_000, code="too_sweet", details={"sugar": "x" * 10_000})
+                case "cold":
+                    raise ColdError("it is still cold")
                 case "broken":
                     raise LookupError("no flour")
                 case "no power":
@@ -262,7 +269,7 @@ def test_decorator_for_proto_option_is_rejected(kitchen):
 
 async def test_errors_map_to_status_with_details(served, kitchen):
     found = {}
-    for name in ("burnt", "own code", "broken", "no power", "no answer"):
+    for name in ("burnt", "own code", "cold", "broken", "no power", "no answer"):
         error = await served.caller.error("Bake", kitchen.Cake(name=name))
         found[name] = (error.code().name, error.details(), *details_of(error))
 
@@ -271,6 +278,8 @@ async def test_errors_map_to_status_with_details(served, kitchen):
     assert (info.reason, info.domain, dict(info.metadata)) == ("not_found", OVEN, {"minutes": "90", "who": "Ada"})
     code, text, info, _ = found["own code"]  # values too long for metadata are truncated
     assert (code, text[-4:], info.reason, dict(info.metadata)) == ("FAILED_PRECONDITION", "ü...", "too_sweet", {})
+    code, _, info, retry = found["cold"]
+    assert (code, info.reason, retry.retry_delay.seconds, found["burnt"][3]) == ("FAILED_PRECONDITION", "cold", 1, None)
     assert found["broken"][:2] == ("UNKNOWN", "the call failed")
     assert found["no power"][0] == found["no answer"][0] == "ABORTED"
     assert found["no power"][3].retry_delay.ToMilliseconds() == 250

@@ -43,6 +43,7 @@ from dbgrains.interfaces.plugins import BulkLookup, Elsewhere, Granted, Later
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.util.awaitables import step_to_end
+from dbgrains.util.bugs import is_transient
 from dbgrains.util.can_wait import Handling, handling_of
 from dbgrains.util.failure_text import failure_fields, summary_of
 
@@ -228,7 +229,7 @@ class ActivationStarter:
             # requests have not run, and their callers use the outcome to decide whether a retry is safe.
             if isinstance(error, GrainError):
                 rejection = error.again()  # a copy, so that the original keeps its outcome
-                rejection.outcome = Outcome.NOT_STARTED if error.retryable else Outcome.REJECTED
+                rejection.outcome = Outcome.NOT_STARTED if is_transient(error) else Outcome.REJECTED
                 raise rejection from error
             raise _activation_failed(hosted, identity, error) from error
         except Exception as error:
