@@ -28,7 +28,7 @@ def test_retry_loop_deposits_once_through_a_long_stall():
         balance, _ = await asyncio.gather(member.process.run(page.deposit(member.cluster, "payment-2")), resume())
         return balance
 
-    assert Simulation(Stage(kinds=lambda sim: [page.accounts])).run(stall) == 100
+    assert Simulation(Stage(kinds=lambda sim: [page.Account])).run(stall) == 100
 
 
 @pytest.mark.parametrize(

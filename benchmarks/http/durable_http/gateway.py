@@ -79,7 +79,7 @@ class GroupedCounter(Grain, transactional=True, kind="grouped"):
 
 
 def new_cluster(url: str, *, expiring: bool = False) -> Cluster:
-    counters = SavingCounter.kind(keep_keys=None if expiring else timedelta(days=1))
+    counters = SavingCounter.kind(keep_keys=RETENTION_S if expiring else timedelta(days=1))
     config = ClusterConfig(idempotency_ttl_s=RETENTION_S) if expiring else ClusterConfig()
     kinds = (counters, GroupedCounter, Cart, Sale, Chain, ExpiringChain, Approval)
     if url.startswith("redis"):

@@ -426,7 +426,7 @@ def _record_withheld(turn: Turn) -> None:
     if turn.mode is TurnMode.SHARED or (deadline := _deadline_of_wait(turn, _is_retried_by_caller)) is None:
         return
     run = keyed_run_in(turn.cell, (turn.headers or {}).get(IDEMPOTENCY_HEADER, ""))
-    if run is not None and (not run.may_run_again or run.stored in (Stored.REPLY, Stored.RESULT)):
+    if run is not None and (not run.may_run_again or run.stored not in (Stored.UNKNOWN, Stored.NOTHING)):
         return  # the retry finds the cached error, or the stored key
     withheld, call = turn.cell.hosted.activator.store_outage.withheld_calls, _id_of(turn)
 

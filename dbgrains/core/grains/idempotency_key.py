@@ -15,6 +15,9 @@ from dbgrains.errors import ConfigError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, KEEP_HEADER, UNSURE_HEADER
 from dbgrains.model.identity import exact_name
 
+KEEP_S: Final = 86_400
+"""How long an application's key is stored, unless its kind sets `keep_keys`."""
+
 KEEP_MAX_S: Final = 7 * 86_400
 
 TRAVEL_TIME_MAX_S: Final = 5.0

@@ -289,12 +289,6 @@ class GrainKind(ClusterKind):
                 kind=self.name,
                 help="also register the kind with idle_timeout_s=600",
             )
-        if self.forget_after is not None and self.keep_keys is not None and self.forget_after < self.keep_keys:
-            log.warning(
-                "forget_after deletes idempotency keys before keep_keys expires, so a late retry is applied again",
-                kind=self.name,
-                help="make forget_after at least as long as keep_keys",
-            )
 
     def may_move(self, grain: object) -> bool:
         if self.stays is not None or not isinstance(grain, GrainBase):

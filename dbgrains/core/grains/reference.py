@@ -100,13 +100,14 @@ class GrainCalls:
         caller has timed out gets one more `request_timeout_s` for all its remaining calls, so that it can clean up.
 
         With an `idempotency_key`, a call is retried even if it may already have run, and the grain deduplicates it. A
-        transactional method stores the key with its state, so it is applied exactly once, even through a crash.
+        transactional method stores the key with its state, so it is applied exactly once, even through a crash. Another
+        method that saves and returns stores it in a second write. It lasts a day, or the kind's `keep_keys`.
 
         A key has 1 to 256 printable characters, and is scoped to one method of the grain. A
         duplicate must pass and omit the same arguments, or it fails with the code `idempotency_key_reused`. If the
         activation may have dropped the key, an automatic retry fails as `MAY_HAVE_RUN` instead of running twice.
-        Streams ignore the key, and their `timeout` applies to each batch of items. An error is cached in memory,
-        unless it is retryable.
+        Streams ignore the key, and their `timeout` applies to each batch of items. A transaction's `GrainError` with a
+        code is stored like a result, and any other error is cached in memory. A retryable error is neither.
 
         The comparison of arguments ignores the order of sets, new fields that have their defaults, and scalars from a
         pydantic `default_factory`. To have a generated ID compared, set it explicitly.

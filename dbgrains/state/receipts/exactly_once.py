@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from dbgrains.actor.scheduler.load import yield_to_other_writes
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.core.grains.method import GROUP_COMMIT, IS_TRANSACTION
+from dbgrains.errors import GrainError
 from dbgrains.model.headers import TOPIC_HEADER
 from dbgrains.reminders.calls import SKIPS_DUPLICATES, is_acknowledged, is_called_by_queue, is_method, is_queue_call
 from dbgrains.reminders.slot import REMINDERS
@@ -58,7 +59,12 @@ def in_block(
 
                 if has_group_commit:
                     block._method_started()
-                result = await function(self, *args, **kwargs)
+                try:
+                    result = await function(self, *args, **kwargs)
+                except GrainError as error:
+                    if receipt is not None and deduplicates:
+                        receipt.record_error(error)
+                    raise
                 if has_group_commit:
                     block._method_returned(result)
                 if receipt is not None and deduplicates and not block.forgets:  # a deletion stores no result
@@ -67,6 +73,8 @@ def in_block(
         except BaseException as error:
             if receipt is not None:
                 receipt.failed(error)
+                if isinstance(error, GrainError):
+                    await receipt.rolled_back()
             raise
 
     # Markers for the code that inspects a grain's class, and cannot import this module.

@@ -2,7 +2,7 @@
 
 `exactly_once` chooses the receipt of a call, and drives it. There are three kinds:
 
-    `keyed_call.KeyReceipt`          an idempotency key, with the call's result
+    `keyed_call.KeyReceipt`          an idempotency key, with the call's result or rejection
     `exactly_once.JobReceipt`        a job or reminder
     `message_dedup.MessageReceipt`   a topic message
 """
@@ -44,11 +44,21 @@ class Receipt:
     def record(self, result: object) -> None:
         """Called with the method's result, unless the block deletes the grain."""
 
+    def record_error(self, error: Exception) -> None:
+        """Called instead of `record` if the method has raised."""
+
     def add_to(self, changes: Changes) -> None:
         """Add what `record` has prepared, just before the commit. It does not count against the block's limit."""
 
+    def add_rejection_to(self, changes: Changes) -> bool:
+        """Called instead of `add_to` if a call in a group was undone. Returns whether it has added its error."""
+        return False
+
     def committed(self) -> None:
         """Called after the write. A block that is nested, or has nothing to store, makes no write."""
+
+    async def rolled_back(self) -> None:
+        """Called when the block has exited with a GrainError, and has released the write lock."""
 
     def failed(self, error: BaseException) -> None:
         """Called if the block cannot open or fails, and for each block around it that fails."""

@@ -68,7 +68,7 @@ class KeysSuite:
         assert await ada(bank).stored_keys() == 0
 
     async def test_expired_keys_are_deleted(self, stores):
-        async with bank_on(keep_keys=None, config=ClusterConfig(idempotency_ttl_s=0.1), **stores) as bank:
+        async with bank_on(keep_keys=0.1, config=ClusterConfig(idempotency_ttl_s=0.1), **stores) as bank:
 
             async def is_swept():
                 return not await bank.reminders.store.of_grain(key_form("account", "ada"))

@@ -365,7 +365,7 @@ async def test_transaction_key_outlives_activation(kitchen):
         caller, keys = Caller(channel, kitchen), [("grain-idempotency-key", key) for key in "abac"]
         keep = ("dbgrains-keep-key", "604800")
         counts = [(await caller.call("Bake", kitchen.Cake(), metadata=[key, keep])).count for key in keys]
-        await cluster.reminders.pass_time(timedelta(minutes=2))
+        await cluster.reminders.pass_time(timedelta(days=2))
         late = await caller.call("Bake", kitchen.Cake(), metadata=[keys[0]])
 
     assert counts == [1, 2, 1, 3]

@@ -118,7 +118,8 @@ async def scenario(ways: Sequence[str], sim: Simulation) -> tuple[int, list[str]
 def simulate(seed: int, ways: Sequence[str] = tuple(tills.WAYS)) -> tuple[int, list[str]]:
     """Returns the number of orders that got a result, and the violations."""
     config = replace(simulated_config(), idempotency_ttl_s=RETENTION_S, gossip=GossipConfig(interval_s=1.0))
-    stage = Stage(kinds=lambda _: tills.KINDS, extensions=lambda _: [Reminders()], config=config)
+    kinds = [cls.kind(keep_keys=RETENTION_S) for cls in tills.KINDS]
+    stage = Stage(kinds=lambda _: kinds, extensions=lambda _: [Reminders()], config=config)
     with quiet():
         return Simulation(stage, seed=seed).run(partial(scenario, ways))
 

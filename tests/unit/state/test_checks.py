@@ -203,8 +203,18 @@ async def test_a_write_that_a_retry_would_repeat_is_reported(cluster, reported, 
     await cluster.outbox.call(getattr(cluster.grain(Wallet, "ada"), method), body(write))
     await cluster.pass_time(1)
 
-    expected = [("Wallet.run", mistakes.UNSTORED_KEY.event), ("Wallet.run", mistakes.REPEATED_JOB.event)]
-    assert reported() == (expected if method == "run" else [])
+    assert reported() == ([("Wallet.run", mistakes.REPEATED_JOB.event)] if method == "run" else [])
+
+
+async def test_a_keyed_call_that_saves_and_raises_is_reported(cluster, reported):
+    async def save_and_fail(self):
+        await save(self)
+        await fail(self)
+
+    with pytest.raises(GrainError):
+        await cluster.grain(Wallet, "ada", idempotency_key="a").run(body(save_and_fail))
+
+    assert reported() == [("Wallet.run", mistakes.UNSTORED_KEY.event)]
 
 
 async def test_an_acknowledged_job_is_not_reported(cluster, reported):

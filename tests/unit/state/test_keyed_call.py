@@ -1,4 +1,4 @@
-"""How stored idempotency keys combine with the cache, deadlines and `on_receive`, and their warnings."""
+"""How stored idempotency keys combine with the cache, deadlines and `on_receive`."""
 
 from __future__ import annotations
 
@@ -9,13 +9,11 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Cluster, ClusterConfig, Grain, GrainError, Outcome, State, idempotent, transaction
+from dbgrains import Cluster, Grain, GrainError, Outcome, State, transaction
 from dbgrains.errors import SerializationError, StorageUnavailableError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, KEEP_HEADER, UNSURE_HEADER
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
-
-DAY = timedelta(days=1)
 
 
 class Auditor(Grain):
@@ -41,13 +39,6 @@ class Till(Grain, transactional=False):
     async def report(self, length: int) -> str:
         self.total.value += 1
         return "x" * length
-
-    async def add_indirectly(self, amount: int) -> int:
-        return await self.add(amount)
-
-    @idempotent
-    async def fill(self, amount: int) -> int:
-        return await self.add(amount - self.total.value)
 
     @transaction
     async def on_receive(self, how: str) -> int | None:
@@ -87,7 +78,7 @@ def failing_one_write():
 
 @pytest.fixture
 async def shop():
-    async with Cluster("shop", kinds=[Till, Auditor]) as cluster:
+    async with Cluster("shop", kinds=[Till.kind(keep_keys=60), Auditor]) as cluster:
         yield cluster
 
 
@@ -133,7 +124,7 @@ async def test_oversized_result_is_cached(shop):
 
 async def test_cache_expires_with_stored_key(shop):
     await till(shop, "a").add(5)
-    await shop.reminders.pass_time(timedelta(minutes=2))  # only in the database
+    await shop.reminders.pass_time(timedelta(days=2))  # only in the database
 
     assert await till(shop, "a").add(5) == 10
 
@@ -156,28 +147,6 @@ async def test_on_receive_stores_its_key(shop, how):
     with pytest.raises(GrainError) as caught:
         await shop.request("main", "till", "other", idempotency_key="a")
     assert caught.value.code == "idempotency_key_reused"
-
-
-@pytest.mark.parametrize(
-    ("options", "config", "method", "warning"),
-    [
-        ({}, {}, "add", "expire after one minute"),
-        ({}, {"idempotency_ttl_s": 30}, "add", None),
-        ({"keep_keys": DAY, "forget_after": DAY}, {}, "add", None),
-        ({"keep_keys": 2 * DAY, "forget_after": DAY}, {}, "add", "forget_after deletes"),
-        ({}, {}, "add_indirectly", "committed without"),
-        ({}, {}, "fill", None),
-    ],
-)
-async def test_weakened_guarantee_warns_once(options, config, method, warning):
-    with capture_logs() as logs:
-        async with Cluster("shop", kinds=[Till.kind(**options), Auditor], config=ClusterConfig(**config)) as shop:
-            for key in "ab":
-                await getattr(till(shop, key), method)(5)
-
-    events = [line["event"] for line in logs if "idempotency" in line["event"]]
-    assert len(events) == (warning is not None)
-    assert all(warning in event for event in events)
 
 
 async def test_unserializable_result_is_applied_once():

@@ -10,10 +10,10 @@ they retry a batch.
 
 The cache is limited by count, size and age, and is lost when the grain is deactivated.
 
-A `@transaction` stores its key (`state.receipts.keyed_call`), and the cache must not contradict the store. So a stored
+A call that saves stores its key (`state.receipts.keyed_call`), and the cache must not contradict the store. So a stored
 reply is not cached, because a failover of the database may undo its commit. And a cached error is replayed only once
 the key is known to be absent, because a commit that failed may have been applied. If a decorator wraps the transaction,
-its reply is cached, but replayed only once the key is known to be stored (`decorated_transaction.py`).
+its reply is cached, but replayed only once the key is known to be stored (`outside_transaction.py`).
 """
 
 from __future__ import annotations

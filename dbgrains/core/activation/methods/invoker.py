@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from dbgrains.actor.cells.status import APPLIED
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
-from dbgrains.core.activation.idempotency.decorated_transaction import receive_unless_duplicate
+from dbgrains.core.activation.idempotency.outside_transaction import receive_unless_duplicate
 from dbgrains.core.activation.methods.failures import fail_call, message_error, method_error
 from dbgrains.core.activation.methods.streams import stream_message
 from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten

@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.propagation import Propagation, Propagator
-from dbgrains.core.activation.idempotency.decorated_transaction import add_cached_replies
+from dbgrains.core.activation.idempotency.outside_transaction import add_deduplication
 from dbgrains.core.activation.methods.call_group import enable_group_commit
 from dbgrains.core.activation.methods.cancellation import add_cancellation
 from dbgrains.core.activation.methods.interceptor import Interceptor, intercepted, set_invoke
@@ -118,7 +118,7 @@ class GrainProducer:
 
     def _build_handlers(self, cls: type[GrainBase], methods: Iterable[GrainMethod]) -> Mapping[type, MethodHandler]:
         handlers = handlers_of(methods, cls)
-        add_cached_replies(handlers, cls)
+        add_deduplication(handlers, cls)
         add_cancellation(handlers, self.kind.turn_timeout_s)
         handlers = intercepted(handlers, self._interceptors)
         enable_group_commit(handlers, cls, self.kind)

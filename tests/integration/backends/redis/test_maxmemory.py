@@ -116,7 +116,8 @@ async def test_sweep_deletes_only_expired_keys(server, count):
     async with member(server, Shop.kind(keep_keys=timedelta(days=1))) as cluster:
         await cluster.grain(Shop, "a", idempotency_key="live").sell()
     [keys] = server.reply_to("KEYS", "*:E:dbgrains.keys:*")
-    async with member(server, config=ClusterConfig(idempotency_ttl_s=2, request_timeout_s=3)) as cluster:
+    config = ClusterConfig(idempotency_ttl_s=2, request_timeout_s=3)
+    async with member(server, Shop.kind(keep_keys=2), config=config) as cluster:
         for number in range(count):
             await cluster.grain(Shop, "a", idempotency_key=str(number)).sell()
         limit_memory(server, 1)

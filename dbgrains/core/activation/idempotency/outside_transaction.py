@@ -1,4 +1,7 @@
-"""Keeps a keyed duplicate out of the decorators around a `@transaction`, which may have side effects or reject it.
+"""Deduplicates the keyed calls of code that runs outside a transaction: a plain method, or decorators around one.
+
+`state.receipts.key_after_call` stores their keys. A duplicate must also skip the decorators, which may have side
+effects or reject it.
 
 The state store has only the transaction's result, from which the decorators make the reply. So the activation caches
 that reply. A duplicate gets it once the store has confirmed the key, because a database failover may have undone the
@@ -7,7 +10,8 @@ commit. Without a cached reply, as after a reactivation, the decorators run arou
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 
 from dbgrains.core.activation.idempotency.keyed_run import KeyedRun, keyed_run_in
@@ -15,6 +19,7 @@ from dbgrains.core.activation.methods.method_handler import Invoke
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.core.grains.method import IS_TRANSACTION
+from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
 
 if TYPE_CHECKING:
@@ -28,11 +33,20 @@ def is_decorated_transaction(function: object) -> bool:
     return hasattr(function, IS_TRANSACTION) and getattr(function, PASSES_ARGUMENTS_ON, None) is not function
 
 
-def add_cached_replies(handlers: Mapping[type, MethodHandler], cls: type[GrainBase]) -> None:
-    """Wrap the handlers of decorated transactions. Interceptors are added afterwards, so they see every duplicate."""
+def add_deduplication(handlers: Mapping[type, MethodHandler], cls: type[GrainBase]) -> None:
+    """Wrap the handlers that may save. Interceptors are added afterwards, so they see every duplicate."""
+    if cls.__dbgrains_states__ is None:
+        return
     for handler in handlers.values():
-        if not handler.responds_later and is_decorated_transaction(getattr(cls, handler.method.attribute)):
-            handler.invoke = handler.own_invoke = _unless_duplicate(handler.method, handler.invoke)
+        method = handler.method
+        may_save = handler.waits and method.mode is not TurnMode.SHARED
+        has_result = not (handler.responds_later or method.is_stream)
+        if may_save and has_result and not _deduplicates_itself(getattr(cls, method.attribute)):
+            handler.invoke = handler.own_invoke = _unless_duplicate(method, handler.invoke)
+
+
+def _deduplicates_itself(function: object) -> bool:
+    return hasattr(function, IS_TRANSACTION) and not is_decorated_transaction(function)
 
 
 def receive_unless_duplicate(grain: GrainBase, message: object) -> Awaitable[object]:
@@ -42,12 +56,15 @@ def receive_unless_duplicate(grain: GrainBase, message: object) -> Awaitable[obj
     transaction has also stored the key, so the reply is used only if the state store still has it.
     """
     turn = CURRENT_TURN.get()
-    if turn is None or (earlier := _earlier_run(turn)) is None:
+    if turn is None or _deduplicates_itself(type(grain).on_receive):
         return grain.on_receive(message)
+    run = partial(_run_keyed, grain, None, partial(grain.on_receive, message))  # None selects `on_receive`
+    if (earlier := _earlier_run(turn)) is None:
+        return run()
 
     async def replay_if_committed() -> object:
-        if not await _is_key_stored(grain, method=None):  # None selects `on_receive`
-            return await grain.on_receive(message)
+        if not await _is_key_stored(grain, method=None):
+            return await run()
         turn.cell.respond(earlier.sent_reply, earlier.sent_headers)
         return None
 
@@ -63,18 +80,27 @@ def _unless_duplicate(method: GrainMethod, invoke: Invoke) -> Invoke:
 
     async def replay_if_committed(grain: GrainBase, call: CallMessage, turn: Turn, cached_reply: object) -> object:
         if not await _is_key_stored(grain, method):
-            return await invoke(grain, call)
+            return await _run_keyed(grain, method, partial(invoke, grain, call))
         # A returned value would be encoded as the method's result. This hook makes the turn send a finished reply.
         turn.replayed_reply = lambda _result: cached_reply
         return None
 
     def run(grain: GrainBase, call: CallMessage) -> object:
         turn = CURRENT_TURN.get()
-        if turn is None or (earlier := _earlier_run(turn)) is None:
+        if turn is None or turn.headers is None or IDEMPOTENCY_HEADER not in turn.headers:
             return invoke(grain, call)
+        if (earlier := _earlier_run(turn)) is None:
+            return _run_keyed(grain, method, partial(invoke, grain, call))
         return replay_if_committed(grain, call, turn, earlier.sent_reply)
 
     return run
+
+
+def _run_keyed(
+    grain: GrainBase, method: GrainMethod | None, call: Callable[[], Awaitable[object]]
+) -> Awaitable[object]:
+    states = grain.__dbgrains_states__
+    return call() if states is None else states.run_keyed(grain, method, call)
 
 
 def _earlier_run(turn: Turn) -> KeyedRun | None:

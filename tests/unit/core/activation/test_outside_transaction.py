@@ -125,7 +125,7 @@ async def test_decorators_run_once_more_after_reactivation(shop, pay):
 @pytest.mark.parametrize("cents", [30, 40])
 async def test_cached_reply_is_dropped_if_store_lacks_key(shop, pay, cents):
     await pay(30)
-    await shop.reminders.pass_time(timedelta(minutes=2))  # only in the database
+    await shop.reminders.pass_time(timedelta(days=2))  # only in the database
 
     assert [await pay(cents) for _ in range(2)] == [[f"left {70 - cents}", "receipt 2"]] * 2
 

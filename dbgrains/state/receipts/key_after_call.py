@@ -1,0 +1,62 @@
+"""Stores an idempotency key after its method has ended, if no commit can include it. A crash may come in between.
+
+A method that is not a transaction has made its writes by then. And the rejection of a decorated transaction is final
+only once its decorators have ended, because one of them may retry it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from dbgrains.core.activation.turns.effects import has_effects
+from dbgrains.core.grains.method import IS_TRANSACTION, GrainMethod
+from dbgrains.errors import DbgrainsError
+from dbgrains.state.receipts.answer import is_rejection
+from dbgrains.state.receipts.keyed_call import KeyReceipt, handler_of, keyed_turn, last_attempt_of
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.turns.turn import Turn
+    from dbgrains.state.session import StateSession
+
+Call = Callable[[], Awaitable[object]]
+
+
+def run_keyed(session: StateSession, grain: object, method: GrainMethod | None, call: Call) -> Awaitable[object]:
+    """Make a keyed call of anything but an undecorated transaction. `method` is None for `on_receive`."""
+    turn = keyed_turn(session)
+    if turn is None or not session.supports_keys:
+        return call()
+    if hasattr(handler_of(grain, method), IS_TRANSACTION):
+        return _run_decorators(turn, call)
+    return _run_without_transaction(session, turn, method, call)
+
+
+async def _run_decorators(turn: Turn, call: Call) -> object:
+    """Store the rejection of the last attempt, unless the decorators have made an error of it that is not final."""
+    try:
+        result = await call()
+    except BaseException as error:
+        if (receipt := last_attempt_of(turn)) is not None and is_rejection(error):
+            await receipt.write_rejection()
+        raise
+    if (receipt := last_attempt_of(turn)) is not None:
+        await receipt.write_rejection()
+    return result
+
+
+async def _run_without_transaction(session: StateSession, turn: Turn, method: GrainMethod | None, call: Call) -> object:
+    """Skip a duplicate, or else store the key if the method saves something and returns.
+
+    The lookup takes no lock, because a `@reentrant` method must not wait for a transaction.
+    """
+    receipt = KeyReceipt(session, turn, method, is_decorated=False)
+    if (duplicate := await receipt.find()) is not None:
+        return duplicate.result
+    version = session.version
+    result = await call()
+    if session.version > version and has_effects(turn):  # the version alone may be due to an interleaved call
+        with suppress(DbgrainsError):  # the method has succeeded, and the activation still caches its reply
+            await receipt.write_result(result)
+    return result
