@@ -29,6 +29,11 @@ class Account(Grain, transactional=False):
         return is_covered
 
     @transaction
+    async def pay(self, amount: int) -> None:
+        if not await self.withdraw(amount):
+            raise GrainError("too little", code="declined")
+
+    @transaction
     async def statement(self, length: int) -> list[str]:
         self.balance.value -= 1
         return ["x" * length]

@@ -563,8 +563,8 @@ class Transaction:
         has_only_receipt = receipt is not None and changes.size == receipt.size and not self._must_write
         if self._sql is not None:  # the application's statements need a commit even if the state is unchanged
             await self._sql.commit(changes)
-        elif has_only_receipt and session.has_no_data:
-            # A late call to a deleted grain must not recreate it. The call changed nothing, so a duplicate is harmless.
+        elif has_only_receipt and session.has_no_data and receipt is not None and not receipt.may_create_record():
+            # A late job or message must not recreate a deleted grain.
             self.acknowledges = False  # a calling job or reminder is then done when its method returns
             return
         elif changes.size or self._must_write:

@@ -50,6 +50,10 @@ class Receipt:
     def add_to(self, changes: Changes) -> None:
         """Add what `record` has prepared, just before the commit. It does not count against the block's limit."""
 
+    def may_create_record(self) -> bool:
+        """Called if the grain has no data, and the block has changed nothing. True if the receipt is stored anyway."""
+        return False
+
     def add_rejection_to(self, changes: Changes) -> bool:
         """Called instead of `add_to` if a call in a group was undone. Returns whether it has added its error."""
         return False

@@ -42,6 +42,16 @@ class KeysSuite:
         async with bank_on(**stores) as cluster:
             yield cluster
 
+    async def test_first_answer_is_final_without_data(self, bank):
+        for _ in range(2):
+            assert not await ada(bank, "a").withdraw(5)
+            with pytest.raises(GrainError, match="too little"):
+                await ada(bank, "a").pay(5)
+            await reactivate(bank)
+            assert await ada(bank, "a").deposit_twice(5) == [5, 10]
+
+            assert await reactivate(bank) == 10
+
     async def test_keys_outlive_their_activation(self, bank):
         await ada(bank, "a").deposit(5)
         await reactivate(bank)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from functools import wraps
 
 import httpx
 import pytest
+from structlog.testing import capture_logs
 
 from dbgrains import (
     Grain,
@@ -21,6 +23,7 @@ from dbgrains import (
     workflow,
 )
 from dbgrains.asgi import gateway
+from dbgrains.state.receipts import key_limit
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from tests.unit.state.lost_writes import lose_next_write
 
@@ -170,7 +173,6 @@ def site():
 @pytest.fixture
 async def shop(site):
     async with cluster_of(1, kinds=[Wallet, Order], site=site) as cluster:
-        await ada(cluster.members[0]).add(0)
         yield cluster.members[0]
 
 
@@ -184,7 +186,7 @@ def pay(request, shop):
     return pay
 
 
-@pytest.mark.parametrize("balance", [10])
+@pytest.mark.parametrize("balance", [0, 10], ids=["no data", "data"])
 @pytest.mark.parametrize("error", ["declined", "plain"])
 async def test_rejection_is_final_and_rolled_back(shop, pay, error, balance):
     await ada(shop).add(balance)
@@ -305,3 +307,42 @@ async def test_workflow_gets_the_error_and_its_key_stays_free(shop, error, code)
     await top_up_and_reactivate(shop)
 
     assert await shop.grain(Order, "2").collect(error) == "paid"
+
+
+async def test_result_of_a_grain_without_data_is_final(shop):
+    assert await ada(shop, "a").describe(1) == "0"
+    await top_up_and_reactivate(shop)
+
+    assert await ada(shop, "a").describe(1) == "0"
+
+
+@pytest.mark.parametrize(("length", "stored"), [(None, 9), (1, 9), (4_000, 1)], ids=["rejection", "result", "large"])
+async def test_made_up_identities_store_a_bounded_amount(shop, monkeypatch, length, stored):
+    async def answer(identity):
+        wallet = shop.grain(Wallet, identity, idempotency_key="a")
+        try:
+            return await (wallet.pay("plain") if length is None else wallet.describe(length))
+        except GrainError as error:
+            return error.code
+
+    monkeypatch.setattr(key_limit, "BYTES_PER_HOUR", 10_000)
+    identities = [str(number) for number in range(20)]
+    with capture_logs() as logs:
+        first = [await answer(identity) for identity in identities]
+    for identity in identities:
+        await shop.grain(Wallet, identity).add(100)
+    cached = [await answer(identity) for identity in identities]
+    await asyncio.gather(*(shop.grain(Wallet, identity).leave() for identity in identities))
+
+    assert cached == first == first[:1] * 20
+    assert [await answer(identity) for identity in identities].count(first[0]) == stored
+    assert any("too many keyed calls" in line["event"] for line in logs)
+
+
+async def test_limit_spares_grains_with_data(shop, monkeypatch):
+    monkeypatch.setattr(key_limit, "BYTES_PER_HOUR", 1)
+    await ada(shop).add(10)
+    await error_of(ada(shop, "a").pay("declined"))
+    await top_up_and_reactivate(shop)
+
+    assert (await error_of(ada(shop, "a").pay("declined"))).code == "declined"

@@ -42,7 +42,7 @@ class Customer:
             await asyncio.sleep(PAUSE_S)
 
     async def be_declined(self, voucher):
-        for name in (self._name,):
+        for name in (self._name, f"{self._name} without data at {voucher}"):
             with pytest.raises(GrainError, match="no such voucher") as caught:
                 await self._card(voucher, name=name).redeem(voucher)
             if caught.value.details["release"] == "new":

@@ -1,0 +1,38 @@
+"""Limits what keyed calls store for grains without data, because a client can make up any number of identities.
+
+Beyond the limit, a call is still answered, and only its activation remembers that answer.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+from weakref import WeakKeyDictionary
+
+from dbgrains.util.rate_limit import TokenBucket
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.hosted_kind import HostedKind
+
+BYTES_PER_HOUR: Final = 1_000_000
+"""For one kind on one member. With keys that last a day, a flood fills about 30 MB."""
+
+RECORD_BYTES: Final = 1_000
+"""What a database needs for a grain's first key, without its answer."""
+
+_buckets: Final = WeakKeyDictionary["HostedKind", TokenBucket]()
+
+
+def admit_key(cell: GrainCell, answer_bytes: int) -> bool:
+    """Count an answer of a grain without data against the limit. Returns False, and warns, if it must not be stored."""
+    bucket = _buckets.get(cell.hosted)
+    if bucket is None:
+        bucket = _buckets[cell.hosted] = TokenBucket(BYTES_PER_HOUR / 3600, BYTES_PER_HOUR)
+    if bucket.take(cell.system.clock.now(), RECORD_BYTES + answer_bytes):
+        return True
+    cell.system.summary.warning(
+        "too many keyed calls reach grains without data, so their answers are only cached",
+        {"identity": cell.identity, "help": "reject unknown identities with the kind's `can_spawn`"},
+        kind=cell.kind,
+    )
+    return False
