@@ -7,7 +7,8 @@ database loses the log or its end.
 Writes are fenced: each names the epoch under which the topic opened its list of subscribers (`subscriber_store`), and
 is rejected if the topic was opened again since.
 
-The log also stores the subscribers' cursors. `dbgrains.testing.conformance.message_log` tests a custom log.
+The log also stores the subscribers' cursors, and an index from idempotency keys to their batches.
+`dbgrains.testing.conformance.message_log` tests a custom log.
 """
 
 from __future__ import annotations
@@ -15,14 +16,17 @@ from __future__ import annotations
 import asyncio
 import sys
 from bisect import bisect_right
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 from dbgrains.pubsub.messages import PublishKey
 from dbgrains.pubsub.rules import Position
+
+KEY_KEEP_S: Final = 86_400
+"""The longest time for which a log must index a key."""
 
 
 class Changed(Enum):
@@ -53,6 +57,9 @@ class StoredBatch:
     keys: Sequence[PublishKey] = ()
     """The idempotency keys, if the messages are not encoded. Otherwise the keys are part of `data`."""
 
+    indexed_keys: Sequence[bytes] = field(default=(), compare=False)
+    """Distinct hashes, under which `find_keys` must find this batch. `read` need not return them."""
+
 
 class LogSummary(NamedTuple):
     """The extent of a topic's retained messages."""
@@ -72,15 +79,18 @@ class MessageLog(Protocol):
     """The retained messages of all topics of a cluster. All methods raise StorageErrors."""
 
     async def append(self, topic: str, epoch: int, batch: StoredBatch, keep_s: float) -> Changed:
-        """Add a batch if `epoch` is current. Idempotent.
+        """Add a batch and its `indexed_keys` atomically, if `epoch` is current. Idempotent.
 
         All batches may expire if nothing is added for `keep_s`. While the log has cursors, these and its last position
         must remain, so that each subscriber's loss can be reported.
         """
 
-    async def trim(self, topic: str, epoch: int, before_ms: int, bytes_max: int) -> bool:
-        """If `epoch` is current, remove the batches before that timestamp, and the oldest ones beyond `bytes_max`. The
-        last batch remains. Returns whether there may be more to remove."""
+    async def trim(self, topic: str, epoch: int, before_ms: int, bytes_max: int, keys_before_ms: int) -> bool:
+        """If `epoch` is current, remove the batches before `before_ms`, and the oldest ones beyond `bytes_max`. The
+        last batch remains. Returns whether there may be more to remove.
+
+        It also removes from the index the keys of the batches that were gone, or are from before `keys_before_ms`.
+        """
 
     async def read(self, topic: str, after: Position, bytes_max: int) -> Sequence[StoredBatch]:
         """The batches after a position, oldest first: at least one if there is any, and more within `bytes_max`.
@@ -90,6 +100,9 @@ class MessageLog(Protocol):
 
     async def find(self, topic: str, at_ms: int) -> Position:
         """The position before the first batch at or after this timestamp; `Position(0, 0)` for the whole log."""
+
+    async def find_keys(self, topic: str, keys: Sequence[bytes]) -> Mapping[bytes, Position]:
+        """For each of the keys that is indexed, the `last` of its newest batch. That batch may be gone."""
 
     async def look(self, topic: str) -> LogSummary | None:
         """None if the log does not exist. If all batches have expired, `first` is the number after `last`."""
@@ -129,6 +142,7 @@ def log_of(store: object) -> MessageLog:
 class _Log:
     batches: deque[StoredBatch] = field(default_factory=deque)
     positions: dict[str, Position] = field(default_factory=dict)
+    keys: OrderedDict[bytes, StoredBatch] = field(default_factory=OrderedDict)
     size_bytes: int = 0
 
 
@@ -148,13 +162,20 @@ class MemoryMessageLog:
             if not log.batches or log.batches[-1].last < batch.last:
                 log.batches.append(batch)
                 log.size_bytes += _size(batch)
+                for key in batch.indexed_keys:
+                    log.keys[key] = batch
+                    log.keys.move_to_end(key)
         return changed
 
-    async def trim(self, topic: str, epoch: int, before_ms: int, bytes_max: int) -> bool:
+    async def trim(self, topic: str, epoch: int, before_ms: int, bytes_max: int, keys_before_ms: int) -> bool:
         log = self._logs.get(topic)
         if log is not None and self._check(topic, epoch) is Changed.DONE:
             while len(log.batches) > 1 and (log.batches[0].at_ms < before_ms or log.size_bytes > bytes_max):
                 log.size_bytes -= _size(log.batches.popleft())
+            while (oldest := next(iter(log.keys.values()), None)) is not None:
+                if log.batches and oldest.last >= log.batches[0].last and oldest.at_ms >= keys_before_ms:
+                    break
+                log.keys.popitem(last=False)
         return False
 
     async def read(self, topic: str, after: Position, bytes_max: int) -> Sequence[StoredBatch]:
@@ -169,6 +190,10 @@ class MemoryMessageLog:
 
     async def find(self, topic: str, at_ms: int) -> Position:
         return max((batch.last for batch in self._batches(topic) if batch.at_ms < at_ms), default=Position(0, 0))
+
+    async def find_keys(self, topic: str, keys: Sequence[bytes]) -> Mapping[bytes, Position]:
+        index = self._logs.get(topic, _Log()).keys
+        return {key: index[key].last for key in keys if key in index}
 
     async def look(self, topic: str) -> LogSummary | None:
         batches = self._batches(topic)

@@ -67,6 +67,15 @@ CREATE TABLE IF NOT EXISTS dbgrains_messages (
     cluster text, topic text COLLATE "C", epoch bigint, sequence bigint, count int NOT NULL, at_ms bigint NOT NULL,
     data bytea NOT NULL, PRIMARY KEY (cluster, topic, epoch, sequence)
 )""",
+    "dbgrains_publish_keys": """
+CREATE TABLE IF NOT EXISTS dbgrains_publish_keys (
+    cluster text, topic text COLLATE "C", key bytea, epoch bigint NOT NULL, sequence bigint NOT NULL,
+    at_ms bigint NOT NULL, PRIMARY KEY (cluster, topic, key)
+)""",
+    # It is partial, so that the planner cannot choose it for a lookup by key, whatever the statistics.
+    "dbgrains_publish_keys_age": """
+CREATE INDEX IF NOT EXISTS dbgrains_publish_keys_age ON dbgrains_publish_keys (cluster, topic, at_ms) WHERE sequence > 0
+""",
 }
 
 MEMBER_TABLES: Final = {

@@ -14,6 +14,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.backends.postgres.driver import Connection, fetch_one
+from dbgrains.backends.postgres.plans import PLAN_IS_CURRENT, PlanGuard
 from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
 from dbgrains.backends.postgres.tables import TOPIC_TABLES
 from dbgrains.backends.postgres.url import parse_url
@@ -65,14 +66,31 @@ INSERT INTO dbgrains_subscribers SELECT $1, $2, * FROM unnest($3::text[], $4::te
 ON CONFLICT (cluster, topic, subscriber) DO UPDATE SET guarantee = excluded.guarantee
 """
 
-_APPEND: Final = f"""
-WITH {_LOCKED}, added AS (
-    INSERT INTO dbgrains_messages
-    SELECT $1, $2, $4::bigint, $5::bigint, $6::int, $7::bigint, $8::bytea FROM known WHERE known.epoch = $3
-    ON CONFLICT DO NOTHING
+_ADD_BATCH: Final = """
+INSERT INTO dbgrains_messages
+SELECT $1, $2, $4::bigint, $5::bigint, $6::int, $7::bigint, $8::bytea FROM known WHERE known.epoch = $3
+ON CONFLICT DO NOTHING
+"""
+
+_APPEND: Final = f"WITH {_LOCKED}, added AS ({_ADD_BATCH}) SELECT epoch FROM known"
+
+_APPEND_WITH_KEYS: Final = f"""
+WITH {_LOCKED}, added AS ({_ADD_BATCH} RETURNING epoch, sequence, at_ms), indexed AS (
+    INSERT INTO dbgrains_publish_keys SELECT $1, $2, key, added.* FROM added, unnest($9::bytea[]) AS key
+    ON CONFLICT (cluster, topic, key)
+    DO UPDATE SET epoch = excluded.epoch, sequence = excluded.sequence, at_ms = excluded.at_ms
 )
 SELECT epoch FROM known
 """
+
+_FIND_KEYS: Final = f"""
+SELECT key, epoch, sequence FROM unnest($3::bytea[]) AS wanted (key), LATERAL (
+    SELECT epoch, sequence FROM dbgrains_publish_keys WHERE {_OF_TOPIC} AND key = wanted.key LIMIT 1
+) AS found WHERE {PLAN_IS_CURRENT}
+"""
+
+_KEYS_BY_AGE: Final = f"dbgrains_publish_keys WHERE {_OF_TOPIC} AND sequence > 0"
+"""The condition of the partial index `dbgrains_publish_keys_age`."""
 
 _MOVE: Final = f"""
 WITH {_LOCKED}, moved AS (
@@ -102,10 +120,17 @@ WITH {_LOCKED}, last AS (
     DELETE FROM dbgrains_messages WHERE {_OF_TOPIC} AND epoch = ANY(ARRAY(SELECT DISTINCT epoch FROM old))
         AND sequence BETWEEN (SELECT min(sequence) FROM old) AND (SELECT max(sequence) FROM old)
     RETURNING octet_length(data) AS size
+), removed_keys AS (
+    DELETE FROM dbgrains_publish_keys WHERE ctid = ANY(ARRAY(
+        SELECT ctid FROM {_KEYS_BY_AGE} AND at_ms < greatest($6, (SELECT min(at_ms) FROM oldest))
+            AND (SELECT epoch FROM known) = $3
+        ORDER BY at_ms LIMIT {TRIM_BATCH} FOR UPDATE SKIP LOCKED
+    )) RETURNING 1
 )
-SELECT count(*), sum(size) FROM removed
+SELECT count(*), sum(size), (SELECT count(*) FROM removed_keys) FROM removed
 """
-"""Deletes the oldest rows: those from before the timestamp $4, and at least $5 bytes.
+"""Deletes the oldest rows: those from before the timestamp $4, and at least $5 bytes. It also deletes the oldest keys
+from before the timestamp $6, or from before the first row.
 
 It deletes a range of sequence numbers, which increase across epochs. A join can time out if the table's statistics are
 missing or stale.
@@ -127,12 +152,15 @@ WHERE {_OF_TOPIC} AND (epoch, sequence) = (SELECT epoch, sequence FROM expired W
 keeps its last position, so that each subscriber's loss can be reported."""
 
 _UNUSED: Final = f"""
-SELECT topic, epoch, (
+SELECT topic, epoch, least((
     SELECT at_ms FROM dbgrains_messages WHERE cluster = $1 AND topic = known.topic AND count > 0 AND NOT is_active
     ORDER BY epoch, sequence LIMIT 1
-) FROM dbgrains_topics AS known WHERE cluster = $1 AND topic > $2 ORDER BY topic LIMIT {READ_BATCH}
+), (
+    SELECT at_ms FROM dbgrains_publish_keys
+    WHERE cluster = $1 AND topic = known.topic AND sequence > 0 AND NOT is_active ORDER BY at_ms LIMIT 1
+)) FROM dbgrains_topics AS known WHERE cluster = $1 AND topic > $2 ORDER BY topic LIMIT {READ_BATCH}
 """
-"""A page of topics. Those that are inactive and have messages come with the time of the oldest."""
+"""A page of topics. Those that are inactive and have messages or keys come with the time of the oldest."""
 
 _READ: Final = f"""
 SELECT epoch, sequence, count, at_ms, data FROM (
@@ -318,35 +346,35 @@ class PostgresMessageLog:
         self._store = store
         self._measured: dict[str, _Measured] = {}
         """LRU cache of sizes by topic, so that only new rows need measuring."""
+        self._plans = PlanGuard()
 
     async def append(self, topic: str, epoch: int, batch: StoredBatch, keep_s: float) -> Changed:
-        last = batch.last
+        row = topic, epoch, batch.last.epoch, batch.last.sequence, batch.count, batch.at_ms, batch.data
+        keys = batch.indexed_keys
         try:
-            found = await self._value(
-                _APPEND, topic, epoch, last.epoch, last.sequence, batch.count, batch.at_ms, batch.data
-            )
+            found = await (self._value(_APPEND_WITH_KEYS, *row, keys) if keys else self._value(_APPEND, *row))
         except StorageUnavailableError as error:
             error.was_sent = may_be_committed(error)  # autocommit
             raise
         return changed(found, epoch)
 
-    async def trim(self, topic: str, epoch: int, before_ms: int, bytes_max: int) -> bool:
+    async def trim(self, topic: str, epoch: int, before_ms: int, bytes_max: int, keys_before_ms: int) -> bool:
         """Delete the oldest rows: those from before `before_ms`, and those that make the log exceed `bytes_max`.
 
         Returns True if another call may delete more: this one has reached `TRIM_BATCH`, or some rows are unmeasured.
         """
         summary, measured = await self._measure(topic)
-        if summary is None:
-            return False
         excess_bytes = measured.size_bytes - bytes_max  # a lower bound, so it never deletes too much
-        [(deleted_rows, deleted_bytes)] = await self._rows(_TRIM, topic, epoch, before_ms, excess_bytes)
+        [(deleted_rows, deleted_bytes, deleted_keys)] = await self._rows(
+            _TRIM, topic, epoch, before_ms, excess_bytes, keys_before_ms
+        )
         if deleted_rows:
             # The cached size is valid only while the log has the same first row. Update it, to avoid measuring again.
             ends = await self._rows(_ENDS, topic, 0, 0)  # starts with the epoch and sequence number of the first row
             if ends:
                 first = Position(*ends[0][:2])
                 self._remember(topic, _Measured(first, measured.last, measured.size_bytes - deleted_bytes))
-        return bool(deleted_rows == TRIM_BATCH or measured.last < summary.last)
+        return TRIM_BATCH in (deleted_rows, deleted_keys) or (summary is not None and measured.last < summary.last)
 
     async def unused(self) -> AsyncIterator[UnusedLog]:
         cluster = self._store._cluster
@@ -362,8 +390,9 @@ class PostgresMessageLog:
             after = rows[-1]["topic"]
 
     async def expire(self, topic: str, epoch: int, before_ms: int) -> None:
-        while await self._value(_TRIM, topic, epoch, before_ms, 0) == TRIM_BATCH:
-            pass
+        deleted_rows = deleted_keys = TRIM_BATCH
+        while TRIM_BATCH in (deleted_rows, deleted_keys):
+            [(deleted_rows, _, deleted_keys)] = await self._rows(_TRIM, topic, epoch, before_ms, 0, before_ms)
         await self._rows(_EXPIRE_OLDEST, topic, epoch, before_ms)
 
     async def read(self, topic: str, after: Position, bytes_max: int) -> Sequence[StoredBatch]:
@@ -375,6 +404,11 @@ class PostgresMessageLog:
     async def find(self, topic: str, at_ms: int) -> Position:
         rows = await self._rows(_FIND, topic, at_ms)
         return Position(*rows[0]) if rows else Position(0, 0)
+
+    async def find_keys(self, topic: str, keys: Sequence[bytes]) -> Mapping[bytes, Position]:
+        async with self._store.pool.connection() as connection:
+            rows = await self._plans.fetch(connection, _FIND_KEYS, [*self._store.row_key(topic), keys])
+        return {key: Position(epoch, sequence) for _, key, epoch, sequence in rows if key is not None}
 
     async def look(self, topic: str) -> LogSummary | None:
         summary, _ = await self._measure(topic)

@@ -19,8 +19,10 @@ from typing import Final, TypeVar
 from dbgrains.backends.topic_database import TopicDatabase, started
 from dbgrains.cli.backup.file_format import MB, ExportedBatch, ExportedTopic, ExportWriter, read_topics
 from dbgrains.cli.backup.throttle import throttled
+from dbgrains.pubsub.codec import read_stored_keys
 from dbgrains.pubsub.engine.cursors import FAILED_PREFIX, NEW_PREFIX
-from dbgrains.pubsub.message_log import Changed, LogSummary, MessageLog, StoredBatch
+from dbgrains.pubsub.engine.publish_keys import keys_to_index
+from dbgrains.pubsub.message_log import KEY_KEEP_S, Changed, LogSummary, MessageLog, StoredBatch
 from dbgrains.pubsub.rules import Position
 
 UNKNOWN_RETENTION_S: Final = 365 * 86_400.0
@@ -119,8 +121,10 @@ async def _try_import(database: TopicDatabase, parts: Iterator[ExportedTopic], k
 
 
 async def _try_append(log: MessageLog, part: ExportedTopic, keep_s: float) -> bool:
+    keys_since_ms = part.epoch - KEY_KEEP_S * 1000  # the epoch is the time of the export
     for one in part.batches:
-        batch = StoredBatch(one.last, one.count, one.at_ms, one.data)
+        keys = read_stored_keys(one.data) if one.at_ms > keys_since_ms else ()
+        batch = StoredBatch(one.last, one.count, one.at_ms, one.data, (), keys_to_index(key.digest for key in keys))
         # The end of an expired log expires immediately, and leaves only its position.
         if await log.append(part.topic, part.epoch, batch, keep_s if one.count else 0.0) is not Changed.DONE:
             return False

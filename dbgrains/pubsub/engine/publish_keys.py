@@ -1,16 +1,24 @@
-"""PublishKeys: finds the earlier publish with an idempotency key, in a cache or in a persistent topic's store."""
+"""PublishKeys: finds the earlier publish with an idempotency key, in a cache or in a persistent topic's store.
+
+Every key is stored in the batch that has its messages, and the newest are cached. An older key is found in one of two
+ways:
+
+* The application may retry a publish at any time, so the store indexes its keys, and each new one is looked up there.
+* Producers and jobs know when they retry, and since when. Their keys cost no index entry and no lookup: a retry scans
+  the log from the time of the first attempt.
+"""
 
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.model.headers import DIGEST_HEADER, IDEMPOTENCY_HEADER
 from dbgrains.pubsub.codec import read_stored_keys
-from dbgrains.pubsub.message_log import MessageLog
+from dbgrains.pubsub.message_log import MessageLog, StoredBatch
 from dbgrains.pubsub.rules import Position
 
 if TYPE_CHECKING:
@@ -18,6 +26,7 @@ if TYPE_CHECKING:
 
 KEYS_MAX: Final = 10_000
 KEY_BYTES: Final = 16
+LOOKUP_KEYS_MAX: Final = 1_000
 
 
 class KeyedPublish(NamedTuple):
@@ -36,8 +45,24 @@ def key_of(headers: Headers) -> bytes:
     return b"".join(blake2b(text.encode(), digest_size=KEY_BYTES).digest() for text in texts)
 
 
+def is_of_application(key: bytes) -> bool:
+    """False for the key of a producer or a job, which send no digest of their messages."""
+    return len(key) > KEY_BYTES
+
+
+def keys_to_index(keys: Iterable[bytes]) -> list[bytes]:
+    """The `StoredBatch.indexed_keys` of the publishes with these keys."""
+    return list(dict.fromkeys(key[:KEY_BYTES] for key in keys if is_of_application(key)))
+
+
+def _keyed_publishes(batch: StoredBatch) -> Iterator[KeyedPublish]:
+    before = batch.last.sequence - batch.count
+    for key in read_stored_keys(batch.data) if isinstance(batch.data, bytes) else batch.keys:
+        yield KeyedPublish(key.digest, Position(batch.last.epoch, before + 1 + key.offset), key.length, batch.at_ms)
+
+
 class PublishKeys:
-    """Keys are stored with their messages. The newest `KEYS_MAX` are cached."""
+    """The keys of one topic. The newest `KEYS_MAX` are cached."""
 
     def __init__(self, topic: str, store: MessageLog) -> None:
         self._topic, self._store = topic, store
@@ -54,10 +79,8 @@ class PublishKeys:
             self._topic, Position(after.epoch, max(after.sequence, skipped)), bytes_max
         ):
             for batch in [one for one in batches if one.last.sequence > skipped]:
-                before = batch.last.sequence - batch.count
-                for key in read_stored_keys(batch.data) if isinstance(batch.data, bytes) else batch.keys:
-                    first = Position(batch.last.epoch, before + 1 + key.offset)
-                    yield KeyedPublish(key.digest, first, key.length, batch.at_ms)
+                for one in _keyed_publishes(batch):
+                    yield one
             after = batches[-1].last
 
     def remember(self, publish: KeyedPublish) -> None:
@@ -66,6 +89,22 @@ class PublishKeys:
         if len(self._keys) > KEYS_MAX:
             _, evicted = self._keys.popitem(last=False)
             self._complete_since_ms = max(self._complete_since_ms, evicted.at_ms + 1)
+
+    async def find_indexed(self, wanted: Sequence[bytes], since_ms: int) -> dict[bytes, KeyedPublish]:
+        """Find the application's keys among the retained publishes that were stored after `since_ms`.
+
+        The index only points to a batch, which decides. So a key never confirms messages that the store has lost.
+        """
+        positions: dict[bytes, Position] = {}
+        for start in range(0, len(wanted), LOOKUP_KEYS_MAX):
+            positions.update(await self._store.find_keys(self._topic, wanted[start : start + LOOKUP_KEYS_MAX]))
+        found: dict[bytes, KeyedPublish] = {}
+        for last in sorted(set(positions.values())):
+            for batch in await self._store.read(self._topic, Position(last.epoch, last.sequence - 1), 1):
+                for one in _keyed_publishes(batch):
+                    if (key := one.key[:KEY_BYTES]) in positions and one.at_ms > since_ms:
+                        found[key] = one
+        return found
 
     async def find(self, wanted: Collection[bytes], since_ms: int, bytes_max: int) -> dict[bytes, KeyedPublish]:
         """Find the `wanted` keys among the publishes that were stored at or after `since_ms`.

@@ -23,7 +23,7 @@ class UnusedLog(NamedTuple):
     topic: str
     epoch: int
     oldest_ms: int
-    """The timestamp of its oldest message."""
+    """The timestamp of its oldest message or indexed key."""
 
 
 @runtime_checkable
@@ -31,11 +31,12 @@ class SweptLog(Protocol):
     """Optional for a MessageLog."""
 
     def unused(self) -> AsyncIterator[UnusedLog]:
-        """The logs of inactive topics that have messages."""
+        """The logs of inactive topics that have messages or indexed keys."""
         ...
 
     async def expire(self, topic: str, epoch: int, before_ms: int) -> None:
-        """If `epoch` is current, remove all batches before that timestamp. `MessageLog.append` says what remains."""
+        """If `epoch` is current, remove all batches and keys before that timestamp. `MessageLog.append` says what
+        remains."""
 
 
 async def sweep_forever(runtime: TopicRuntime, log: SweptLog, is_responsible: Callable[[], bool]) -> None:

@@ -67,6 +67,9 @@ DELIVERY_GRACE_S: Final = 5.0
 ACCEPT_GRACE_S: Final = 5.0
 """Time for a topic to be reactivated and accept a message, after the lease of its crashed member has expired."""
 
+NOT_COMPARED: Final = "-"
+"""The digest of messages that cannot be compared. A topic recognizes the application's keys by having a digest."""
+
 log = get_logger(__name__)
 
 _unreadable: Final[WeakSet[type]] = WeakSet()
@@ -159,9 +162,9 @@ class Publisher:
 
         With an `idempotency_key`, the publish is retried even if it may have been accepted, and the topic deduplicates
         it until the key expires. The error code is `idempotency_key_reused` if the key was used for another message.
-        All publishers of a topic share its keys. A non-persistent topic remembers them only within one activation. A
-        persistent topic stores them with the messages, so its retention must exceed `timeout`. In a cluster without
-        `Reminders`, the members' clocks must also agree.
+        All publishers of a topic share its keys. A persistent topic stores a key for a day, or until it deletes the
+        messages if that is sooner. In a cluster without `Reminders`, the members' clocks must agree. A non-persistent
+        topic remembers a key for `ClusterConfig.idempotency_ttl_s`, and only within one activation.
 
         If a `"delivered"` publish reuses the key of an `"accepted"` one, it waits for the delivery on a persistent
         topic, and fails with `idempotency_key_reused` on any other.
@@ -378,9 +381,8 @@ class Publisher:
         elif not directly and self.grain_context is not None:  # a producer outlives the caller of the turn that made it
             request = partial(request, has_own_time=True)
         if directly and idempotency_key is not None:
-            digest = digest or digest_of(content.messages(self.serializers), self.serializers)
-            if digest:
-                headers = with_header(headers, DIGEST_HEADER, digest)
+            digest = digest or digest_of(content.messages(self.serializers), self.serializers) or NOT_COMPARED
+            headers = with_header(headers, DIGEST_HEADER, digest)
         if only_asks:
             headers = with_header(headers, ONLY_ASKS_HEADER, "1")
         if search_s is not None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -24,6 +25,14 @@ MUCH = 1_000_000
 
 def batch(last: int, count: int = 1, at_ms: int = 0, data: bytes = b"data") -> StoredBatch:
     return StoredBatch(Position(EPOCH, last), count, at_ms or last, data)
+
+
+def key(number: int) -> bytes:
+    return number.to_bytes(16)
+
+
+def keyed(stored: StoredBatch, *numbers: int) -> StoredBatch:
+    return replace(stored, indexed_keys=[key(number) for number in numbers])
 
 
 @pytest.mark.asyncio  # works with any `asyncio_mode`
@@ -82,7 +91,7 @@ class MessageLogSuite:
 
             assert await log.append("orders", old, batch(3), KEEP_S) is Changed.FENCED
             assert await log.move("orders", old, {"grain:user/42": Position(EPOCH, 1)}, KEEP_S) is Changed.FENCED
-            assert await log.trim("orders", old, MUCH, 0) is False
+            assert await log.trim("orders", old, MUCH, 0, MUCH) is False
             assert await log.append("never opened", 5, batch(1), KEEP_S) is Changed.LOST
             assert await log.move("never opened", 5, {"grain:user/42": None}, KEEP_S) is Changed.LOST
 
@@ -96,7 +105,7 @@ class MessageLogSuite:
                 await log.append("orders", epoch, batch(number, at_ms=number * 10, data=b"x" * 10), KEEP_S)
 
             async def left_after(before_ms: int, bytes_max: int) -> tuple[int, int]:
-                while await log.trim("orders", epoch, before_ms, bytes_max):
+                while await log.trim("orders", epoch, before_ms, bytes_max, 0):
                     pass
                 summary = await log.look("orders")
                 assert summary is not None
@@ -123,6 +132,42 @@ class MessageLogSuite:
                 after = await log.find("orders", at_ms)
                 expected = [one for one in batches if one.at_ms >= at_ms]
                 assert list(await log.read("orders", after, MUCH)) == expected, at_ms
+
+    async def test_a_key_leads_to_its_newest_batch(self, make_store: MakeStore) -> None:
+        async with self.opened(make_store) as (log, old, store):
+            assert await log.find_keys("orders", [key(1)]) == {}
+            lasts = [Position(EPOCH + number // 3 * 12_345, number * 2) for number in range(1, 11)]
+            for number, last in enumerate(lasts):
+                await log.append("orders", old, keyed(StoredBatch(last, 2, 5, b"x"), number, 100), KEEP_S)
+            await log.append("orders", old, keyed(StoredBatch(lasts[0], 2, 5, b"x"), 0, 100), KEEP_S)  # a late retry
+            await store.open("orders")
+            fenced = StoredBatch(Position(lasts[-1].epoch, 21), 1, 5, b"x")
+            await log.append("orders", old, keyed(fenced, 1, 50), KEEP_S)
+
+            found = await log.find_keys("orders", [key(number) for number in range(1_000)])
+
+            assert found == {key(number): last for number, last in enumerate(lasts)} | {key(100): lasts[-1]}
+            assert await log.find_keys("orders", [key(4)]) == {key(4): lasts[4]}
+            assert await log.find_keys("others", [key(1)]) == {}
+
+    async def test_keys_go_by_time_and_with_their_batches(self, make_store: MakeStore) -> None:
+        async with self.opened(make_store) as (log, epoch, _):
+            for number in range(1, 11):
+                numbers = range(number * 1_000, (number + 1) * 1_000)
+                await log.append("orders", epoch, keyed(batch(number), *numbers), KEEP_S)
+
+            async def indexed_after(epoch: int, bytes_max: int, keys_before_ms: int) -> list[int]:
+                for _ in range(2):  # keys may go one call later than their batch
+                    while await log.trim("orders", epoch, 0, bytes_max, keys_before_ms):
+                        pass
+                found = await log.find_keys("orders", [key(number) for number in range(999, 11_000, 111)])
+                return sorted({last.sequence for last in found.values()})
+
+            assert await indexed_after(epoch - 1, 0, MUCH) == [1, 2, 3, 4, 5, 6, 7, 8, 9, 10]
+            assert await indexed_after(epoch, MUCH, 5) == [5, 6, 7, 8, 9, 10]
+            assert len(await log.read("orders", Position(0, 0), MUCH)) == 10
+            assert await indexed_after(epoch, 8, 5) == [9, 10]
+            assert await indexed_after(epoch, 8, MUCH) == []
 
     async def test_positions_are_there_for_the_next_activation(self, make_store: MakeStore) -> None:
         async with self.opened(make_store) as (log, epoch, store):

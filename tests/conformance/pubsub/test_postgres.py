@@ -92,7 +92,7 @@ async def test_log_is_trimmed_after_external_changes(postgres: PostgresServer):
         await run(f"INSERT INTO dbgrains_messages {rows}")
 
     async def trimmed_to(bytes_max: int) -> tuple[int, int]:
-        while await store.log.trim("orders", epoch, 0, bytes_max):
+        while await store.log.trim("orders", epoch, 0, bytes_max, 0):
             pass
         summary = await store.log.look("orders")
         return summary.first, summary.size_bytes
@@ -168,6 +168,21 @@ async def test_messages_of_unused_topics_expire(postgres, store):
         assert await retained(store, "room/mixed") == [3, 4]
         assert await retained(store, "not in keep") == [1, 2]
         assert (await cluster.publisher().publish("room/old", "back")).sequence == TRIM_BATCH + 6
+
+
+async def test_keys_of_unused_topic_expire_without_their_messages(postgres, store):
+    """0.10.0 deletes messages, and leaves their keys."""
+    epoch, keys = await leave_unused(store, "room/1", ages_h=[]), [n.to_bytes(16) for n in range(TRIM_BATCH + 5)]
+    await store.log.append("room/1", epoch, StoredBatch(Position(epoch, 1), 1, 1, b"old", indexed_keys=keys), 3600)
+    async with store.pool.connection() as connection:
+        await connection.execute("DELETE FROM dbgrains_messages WHERE cluster = $1", store.row_key("any")[0])
+
+    async def has_no_keys():
+        return not await store.log.find_keys("room/1", keys)
+
+    assert not await has_no_keys()
+    async with chat_on(postgres, store):
+        await until(has_no_keys, 20)
 
 
 @pytest.mark.parametrize("handled", [1, 3])

@@ -125,9 +125,7 @@ async def test_unacknowledged_batch_is_stored_once(monkeypatch: pytest.MonkeyPat
             assert await producer.produce(Number(4)) == 4
 
 
-async def test_key_survives_reactivation_and_expires(
-    monkeypatch: pytest.MonkeyPatch,
-):
+async def test_key_survives_migration():
     async with members(MemorySubscriberStore(), 2) as cluster:
         publish = cluster.client.publisher().publish
         for number in (1, 2, 3):
@@ -137,10 +135,8 @@ async def test_key_survives_reactivation_and_expires(
         same = await publish("kept", Number(2), idempotency_key="order 2")
         with pytest.raises(GrainError, match="belongs to other messages"):
             await publish("kept", Number(4), idempotency_key="order 1")
-        monkeypatch.setattr("dbgrains.pubsub.engine.persistent_log.PersistentLog._keys_since_ms", 2**62)
-        late = await publish("kept", Number(3), idempotency_key="order 3")
 
-        assert (same.sequence, late.sequence) == (2, 4)
+        assert same.sequence == 2
 
 
 @pytest.mark.gate
@@ -512,12 +508,12 @@ async def test_longer_retention_applies_without_publish(redis_url: str, earlier:
         return Cluster("longer", lookup=SingleNodeIdentityLookup(), remote=remote, extensions=[topics])
 
     async with keeping(earlier) as cluster:
-        await cluster.publisher().publish("kept", 1)
+        await cluster.publisher().publish("kept", 1, idempotency_key="one")
     async with keeping(later) as cluster:
         await anext(cluster.messages("kept", start="first"))
 
     async with Redis.from_url(redis_url) as client:
-        for key in ("{dg:longer:T:kept}:M", "{dg:longer:T:kept}:P"):
+        for key in ("{dg:longer:T:kept}:M", "{dg:longer:T:kept}:P", "{dg:longer:T:kept}:K"):
             assert 2 * 3600 < await client.ttl(key) <= 3 * 3600
 
 

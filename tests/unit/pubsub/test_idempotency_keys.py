@@ -15,6 +15,7 @@ from dbgrains import (
 )
 from dbgrains.config import TopicsConfig
 from dbgrains.errors import (
+    ConfigError,
     DbgrainsError,
     GrainError,
     Outcome,
@@ -63,6 +64,37 @@ async def test_key_is_reusable_after_append_timeout(
         assert again.sequence == 2
 
 
+async def test_two_queued_publishes_with_one_key_are_stored_once(monkeypatch: pytest.MonkeyPatch):
+    store = MemorySubscriberStore()
+    async with keeping(store) as cluster:
+        append, is_there, publish = store.log.append, asyncio.Event(), cluster.publisher().publish
+
+        async def waiting_append(*batch: Any) -> Changed:
+            await is_there.wait()
+            return await append(*batch)
+
+        await publish("kept", Number(1))
+        monkeypatch.setattr(store.log, "append", waiting_append)
+        log = cluster.pubsub._runtime.dispatchers["kept"].log
+        publishes = [asyncio.create_task(publish("kept", Number(2)))]
+        for _ in range(2):
+            await until(lambda: log.backlog[0] == len(publishes))
+            cluster.pubsub._runtime.topics["kept"]._cell.hosted.idempotency_caches._caches.clear()  # as if evicted
+            publishes.append(asyncio.create_task(publish("kept", Number(3), idempotency_key="order")))
+        await until(lambda: log.backlog[0] == 3)
+        is_there.set()
+
+        assert [result.sequence for result in await asyncio.gather(*publishes)] == [2, 3, 3]
+
+
+def test_custom_log_without_a_key_index_is_rejected():
+    store = MemorySubscriberStore()
+    store.log = object()
+
+    with pytest.raises(ConfigError, match="has no `find_keys`"):
+        Topics(store, keep=KEEP)
+
+
 async def test_duplicate_publish_can_await_delivery():
     store, slow = MemorySubscriberStore(), SlowCollector()
     async with cluster_of(1, messages=MESSAGES, extensions=lambda: [Topics(store, QUICK, keep=KEEP)]) as cluster:
@@ -97,19 +129,6 @@ async def test_accepted_key_is_not_yet_delivered():
         assert refused.value.code == "idempotency_key_reused"
         assert [result.sequence for result in results] == [2, 2, 2]
         assert slow.messages == [Number(1), Number(2)]
-
-
-async def test_recent_keys_are_deduplicated(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("dbgrains.pubsub.engine.publish_keys.KEYS_MAX", 5)
-    async with keeping(config=QUICK) as cluster:
-        publish = cluster.publisher().publish
-        for number in range(1, 8):
-            await publish("kept", Number(number), idempotency_key=f"order {number}")
-        cluster.pubsub._runtime.topics["kept"]._cell.hosted.idempotency_caches.close("kept")  # as if evicted
-
-        again = [await publish("kept", Number(number), idempotency_key=f"order {number}") for number in (3, 2)]
-
-        assert [result.sequence for result in again] == [3, 8]
 
 
 def test_publish_during_suspension_is_stored_once(monkeypatch):

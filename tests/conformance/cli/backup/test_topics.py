@@ -11,11 +11,15 @@ from dbgrains.backends.redis.subscribers import RedisTopics
 from dbgrains.backends.topic_database import started
 from dbgrains.cli.backup.file_format import FORMAT, ExportWriter, Head, check_export, read_topics
 from dbgrains.cli.backup.topics import export_topics, import_topics
+from dbgrains.pubsub.codec import stored
 from dbgrains.pubsub.message_log import Changed, StoredBatch
+from dbgrains.pubsub.messages import Content, PublishKey
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscription import TopicSubscription
+from dbgrains.remote.serializer import Serializers
 from tests.multiprocess.support.commands import run_well
 from tests.support.backup import exported, postgres_place
+from tests.support.postgres_servers import new_postgres
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
@@ -82,6 +86,22 @@ async def test_repeated_import_completes_topic(databases, path, batches):
         assert (opened.subscriptions, opened.sequence, opened.epoch > EPOCH) == ((GRAIN,), 10, True)
         assert (await log.positions(TOPIC), await log.active()) == (CURSORS, [TOPIC])
         assert await log.read(TOPIC, Position(0, 0), 10**7) == batches
+
+
+async def test_idempotency_keys_of_the_last_day_are_indexed(databases, path):
+    source, target = databases
+    keys = [bytes([n]) * 16 for n in range(3)]
+    batches = []
+    for n, (hours, digest) in enumerate([(25, keys[0] * 2), (23, keys[1] * 2), (1, keys[2])], 1):  # the last is a job's
+        data = stored(Content([], []), [PublishKey(digest, 0, 1)], Serializers())
+        batches.append(StoredBatch(Position(EPOCH, n), 1, EPOCH - hours * 3_600_000, data))
+    await fill(source, batches)
+    await export(source, path)
+
+    await import_(target, path)
+
+    async with target.reading():
+        assert await target.store.log.find_keys(TOPIC, keys) == {keys[1]: Position(EPOCH, 2)}
 
 
 async def test_active_topic_is_not_fenced_or_overwritten(databases, path):
@@ -155,3 +175,16 @@ async def test_application_supplies_stores_and_retention(path, valkey, postgres)
         [log] = await redis.keys(f"{{dg:{name}:T:*}}:M")
         assert await redis.xlen(log) == len(BATCHES)
         assert 3000 < await redis.ttl(log) <= 3600
+
+
+async def test_export_reads_a_database_that_has_only_the_topics_of_0_10_0(path):
+    with new_postgres() as server:
+        await fill(PostgresTopics("old", PostgresSubscriberStore(server.dsn), None), BATCHES[:1])
+        backend = postgres_place("old", server.dsn)
+        backend.topics = PostgresTopics("old", PostgresSubscriberStore(server.dsn), backend.states.pool)
+        async with backend.topics.reading(), backend.topics.store.pool.connection() as connection:
+            await connection.execute("DROP TABLE dbgrains_publish_keys CASCADE")
+
+        await exported(backend, path, "old")
+
+    assert [batch.last for part in read_topics(path) for batch in part.batches] == [BATCHES[0].last]

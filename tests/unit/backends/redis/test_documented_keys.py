@@ -88,7 +88,8 @@ async def test_page_lists_all_written_keys():
     store = RedisSubscriberStore("redis://fake", client_factory=client)
     await store.start("shop")
     epoch = (await store.open("news")).epoch
-    await store.log.append("news", epoch, StoredBatch(Position(epoch, 1), 1, 0, b"x"), keep_s=60.0)
+    batch = StoredBatch(Position(epoch, 1), 1, 0, b"x", indexed_keys=[b"key"])
+    await store.log.append("news", epoch, batch, keep_s=60.0)
     await store.log.note_active("news", True)
     reminders = RedisReminderStore("redis://fake", client_factory=client)
     await reminders.start("shop")
