@@ -13,6 +13,7 @@ RELEASED = {
     "CHAIN_HEADER": "dbgrains-chain",
     "IDEMPOTENCY_HEADER": "dbgrains-idempotency-key",
     "DIGEST_HEADER": "dbgrains-idempotency-digest",
+    "REPACKED_DIGEST_HEADER": "dbgrains-idempotency-repacked",
     "UNSURE_HEADER": "dbgrains-may-have-run",
     "KEEP_HEADER": "dbgrains-keep-key",
     "RUN_HEADER": "dbgrains-run",

@@ -15,7 +15,7 @@ from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX
 from dbgrains.core.activation.methods.invoker import GrainActor, InlineGrainActor
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
 from dbgrains.core.activation.one_way import OnewaySender, accept_buffered
-from dbgrains.core.grains.idempotency_key import unsure_since
+from dbgrains.core.grains.idempotency_key import sent_digests, unsure_since
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import DbgrainsError
 from dbgrains.model.headers import (
@@ -66,9 +66,10 @@ def _deliver_once(cell: GrainCell, message: object, sender: ReplyTo, headers: He
     """
     key = headers[IDEMPOTENCY_HEADER]
     # A digest of the arguments reveals a key that is reused for another call. A job's key is its ID, so it never is.
-    sent_digest = headers.get(DIGEST_HEADER)
-    is_job = key.startswith(JOB_KEY_PREFIX)
-    digest = message.digest(sent_digest) if isinstance(message, CallMessage) and not is_job else sent_digest
+    if isinstance(message, CallMessage) and not key.startswith(JOB_KEY_PREFIX):
+        digest = message.digest(headers.get(DIGEST_HEADER))
+    else:
+        digest = sent_digests(headers) or None
     # If an earlier attempt may have run, the cache must reach back to that attempt. Otherwise it rejects the retry,
     # because it may have dropped the key, and the call would run twice.
     may_have_run = UNSURE_HEADER in headers

@@ -12,7 +12,7 @@ from typing import Final
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.process import Headers
 from dbgrains.errors import ConfigError
-from dbgrains.model.headers import IDEMPOTENCY_HEADER, KEEP_HEADER, UNSURE_HEADER
+from dbgrains.model.headers import DIGEST_HEADER, IDEMPOTENCY_HEADER, KEEP_HEADER, REPACKED_DIGEST_HEADER, UNSURE_HEADER
 from dbgrains.model.identity import exact_name
 
 KEEP_S: Final = 86_400
@@ -29,6 +29,11 @@ KEY_CHARACTERS_MAX: Final = 256
 def with_key(headers: Headers | None, key: str | None) -> Headers | None:
     """Return `headers` with the idempotency key added, if there is one."""
     return headers if key is None else with_header(headers, IDEMPOTENCY_HEADER, check_key(key))
+
+
+def sent_digests(headers: Headers) -> tuple[str, ...]:
+    """The digests among the headers of a request."""
+    return tuple(filter(None, (headers.get(DIGEST_HEADER), headers.get(REPACKED_DIGEST_HEADER))))
 
 
 def key_of_caller(names: Sequence[str], method: str, key: str) -> str:

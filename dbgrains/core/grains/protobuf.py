@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from hashlib import blake2b
 from typing import Any, Final
 
 from google.protobuf.descriptor import FieldDescriptor
@@ -16,6 +17,7 @@ from dbgrains.core.grains.method import BytesCall, GrainMethod, InvalidValue
 from dbgrains.core.grains.reentrancy import turn_mode
 from dbgrains.errors import SerializationError
 from dbgrains.model.contract import MethodShape, ParameterShape, Shape
+from dbgrains.serialization.protobuf_any import repacked
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.util.failure_text import summary_of
 
@@ -115,13 +117,15 @@ class _Request:
         return SerializationError(f"{self._method}: its request is not a valid {_name_of(self.cls)}: {error}")
 
     def normalized(self, payload: bytes, *, ignores_generated: bool = False) -> tuple[bytes, bytes]:
-        """There is no stable digest, because the encoding already omits fields that are not set."""
+        """Only an `Any` needs a stable digest, because the encoding already omits fields that are not set."""
         if self.cls is None:
             return payload, b""
         try:
-            return self._unpack(payload).SerializePartialToString(deterministic=True), b""
+            in_order = self._unpack(payload).SerializePartialToString(deterministic=True)
         except PARSE_ERRORS:
             return payload, b""
+        canonical = repacked(self.cls, in_order)
+        return in_order, canonical and blake2b(canonical, digest_size=8).digest()
 
     def by_position(self, function: Callable[..., object]) -> Callable[..., object]:
         return function

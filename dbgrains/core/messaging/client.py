@@ -29,7 +29,7 @@ from dbgrains.core.grains.method import CallMessage, GrainMethod
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.core.grains.streams import StreamChannel
 from dbgrains.core.messaging.call import ClusterCall
-from dbgrains.core.messaging.digest import digest_of
+from dbgrains.core.messaging.digest import digest_headers
 from dbgrains.errors import (
     ActorFailedError,
     ClusterNotRunningError,
@@ -38,7 +38,7 @@ from dbgrains.errors import (
     RequestTimeoutError,
     UnknownMessageTypeError,
 )
-from dbgrains.model.headers import DIGEST_HEADER, IDEMPOTENCY_HEADER
+from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.model.identity import check_name
 from dbgrains.util.clock import SWEEP_S
 
@@ -303,8 +303,8 @@ def _headers_for(system: ActorSystem, message: object, headers: Headers | None, 
     if key is not None and not isinstance(message, CallMessage):
         cluster: HostCluster = system.cluster
         remote = cluster.remote
-        if (digest := digest_of([message], None if remote is None else remote.serializers)) is not None:
-            own = with_header(own, DIGEST_HEADER, digest)
+        for name, digest in digest_headers([message], None if remote is None else remote.serializers).items():
+            own = with_header(own, name, digest)
     return own
 
 

@@ -15,39 +15,76 @@ from enum import Enum
 from functools import lru_cache, partial
 from hashlib import sha256
 from types import BuiltinMethodType, MappingProxyType, MethodType
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
+from google.protobuf.message import Message
 
 from dbgrains.logger import get_logger
+from dbgrains.model.headers import DIGEST_HEADER, REPACKED_DIGEST_HEADER
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.message_copy import SCALAR_TYPES
 from dbgrains.serialization.plain import exact
+from dbgrains.serialization.protobuf_any import repacked
 from dbgrains.serialization.pydantic_api import is_model
 from dbgrains.serialization.stored_names import stored_names
 from dbgrains.serialization.tree import dump
 
+_Serialize: TypeAlias = Callable[[Any], bytes]
+"""Encodes a protobuf message."""
+
 log = get_logger(__name__)
 
 
-def digest_of(messages: Sequence[object], serializers: Serializers | None = None) -> str | None:
+def digest_headers(messages: Sequence[object], serializers: Serializers | None) -> dict[str, str]:
+    """The headers with the digests of the messages, of which a retry must match one. Empty if they cannot be compared.
+
+    The first digest takes a protobuf `Any` as it was packed, which is all that 0.10.0 stores and compares.
+    """
+    canonical: dict[tuple[type, bytes], bytes] = {}
+
+    def as_packed(message: Any) -> bytes:
+        payload = _serialized(message)
+        if isinstance(message, Message) and (other := repacked(type(message), payload)) and other != payload:
+            canonical[type(message), payload] = other
+        return payload
+
+    def as_repacked(message: Any) -> bytes:
+        payload = _serialized(message)
+        return canonical.get((type(message), payload), payload)
+
+    if (digest := digest_of(messages, serializers, as_packed)) is None:
+        return {}
+    if canonical and (second := digest_of(messages, serializers, as_repacked)):
+        return {DIGEST_HEADER: digest, REPACKED_DIGEST_HEADER: second}
+    return {DIGEST_HEADER: digest}
+
+
+def _serialized(message: Any) -> bytes:
+    payload: bytes = message.SerializeToString(deterministic=True)
+    return payload
+
+
+def digest_of(
+    messages: Sequence[object], serializers: Serializers | None = None, serialize: _Serialize = _serialized
+) -> str | None:
     """A digest that is the same for equal messages in every process. None if a message cannot be compared."""
     try:
-        return sha256(_encoded([_comparable_message(message, serializers) for message in messages])).hexdigest()
+        return sha256(_encoded([_comparable_message(one, serializers, serialize) for one in messages])).hexdigest()
     except Exception:  # noqa: BLE001  a cyclic message, or an error in its class
         for cls in set(map(type, messages)):
             _warn_not_compared(cls.__module__, cls.__qualname__)
         return None
 
 
-def _comparable_message(message: object, serializers: Serializers | None) -> object:
+def _comparable_message(message: object, serializers: Serializers | None, serialize: _Serialize) -> object:
     """The canonical form of a message. Its digests are stored, so the result for a given message must never change."""
     # A message with a `wire_type` is registered for sending, so another process may compute its digest too.
     wire_type = None if serializers is None else serializers.wire_type_of(message.__class__)
     name_of = _name_with_module if wire_type is None else _name_without_module
     opaque: list[object] = []  # filled with the objects whose contents cannot be compared
-    content = [wire_type, _comparable(message, opaque, name_of, is_message=True)]
+    content = [wire_type, _comparable(message, opaque, name_of, serialize, is_message=True)]
     if opaque and serializers is not None and serializers.has_own_codec(message.__class__):
         # Only the custom codec can see into these objects. Its output is useless if it varies, as with encryption.
         encoded = serializers.encode(message)
@@ -78,7 +115,7 @@ def _warn_not_compared(module: str, name: str) -> None:
 
 
 def _comparable(
-    value: Any, opaque: list[object], name_of: Callable[[type], str], *, is_message: bool = False
+    value: Any, opaque: list[object], name_of: Callable[[type], str], serialize: _Serialize, *, is_message: bool = False
 ) -> object:
     """The canonical form of `value`: nested lists of class names and plain values.
 
@@ -88,7 +125,7 @@ def _comparable(
     content: object
     if value is None or cls in (str, int, float, bool, bytes):
         return value
-    part = partial(_comparable, opaque=opaque, name_of=name_of)
+    part = partial(_comparable, opaque=opaque, name_of=name_of, serialize=serialize)
     if isinstance(value, list | tuple | deque | dict | set | frozenset) and _has_other_attributes(value, ()):
         opaque.append(value)
     if isinstance(value, complex | range | type):
@@ -111,7 +148,7 @@ def _comparable(
     elif isinstance(value, bytearray | memoryview):
         content = bytes(value)
     elif hasattr(value, "SerializeToString"):
-        content = [value.DESCRIPTOR.full_name, value.SerializeToString(deterministic=True)]
+        content = [value.DESCRIPTOR.full_name, serialize(value)]
     elif not is_model(cls) and (names := field_names(cls)):
         renamed = stored_names(cls)
         content = [[renamed.get(name, name), part(getattr(value, name))] for name in names]

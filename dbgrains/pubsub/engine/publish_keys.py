@@ -16,22 +16,23 @@ from hashlib import blake2b
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from dbgrains.model.headers import DIGEST_HEADER, IDEMPOTENCY_HEADER
+from dbgrains.core.grains.idempotency_key import sent_digests
+from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.pubsub.codec import read_stored_keys
 from dbgrains.pubsub.message_log import MessageLog, StoredBatch
+from dbgrains.pubsub.messages import KEY_BYTES
 from dbgrains.pubsub.rules import Position
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
 
 KEYS_MAX: Final = 10_000
-KEY_BYTES: Final = 16
 LOOKUP_KEYS_MAX: Final = 1_000
 
 
 class KeyedPublish(NamedTuple):
     key: bytes
-    """The digest of the key, followed by that of the messages if they have one."""
+    """The digest of the key, followed by those of the messages, if they have any."""
     first: Position
     length: int
     at_ms: int
@@ -41,8 +42,16 @@ def key_of(headers: Headers) -> bytes:
     """The `KeyedPublish.key` of a request. Empty if it has no idempotency key."""
     if not headers.get(IDEMPOTENCY_HEADER):
         return b""
-    texts = filter(None, (headers[IDEMPOTENCY_HEADER], headers.get(DIGEST_HEADER)))
+    texts = headers[IDEMPOTENCY_HEADER], *sent_digests(headers)
     return b"".join(blake2b(text.encode(), digest_size=KEY_BYTES).digest() for text in texts)
+
+
+def messages_differ(one: bytes, other: bytes) -> bool:
+    """True if the digests in two `KeyedPublish.key` prove that their messages differ."""
+    ours, theirs = (
+        {key[start : start + KEY_BYTES] for start in range(KEY_BYTES, len(key), KEY_BYTES)} for key in (one, other)
+    )
+    return bool(ours and theirs) and ours.isdisjoint(theirs)
 
 
 def is_of_application(key: bytes) -> bool:

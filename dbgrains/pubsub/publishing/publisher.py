@@ -16,7 +16,7 @@ from dbgrains.config import REQUEST_TIMEOUT_S_MAX
 from dbgrains.config.timeouts import check_timeout
 from dbgrains.core.activation.turns.open_transaction import check_direct_effect, record_direct_call
 from dbgrains.core.grains.idempotency_key import with_key
-from dbgrains.core.messaging.digest import digest_of
+from dbgrains.core.messaging.digest import digest_headers
 from dbgrains.errors import (
     ConfigError,
     GrainError,
@@ -48,6 +48,7 @@ from dbgrains.util.failure_text import text_of
 from dbgrains.util.full_database import StillFullError, is_database_full
 
 if TYPE_CHECKING:
+    from dbgrains.actor.process import Headers
     from dbgrains.config import BatchingProducerConfig
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.messaging.client import Requests
@@ -67,7 +68,7 @@ DELIVERY_GRACE_S: Final = 5.0
 ACCEPT_GRACE_S: Final = 5.0
 """Time for a topic to be reactivated and accept a message, after the lease of its crashed member has expired."""
 
-NOT_COMPARED: Final = "-"
+NOT_COMPARED: Final = {DIGEST_HEADER: "-"}
 """The digest of messages that cannot be compared. A topic recognizes the application's keys by having a digest."""
 
 log = get_logger(__name__)
@@ -170,11 +171,11 @@ class Publisher:
         topic, and fails with `idempotency_key_reused` on any other.
         """
         taken = self._as_decoded(message) if idempotency_key is None else self.taken(message)
-        digest = None if idempotency_key is None else self._early_digest([taken])
-        return self._publish(topic, taken, wait_for, timeout, idempotency_key, digest)
+        digests = None if idempotency_key is None else self._early_digests([taken])
+        return self._publish(topic, taken, wait_for, timeout, idempotency_key, digests)
 
-    def _early_digest(self, taken: Sequence[object]) -> str | None:
-        """The digest for a key, if a message shares objects that could be mutated before `send`. Otherwise None."""
+    def _early_digests(self, taken: Sequence[object]) -> Headers | None:
+        """The digests for a key, if a message shares objects that could be mutated before `send`. Otherwise None."""
         if _Encoded not in map(type, taken):
             return None
         messages: list[object] = []
@@ -182,7 +183,7 @@ class Publisher:
             with suppress(MessageError):  # a rejected message is not part of the digest
                 self.encoded(one)
                 messages.append(object_of(one))
-        return digest_of(messages, self.serializers)
+        return digest_headers(messages, self.serializers)
 
     async def _publish(
         self,
@@ -191,13 +192,13 @@ class Publisher:
         wait_for: WaitFor,
         timeout: float | timedelta | None,
         idempotency_key: str | None,
-        digest: str | None,
+        digests: Headers | None,
     ) -> PublishResult:
         topic = self._check(topic, wait_for)
         await self.turn()
         payload = self.encoded(message)
         content = self.content(topic, [object_of(message)], [] if payload is None else [payload])
-        return await self.send(topic, content, (), wait_for, timeout, idempotency_key, directly=True, digest=digest)
+        return await self.send(topic, content, (), wait_for, timeout, idempotency_key, directly=True, digests=digests)
 
     def publish_batch(
         self,
@@ -218,8 +219,8 @@ class Publisher:
                 "For one message use publish"
             )
         taken = list(map(self._as_decoded if idempotency_key is None else self.taken, messages))
-        digest = None if idempotency_key is None else self._early_digest(taken)
-        return self._publish_batch(topic, taken, wait_for, timeout, idempotency_key, digest)
+        digests = None if idempotency_key is None else self._early_digests(taken)
+        return self._publish_batch(topic, taken, wait_for, timeout, idempotency_key, digests)
 
     async def _publish_batch(
         self,
@@ -228,7 +229,7 @@ class Publisher:
         wait_for: WaitFor,
         timeout: float | timedelta | None,
         idempotency_key: str | None,
-        digest: str | None,
+        digests: Headers | None,
     ) -> PublishResult:
         """Publish the messages that can be encoded, and list the others in the result. Raises if there are none."""
         topic = self._check(topic, wait_for)
@@ -251,7 +252,7 @@ class Publisher:
             raise refused[0][1]
         content = self.content(topic, items, payloads)
         return await self.send(
-            topic, content, tuple(refused), wait_for, timeout, idempotency_key, directly=True, digest=digest
+            topic, content, tuple(refused), wait_for, timeout, idempotency_key, directly=True, digests=digests
         )
 
     async def turn(self) -> None:
@@ -361,7 +362,7 @@ class Publisher:
         directly: bool = False,
         only_asks: bool = False,
         search_s: float | None = None,
-        digest: str | None = None,
+        digests: Headers | None = None,
     ) -> PublishResult:
         """Send a batch to the topic.
 
@@ -381,8 +382,9 @@ class Publisher:
         elif not directly and self.grain_context is not None:  # a producer outlives the caller of the turn that made it
             request = partial(request, has_own_time=True)
         if directly and idempotency_key is not None:
-            digest = digest or digest_of(content.messages(self.serializers), self.serializers) or NOT_COMPARED
-            headers = with_header(headers, DIGEST_HEADER, digest)
+            digests = digests or digest_headers(content.messages(self.serializers), self.serializers) or NOT_COMPARED
+            for name, digest in digests.items():
+                headers = with_header(headers, name, digest)
         if only_asks:
             headers = with_header(headers, ONLY_ASKS_HEADER, "1")
         if search_s is not None:

@@ -274,10 +274,8 @@ class _CompletedRuns:
 
 
 def _arguments_differ(one: Digest, other: Digest) -> bool:
-    """True if two digests prove that their calls differ. Tuples match if they share a hash; None matches anything."""
-    if isinstance(one, tuple) and isinstance(other, tuple):
-        return set(one).isdisjoint(other)
-    return None not in (one, other) and one != other
+    """True if two digests prove that their calls differ. They match if they share a hash; None matches anything."""
+    return one is not None and other is not None and set(one).isdisjoint(other)
 
 
 def key_reused() -> GrainError:

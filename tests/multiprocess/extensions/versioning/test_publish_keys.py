@@ -35,6 +35,8 @@ async def test_each_release_knows_the_keys_of_the_other(tmp_path, database):
                     for number in range(1, count + 1):
                         assert await webhook.deliver(str(number), "bac") == [number] * 2
                         assert await deliver(client, str(number), "bac") == [number] * 2
+
+                assert await deliver(client, "4", "cab") == [4, 4]  # stored before the rollback, with both digests
         finally:
             async with member:
                 pass

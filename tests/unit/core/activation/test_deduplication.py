@@ -149,9 +149,9 @@ def test_replies_expire_without_further_calls(book):
 
 def test_key_reuse_with_other_arguments_is_rejected(book):
     other = Caller()
-    run = book.enter("k", Caller(), digest=b"tea")
+    run = book.enter("k", Caller(), digest=(b"tea",))
 
-    assert book.enter("k", other, digest=b"milk") is None
+    assert book.enter("k", other, digest=(b"milk",)) is None
     run.reply("done")
 
     assert isinstance(other.got, GrainError)
