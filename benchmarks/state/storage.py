@@ -2,13 +2,15 @@
 
 A member stores one item of each sort, with a UUID as its identity and values of up to 30 bytes. The result is the
 growth of the database per copy, over 10,000 copies. The keys of a busy grain, and the messages of a topic, come from
-2,500 real calls each. Redis reports `used_memory`, and PostgreSQL the size of its tables and indexes. Copies leave no
+10,000 real calls each. Redis reports `used_memory`, and PostgreSQL the size of its tables and indexes. Copies leave no
 dead rows, unlike real traffic.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import timedelta
 from typing import Final
@@ -22,7 +24,8 @@ from dbgrains import Cluster, ClusterConfig, Grain, GrainError, State, Topics, w
 CLUSTER: Final = "shop"
 TOPIC: Final = "orders"
 COPIES: Final = 10_000
-KEYS: Final = 2_500
+KEYS: Final = 10_000
+LARGE_RESULT_BYTES: Final = 3_000
 
 ITEMS: Final = {
     "counter": "grain with one value",
@@ -47,6 +50,10 @@ class Counter(Grain, transactional=True):
 
 class Account(Counter, kind="account"):
     """A counter that is called with idempotency keys."""
+
+    async def add_with_receipt(self, amount: int) -> bytes:
+        self.total.value += amount
+        return os.urandom(LARGE_RESULT_BYTES)  # PostgreSQL cannot compress it
 
 
 class Mailer(Grain):
@@ -100,14 +107,23 @@ async def _measure(database: Database, copies: int, keys: int) -> dict[str, floa
     config, topics = ClusterConfig(request_timeout_s=60), Topics(keep={TOPIC: timedelta(days=1)})
     async with Cluster(CLUSTER, kinds=kinds, config=config, extensions=[topics], **database.options) as cluster:
         await _store_templates(cluster)
-        before = await database.size_bytes()
-        for _ in range(keys):
-            await cluster.grain(Account, identity_of(copies), idempotency_key=str(uuid4())).add(1)
-        sizes = {"further key of a busy grain": (await database.size_bytes() - before) / keys}
-        before = await database.size_bytes()
-        for number in range(keys):
-            await cluster.publisher().publish(TOPIC, f"shipped-{number:020}")
-        sizes["message of a persistent topic"] = (await database.size_bytes() - before) / keys
+
+        def account(number: int, key: str) -> Account:
+            return cluster.grain(Account, identity_of(copies + number), idempotency_key=key)
+
+        publish = cluster.publisher().publish
+        calls: dict[str, Callable[[str], Awaitable[object]]] = {
+            "further key of a busy grain": lambda key: account(0, key).add(1),
+            "further key with a result of 3 KB": lambda key: account(1, key).add_with_receipt(1),
+            "message of a persistent topic": lambda key: publish(TOPIC, key[:28]),
+            "message with a key": lambda key: publish(TOPIC, key[:28], idempotency_key=key),
+        }
+        sizes = {}
+        for item, call in calls.items():
+            before = await database.size_bytes()
+            for _ in range(keys):
+                await call(str(uuid4()))
+            sizes[item] = (await database.size_bytes() - before) / keys
     for kind, item in ITEMS.items():
         before = await database.size_bytes()
         await database.copy(kind, copies)
