@@ -19,6 +19,7 @@ from dbgrains.cli.doctor.finding import Finding
 from dbgrains.cli.doctor.latency import examine_latency
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import StateError, StorageError
+from dbgrains.util.full_database import KEYS_HINT
 
 VERSION_MIN: Final = 12
 
@@ -98,7 +99,7 @@ async def _examine_disk(connection: Any) -> Finding:
         await connection.execute(_WRITE_TEMPORARY_FILE)
     except PostgresError as error:
         if is_disk_full(error):
-            return Finding(check, "problem", f"full: {error}", "enlarge it: writes are rejected")
+            return Finding(check, "problem", f"full: {error}", f"writes are rejected: enlarge it; {KEYS_HINT}")
         return Finding(check, "warning", f"not checked: {error}", "check its free space on the server")
     return Finding(check, "ok", "accepts a temporary file")
 

@@ -1,4 +1,4 @@
-"""How `dbgrains doctor` reports a listed member that does not respond."""
+"""How `dbgrains doctor` reports a listed member that does not respond, and a full Redis."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import socket
 from typing import Any
 
 import pytest
+from redis.asyncio import Redis
 
 from dbgrains import Cluster, Grain, PartitionIdentityLookup, RedisProvider, RemoteConfig
+from dbgrains.cli.doctor.command import examine
 from dbgrains.cli.doctor.members import examine_members
 from dbgrains.cli.observer import Address
 from dbgrains.core.cluster.internals import internals
-from dbgrains.testing.redis_server import RedisServer
+from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 
 
 class Basket(Grain):
@@ -49,3 +51,15 @@ async def test_wrong_advertised_port_is_reported(server: RedisServer):
     assert found.status == "problem"
     assert "advertised_host" in found.advice
     assert found.found.count("cannot be reached") == 1
+
+
+@pytest.mark.parametrize(("share", "status"), [(0.9, "warning"), (1.1, "problem")])
+async def test_full_redis_names_keep_keys(share: float, status: str):
+    async with EmbeddedRedis() as server, Redis.from_url(server.url) as client:
+        await client.setrange("ballast", 20_000_000, "x")
+        await client.config_set("maxmemory", int((await client.info("memory"))["used_memory"] / share))
+
+        findings = await examine(Address(cluster="", redis_url=server.url))
+
+    [found] = [finding for finding in findings if "maxmemory" in finding.advice]
+    assert (found.status, "keep_keys" in found.advice) == (status, True)

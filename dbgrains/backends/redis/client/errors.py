@@ -23,7 +23,7 @@ from dbgrains.errors import (
     StorageError,
     StorageUnavailableError,
 )
-from dbgrains.util.full_database import MEMORY_IS_FULL
+from dbgrains.util.full_database import KEYS_HINT, MEMORY_IS_FULL
 
 FAILURES: Final = (redis_errors.RedisError, OSError, TimeoutError, RuntimeError)
 """Exceptions that redis-py raises. RuntimeError is what uvloop raises for a transport that was just closed."""
@@ -54,7 +54,7 @@ _TRANSIENT_PREFIXES: Final = (
 """Prefixes of transient errors that have no error code."""
 
 _TRANSIENT_HINTS: Final = (
-    (redis_errors.OutOfMemoryError, f"{MEMORY_IS_FULL}: "),
+    (redis_errors.OutOfMemoryError, f"{MEMORY_IS_FULL}; {KEYS_HINT}: "),
     (redis_errors.ReadOnlyError, "it is a read-only replica (READONLY; connect to the primary): "),
     (redis_errors.BusyLoadingError, "it is loading its data (LOADING): "),
     (redis_errors.TryAgainError, "a slot is being moved to another node (TRYAGAIN): "),

@@ -121,7 +121,7 @@ async def test_call_fails_without_retries_and_doctor_reports_it(database, cluste
     ada = cluster.grain(Account, "ada", idempotency_key="key")
     database.fill(table)
 
-    with pytest.raises(GrainError, match="disk is full") as raised:
+    with pytest.raises(GrainError, match=r"disk is full.*keep_keys") as raised:
         await getattr(ada, method)(10)
 
     assert raised.value.raised is StorageUnavailableError
@@ -131,6 +131,7 @@ async def test_call_fails_without_retries_and_doctor_reports_it(database, cluste
     code, findings = await database.doctor()
     assert code == 1
     assert "disk is full" in findings["writes to postgres"]["found"]
+    assert "keep_keys" in findings["writes to postgres"]["found"]
 
 
 async def test_lack_of_shared_memory_is_no_full_disk(database, cluster):

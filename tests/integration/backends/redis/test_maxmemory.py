@@ -156,7 +156,7 @@ async def test_rejected_writes_block_no_deletion(server):
         limit_memory(server, 1)
 
         for call in (old.sell, old.restock, new.sell, new.sell, new.report):
-            with pytest.raises(GrainError, match="memory is full") as caught:
+            with pytest.raises(GrainError, match=r"memory is full.*keep_keys") as caught:
                 await call()
             assert caught.value.retryable
         assert await old.sold() == 1
