@@ -27,7 +27,7 @@ own codes, a caller can also get these:
 | `code` | Cause |
 |---|---|
 | `idempotency_key_reused` | The key was already used with other arguments. This call was not applied. |
-| `idempotency_result_lost` | A call with this key was applied, but its result was too large, or is unreadable. |
+| `idempotency_result_lost` | A call with this key ran, but its result was too large, is unreadable, or was deleted. |
 | `non_retryable` | The method raised `NonRetryableError`, which stops the retries of a job, reminder or step. |
 | `run_not_found` | The workflow run has not started, or was deleted. |
 | `run_key_reused` | A run with this key exists, and has other arguments. |

@@ -45,6 +45,7 @@ from dbgrains.reminders.schedule import NEVER_US
 from dbgrains.reminders.store import ReminderChange, StoredReminder
 from dbgrains.state.reader import StateReader
 from dbgrains.state.receipts.key_entries import key_pages
+from dbgrains.state.receipts.stored_keys import mark_of, progress_in
 from dbgrains.state.session import IMPORTED, check_complete, is_partial
 from dbgrains.util.batches import batched
 
@@ -196,10 +197,11 @@ async def _parts(backend: ExportBackend, name: str, skipped: Collection[str] = (
         yield msgspec.structs.replace(part, more=True)
         part, size = new_part(reminders=more), 0
     maps = await backend.maps_of(name) if stored.version else ()
+    mark = mark_of(progress_in(values))
     for map_name in maps:
         if map_name in skipped:
             continue
-        pages = key_pages(backend.states, reader) if map_name == KEYS else _pages(backend, reader, map_name)
+        pages = key_pages(backend.states, reader, mark) if map_name == KEYS else _pages(backend, reader, map_name)
         async for page in pages:
             if size >= PART_BYTES or any(len(entries) >= SCAN_MAX for entries in part.maps.values()):
                 yield msgspec.structs.replace(part, more=True)

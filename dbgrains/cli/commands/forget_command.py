@@ -42,7 +42,7 @@ def forget(
     yes: Annotated[bool, typer.Option("--yes", help="Skip the confirmation prompt.")] = False,
     as_json: AsJson = False,
 ) -> None:
-    """Permanently delete a grain's state, reminders, jobs and workflow runs.
+    """Permanently delete a grain's state, reminders, jobs, idempotency keys and workflow runs.
 
     Its runs are terminated first, without their cleanup steps.
 

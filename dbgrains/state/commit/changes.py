@@ -78,7 +78,7 @@ class Changes:
 
     __slots__ = (
         "_callbacks", "done_calls", "external", "forgets", "handled", "included", "index", "is_commit",
-        "keeps_reminders", "lists", "maps", "reminders", "saves", "size", "values",
+        "keeps_reminders", "lists", "maps", "prepare", "reminders", "saves", "size", "values",
     )  # fmt: skip
 
     def __init__(
@@ -112,6 +112,8 @@ class Changes:
         """The jobs to delete together with the grain, as (sender, number)."""
         self.external: list[Callable[[], Awaitable[None]]] = []
         """Changes in other databases, which a block makes just before its write. They cannot be rolled back."""
+        self.prepare: Callable[[], Awaitable[None]] | None = None
+        """Adds the changes that depend on what is stored, once a plain save has the write lock."""
         self.handled: list[HandledCall] = []
         self.included: Collection[str] = ()
         """The keys in `values` that `include` has added."""

@@ -1,7 +1,8 @@
-"""Deletes everything that is stored for a grain, and deactivates it: `Grain.forget` and `forget_after`.
+"""Deletes the data of a grain, and deactivates it: `Grain.forget` and `forget_after`.
 
 Values, maps, lists, reminders and jobs are deleted in one fenced write. The activation cannot write afterwards, because
-a late save would bring part of the grain back. The next call activates a new grain.
+a late save would bring part of the grain back. The next call activates a new grain. Only idempotency keys remain,
+without their records, or a retry would be applied to the new grain. An operator's deletion takes those too.
 
 Start with `_Deletion`. `interrupted_jobs` decides which jobs must not reach the new grain.
 """
@@ -36,6 +37,7 @@ from dbgrains.state.declaration import declarations_of, new_session
 from dbgrains.state.deletion.expiry import confirm_expiry, postpone_expiry
 from dbgrains.state.deletion.interrupted_jobs import find_interrupted_jobs
 from dbgrains.state.receipts.job_journal import PAGE_MAX
+from dbgrains.state.receipts.key_sweep import KeySweep
 from dbgrains.state.receipts.message_dedup import handles_message
 from dbgrains.state.receipts.stored_keys import is_key_sweep
 from dbgrains.state.session import StateSession, session_of
@@ -47,12 +49,12 @@ if TYPE_CHECKING:
     from dbgrains.state.commit.transaction import Transaction
 
 
-async def forget(grain: GrainBase) -> None:
+async def forget(grain: GrainBase, *, keeps_keys: bool) -> None:
     """Delete an active grain: see `Grain.forget`."""
     check_direct_effect("delete its grain")  # that would delete the receipts of the other calls in its group
     context = cast("GrainCell", grain.context)
     session = session_of(grain) or await _open_session(context, type(grain))
-    await _Deletion(context, type(grain), grain).run(session)
+    await _Deletion(context, type(grain), grain).run(session, keeps_keys=keeps_keys)
 
 
 async def forget_inactive(context: GrainCell, cls: type | None, headers: Headers | None, *, if_unused: bool) -> None:
@@ -62,7 +64,7 @@ async def forget_inactive(context: GrainCell, cls: type | None, headers: Headers
     the request comes from one of two internal reminders instead, and `headers` identify which.
     """
     if not if_unused:  # an operator's request
-        await _Deletion(context, cls).run(await _open_session(context, cls))
+        await _Deletion(context, cls).run(await _open_session(context, cls), keeps_keys=False)
     elif is_key_sweep(headers):  # the reminder that expires idempotency keys
         await _delete_expired_idempotency_keys(context, cls)
     else:  # the reminder of `forget_after`
@@ -78,7 +80,7 @@ async def _delete_if_expired(context: GrainCell, cls: type | None, headers: Head
     if session is not None and await session.journal.has_unfinished_steps():
         await postpone_expiry(context)
     else:
-        await _Deletion(context, cls).run(session)
+        await _Deletion(context, cls).run(session, keeps_keys=True)
 
 
 async def _delete_expired_idempotency_keys(context: GrainCell, cls: type | None) -> None:
@@ -103,6 +105,15 @@ async def _open_session(context: GrainCell, cls: type | None) -> StateSession | 
     return session
 
 
+async def _add_erasure(session: StateSession, final_write: Changes) -> None:
+    """Make a deletion outside a transaction keep the keys that are stored when it has got the write lock."""
+    if (earlier := session.in_doubt) is not None and not earlier.write.forgets:  # a deletion is resent instead
+        await session.settle_before(final_write)
+    erasure = await KeySweep(session).erasing()
+    await erasure.apply_external()
+    final_write.add(erasure)
+
+
 class _Deletion:
     """Deletes one grain's data, and deactivates it. One final write deletes its state. *External* data, which that
     write cannot cover, goes first: the state lists the subscriptions and jobs that a retry after a failure must find.
@@ -119,7 +130,7 @@ class _Deletion:
         with suppress(ConfigError):  # the cluster has no reminders
             self._reminder_store = REMINDERS.for_system(context.system).store
 
-    async def run(self, session: StateSession | None) -> None:
+    async def run(self, session: StateSession | None, *, keeps_keys: bool) -> None:
         """Delete the grain now, or when its open transaction commits. `session` is None without a state store.
 
         The order allows a retry after a failure at any point:
@@ -130,11 +141,12 @@ class _Deletion:
         """
         await require_lease(self._context)
         if session is None:
-            await self._cancel_reminders(interrupted_jobs=())
+            await self._cancel_reminders(interrupted_jobs=(), keeps_keys=False)
             self._deactivate(None)
             return
 
-        final_write = self._prepare_final_write(session)
+        keeps_keys = keeps_keys and session.supports_keys and session.keys.can_stand_alone
+        final_write = self._prepare_final_write(session, keeps_keys=keeps_keys)
         # The final write also deletes the records that deduplicate jobs. So each job that has run here, completely or
         # in part, must leave its outbox. Otherwise it would be redelivered, and run again on the empty grain.
         committed = await session.journal.done_jobs()  # finished here, but perhaps still in an outbox
@@ -147,14 +159,18 @@ class _Deletion:
 
         # External deletions cannot be rolled back. So an open transaction makes them just before it commits.
         delete_external = partial(self._delete_external, session, interrupted.in_own_outbox, remaining_jobs)
-        final_write.external.append(delete_external)
+        final_write.external.append(partial(delete_external, keeps_keys=keeps_keys))
         if (transaction := session.transaction) is None:
             await final_write.apply_external()
+            if keeps_keys:  # a concurrent call can still add a key
+                final_write.prepare = partial(_add_erasure, session, final_write)
         else:
             self._warn_if_not_exactly_once(transaction)
+            if keeps_keys:
+                final_write.add(await KeySweep(session).erasing())
         await session.save(final_write)
 
-    def _prepare_final_write(self, session: StateSession) -> Changes:
+    def _prepare_final_write(self, session: StateSession, *, keeps_keys: bool) -> Changes:
         """The changes that delete the state, and deactivate the grain once they are saved."""
         if not capabilities_of(session.store).forgets_grains:
             raise ConfigError(
@@ -165,7 +181,7 @@ class _Deletion:
         fields = () if self._cls is None else declarations_of(self._cls)
         maps = {field.name: MapWrite(clears=True) for field in fields if not field._is_value}
         if session.supports_keys:
-            maps[KEYS] = MapWrite(clears=True)
+            maps[KEYS] = MapWrite(clears=not keeps_keys)
         return Changes(maps=maps, forgets=True, saved=partial(self._deactivate, session))
 
     async def _drop_later_successors(self, transaction: Transaction | None, final_write: Changes) -> None:
@@ -246,7 +262,9 @@ class _Deletion:
         await self._remove_jobs(committed)
         return interrupted
 
-    async def _delete_external(self, session: StateSession, own_jobs: set[str], other_jobs: list[CallId]) -> None:
+    async def _delete_external(
+        self, session: StateSession, own_jobs: set[str], other_jobs: list[CallId], *, keeps_keys: bool
+    ) -> None:
         """Delete the data that the final write cannot cover. This runs just before that write.
 
         Topic subscriptions and `other_jobs` are always removed here. The grain's reminders, and the interrupted
@@ -260,14 +278,14 @@ class _Deletion:
             await pubsub.unsubscribe(context.cluster, topic, context.cluster_identity, timeout=None)
         await self._remove_jobs(other_jobs)
         if not self._has_reminders_with_state(session):
-            await self._cancel_reminders(interrupted_jobs=own_jobs)
+            await self._cancel_reminders(interrupted_jobs=own_jobs, keeps_keys=keeps_keys)
 
     async def _remove_jobs(self, jobs: Sequence[CallId]) -> None:
         for start in range(0, len(jobs), PAGE_MAX):
             store = REMINDERS.for_system(self._context.system).store
             await asyncio.gather(*(remove_job(store, job) for job in jobs[start : start + PAGE_MAX]))
 
-    async def _cancel_reminders(self, *, interrupted_jobs: Collection[str]) -> None:
+    async def _cancel_reminders(self, *, interrupted_jobs: Collection[str], keeps_keys: bool) -> None:
         """Cancel the grain's reminders and jobs one by one, for when no write of its state can delete them.
 
         A job that is already due is still delivered, like a call that was sent, unless `interrupted_jobs` names it.
@@ -277,6 +295,8 @@ class _Deletion:
             return
         now_us = await exact_time_us(store, grain)
         for entry in entries:
+            if keeps_keys and entry.name == KEYS:  # their sweep
+                continue
             if entry.name in interrupted_jobs or not entry.is_due_call(now_us):
                 await store.cancel(grain, entry.name)
             elif without_later_successor(entry, now_us) is not None:  # the job stays, but its successor is not due yet

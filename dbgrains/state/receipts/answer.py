@@ -113,3 +113,11 @@ def result_lost(cause: str) -> GrainError:
         f"the call with this idempotency key was applied earlier, and was not run again. Its result is lost: {cause}",
         code="idempotency_result_lost",
     )
+
+
+def answer_erased() -> GrainError:
+    return GrainError(
+        "the call with this idempotency key ran earlier, and was not run again. Its result or error was erased when "
+        "the grain was deleted. Use a new key for a new call",
+        code="idempotency_result_lost",
+    )

@@ -67,8 +67,11 @@ def in_block(
                     raise
                 if has_group_commit:
                     block._method_returned(result)
-                if receipt is not None and deduplicates and not block.forgets:  # a deletion stores no result
-                    receipt.record(result)
+                if receipt is not None and deduplicates:
+                    if block.forgets:
+                        receipt.record_deletion()
+                    else:
+                        receipt.record(result)
                 return result
         except BaseException as error:
             if receipt is not None:

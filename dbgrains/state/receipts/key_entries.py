@@ -2,14 +2,21 @@
 
     <bucket> <hash of the key>   ->   <format> <expiry> <record>
 
+A record is a short MessagePack array, whose readers ignore further items. A deletion erases the records, but that can
+take many writes. Until the last one, each new record gets the deletion's *mark* as a further item, and all records
+without it count as erased.
+
 All times are milliseconds since the epoch. No reader needs the entries in order, so Redis needs no sorted set for them.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator, Sequence
 from hashlib import blake2b
 from typing import Final
+
+import msgspec
 
 from dbgrains.interfaces.capabilities import capability
 from dbgrains.interfaces.state_store import (
@@ -22,6 +29,12 @@ from dbgrains.interfaces.state_store import (
     WalksMaps,
     is_last_page,
 )
+
+ERASED: Final = b""
+"""The record of a key that has outlived its grain's deletion. Release 0.10.0 cannot decode it, and fails the call."""
+
+SUCCEEDED: Final = msgspec.msgpack.encode([[], None])
+"""The record of a deleting call without a result. It has no digests either, so there is nothing to erase."""
 
 _FORMAT: Final = b"\xc1"
 """The first byte of each entry. It is invalid as msgpack, so no entry looks like one of a map."""
@@ -56,6 +69,21 @@ def record_in(entry: bytes) -> bytes:
     return entry.removeprefix(_FORMAT)[_TIME_BYTES:]
 
 
+def new_mark() -> bytes:
+    return msgspec.msgpack.encode(os.urandom(8))
+
+
+def with_mark(record: bytes, mark: bytes) -> bytes:
+    if not mark or record in (ERASED, SUCCEEDED):
+        return record
+    return bytes([record[0] + 1]) + record[1:] + mark  # the first byte has the array's length
+
+
+def erased_unless_marked(entry: bytes, mark: bytes) -> bytes:
+    """The entry as an erasure leaves it. An empty `mark` erases nothing."""
+    return entry if entry.endswith(mark) or record_in(entry) == SUCCEEDED else entry_of(expiry_in(entry), ERASED)
+
+
 async def walk_names(
     store: StateStore, grain: FencedContext, cursor: bytes, count: int, *, until: bytes | None = None
 ) -> NamesPage:
@@ -77,10 +105,12 @@ async def read_entries(store: StateStore, grain: FencedContext, names: Sequence[
     return {name: entry for name, entry in zip(names, found, strict=True) if entry}
 
 
-async def key_pages(store: StateStore, grain: FencedContext) -> AsyncIterator[Sequence[tuple[bytes, bytes]]]:
-    """All entries of a grain, in pages that are not empty. An entry may be repeated."""
+async def key_pages(
+    store: StateStore, grain: FencedContext, mark: bytes
+) -> AsyncIterator[Sequence[tuple[bytes, bytes]]]:
+    """All entries of a grain, in pages that are not empty, as the erasure with `mark` leaves them. Some may repeat."""
     cursor: bytes | None = b""
     while cursor is not None:
         names, cursor = await walk_names(store, grain, cursor, SCAN_MAX)
         if entries := await read_entries(store, grain, sorted(names)):
-            yield list(entries.items())
+            yield [(name, erased_unless_marked(entry, mark)) for name, entry in entries.items()]

@@ -1,19 +1,33 @@
-"""KeySweep: deletes a grain's expired idempotency keys.
+"""KeySweep: deletes a grain's expired idempotency keys, and erases the records of those that outlive its deletion.
 
 A sweep walks over the entries, a page for each write, and stores its `Progress` with that write. A reminder starts and
 continues it. That is a `FORGET` reminder under another name, which reaches an inactive grain without running its code.
+
+A deletion starts a sweep too, and its own write has the first page. For most grains that is the only one. No single
+write could erase the keys of a busy grain without blocking the database.
 
 A record that has only keys is deleted with the last one.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from msgspec.structs import replace
 
 from dbgrains.interfaces.state_store import KEYS, SCAN_MAX, MapWrite, ReminderWrite
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.commit.changes import Changes
-from dbgrains.state.receipts.key_entries import bucket_in, entry_name, walk_names
+from dbgrains.state.receipts.key_entries import (
+    ERASED,
+    bucket_in,
+    entry_name,
+    erased_unless_marked,
+    new_mark,
+    read_entries,
+    record_in,
+    walk_names,
+)
 from dbgrains.state.receipts.stored_keys import Progress
 from dbgrains.util.full_database import freeing_memory
 
@@ -31,12 +45,42 @@ ACTIVE_PAUSE_MS: Final = 3_600_000
 """Time after which a sweep checks again whether a grain without data has been deactivated."""
 
 
+ERASURE_PAUSE_MS: Final = 60_000
+"""Time by which a repeated deletion delays its sweep. A lock may be deleted each second, and have a week's keys."""
+
+
+class _Page(NamedTuple):
+    changes: Changes
+    progress: Progress | None
+    """What `changes` store. None after the last page."""
+    was_erased: bool = False
+    """True if an earlier deletion has erased one of its records."""
+
+
 class KeySweep:
     """The sweep of one grain's keys. Callers hold the write lock, and have settled any write in doubt."""
 
     def __init__(self, session: StateSession) -> None:
         self._session, self._keys = session, session.keys
         self._reminder_store = REMINDERS.for_system(session.context.system).store
+
+    async def erasing(self) -> Changes:
+        """Return the changes with which the grain's deletion keeps its unexpired keys, but not their records."""
+        keys, now_ms = self._keys, self._keys.now_ms()
+        if not (buckets := keys.buckets_after(now_ms)):
+            return Changes()
+        if (pending := keys.progress) is not None and pending.mark:  # a restart could keep it from ever ending
+            continued = replace(pending, mark=new_mark(), repeats=bool(pending.cursor))
+            page = _Page(keys.storing_progress(continued), continued, was_erased=True)
+        else:
+            page = await self._next_page(Progress(now_ms, mark=new_mark()))
+        due_ms = min(buckets)
+        if page.progress is not None:
+            due_ms = page.progress.started_ms + (ERASURE_PAUSE_MS if page.was_erased else 0)
+        page.changes.add(keys.storing_buckets(buckets))
+        page.changes.add(keys.scheduling_sweep(due_ms))
+        page.changes.size = 0  # they do not count against the limit of a transaction
+        return page.changes
 
     async def run(self, *, is_active: bool) -> None:
         """Sweep some pages, and schedule the next call. The reminder ends with the last key."""
@@ -49,12 +93,16 @@ class KeySweep:
 
         for _ in range(SWEEP_WRITES):
             task = keys.progress or Progress(now_ms)
-            changes, progress = await self._next_page(task)
+            changes, progress, _ = await self._next_page(task)
             if progress is None:
                 buckets = keys.buckets_after(task.started_ms)
                 if len(buckets) < len(keys.buckets):
                     changes.add(keys.storing_buckets(buckets))
-                await self._finish(changes, self._next_sweep_ms(buckets))
+                next_ms = self._next_sweep_ms(buckets)
+                if task.repeats and buckets:
+                    changes.add(keys.storing_progress(Progress(now_ms, mark=task.mark)))
+                    next_ms = now_ms + ERASURE_PAUSE_MS
+                await self._finish(changes, next_ms)
                 return
             with freeing_memory():
                 await session.write(changes, is_locked=True)
@@ -64,22 +112,26 @@ class KeySweep:
     def _has_only_keys(self) -> bool:
         return self._session.version > 0 and not self._session.has_data and self._keys.can_stand_alone
 
-    async def _next_page(self, task: Progress) -> tuple[Changes, Progress | None]:
-        """Return the changes that sweep the next page, and the progress that they store: None after the last page."""
+    async def _next_page(self, task: Progress) -> _Page:
         store, context, keys = self._session.store, self._session.context, self._keys
         # Another member's clock may have been ahead, so the last sweep also takes the buckets that it has unlisted.
         is_last = not keys.buckets_after(task.started_ms)
-        until = None if is_last else entry_name(task.started_ms + 1)
+        until = None if is_last or task.mark else entry_name(task.started_ms + 1)
         names, cursor = await walk_names(store, context, task.cursor, SWEEP_PAGE, until=until)
 
         entries: dict[bytes, bytes | None] = {
             one: None for one in names if is_last or bucket_in(one) <= task.started_ms
         }
+        kept = await read_entries(store, context, [name for name in names if name not in entries]) if task.mark else {}
+        for name, entry in kept.items():
+            if (erased := erased_unless_marked(entry, task.mark)) != entry:
+                entries[name] = erased
+
         changes = Changes(maps={KEYS: MapWrite(entries)} if entries else None)
-        progress = None if cursor is None else Progress(task.started_ms, cursor)
+        progress = None if cursor is None else replace(task, cursor=cursor)
         if progress is not None or keys.progress is not None:
             changes.add(keys.storing_progress(progress))
-        return changes, progress
+        return _Page(changes, progress, was_erased=ERASED in map(record_in, kept.values()))
 
     def _next_sweep_ms(self, buckets: list[int]) -> int | None:
         now_ms = self._keys.now_ms()

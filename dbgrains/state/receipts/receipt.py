@@ -47,6 +47,9 @@ class Receipt:
     def record_error(self, error: Exception) -> None:
         """Called instead of `record` if the method has raised."""
 
+    def record_deletion(self) -> None:
+        """Called instead of `record` if the block deletes the grain, and so must not store the result."""
+
     def add_to(self, changes: Changes) -> None:
         """Add what `record` has prepared, just before the commit. It does not count against the block's limit."""
 

@@ -34,11 +34,13 @@ from dbgrains.state.receipts.key_entries import (
     bucket_in,
     entry_name,
     entry_of,
+    erased_unless_marked,
     expiry_in,
     hash_of,
     read_entries,
     record_in,
     walk_names,
+    with_mark,
 )
 from dbgrains.state.receipts.key_filter import KeyFilter
 
@@ -65,6 +67,18 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     started_ms: int
     """The sweep deletes the buckets that had expired by this time."""
     cursor: bytes = b""
+    mark: bytes = b""
+    """If set, the sweep also erases each record that lacks this mark of the grain's latest deletion."""
+    repeats: bool = False
+    """True if that deletion came after the first page, so that the earlier pages need another sweep."""
+
+
+def progress_in(values: Mapping[str, bytes]) -> Progress | None:
+    return msgspec.msgpack.decode(values[PROGRESS], type=Progress) if PROGRESS in values else None
+
+
+def mark_of(progress: Progress | None) -> bytes:
+    return b"" if progress is None else progress.mark
 
 
 class StoredKeys:
@@ -76,7 +90,7 @@ class StoredKeys:
     """
 
     __slots__ = (
-        "_filter", "_is_first_read", "_reminders", "_session", "_unloaded_from", "buckets", "progress",
+        "_filter", "_is_first_read", "_is_sweeping", "_reminders", "_session", "_unloaded_from", "buckets", "progress",
     )  # fmt: skip
 
     def __init__(self, session: StateSession, values: Mapping[str, bytes]) -> None:
@@ -84,7 +98,9 @@ class StoredKeys:
         self._session = session
         self._reminders = REMINDERS.get(session.context.system.cluster)
         self.buckets = tuple(map(int, values.get(BUCKETS, b"").split()))
-        self.progress = msgspec.msgpack.decode(values[PROGRESS], type=Progress) if PROGRESS in values else None
+        self.progress = progress_in(values)
+        self._is_sweeping = self.progress is not None
+        """True if `progress` is set, or a write that is being prepared may set it."""
         self._filter = KeyFilter()
         self._unloaded_from = b"" if self.buckets else None
         """The filter may lack the stored entries from this cursor on. None once it is complete."""
@@ -103,7 +119,7 @@ class StoredKeys:
     # --- lookups ------------------------------------------------------------------------------------------
 
     async def find(self, key: str, age_s: float) -> bytes | None:
-        """The newest record of `key`, unless it had expired when the call was sent, `age_s` ago."""
+        """The newest record of `key`, or `ERASED`. None if it had expired when the call was sent, `age_s` ago."""
         session, hashed = self._session, hash_of(key)
         if not self._buckets_of(hashed):  # the key is certainly new
             return None
@@ -114,6 +130,7 @@ class StoredKeys:
             await self._load_page(self._unloaded_from)
         self._is_first_read = False
 
+        mark = mark_of(self.progress)  # before the read, which the end of a sweep may overlap
         names = [entry_name(bucket, hashed) for bucket in self._buckets_of(hashed) if bucket > sent_ms]
         if not (found := await read_entries(session.store, session.context, names)):
             return None
@@ -121,7 +138,7 @@ class StoredKeys:
         if expiry_ms <= sent_ms:
             return None
         await session.confirm_replicated()  # the caller will report success without a write of its own
-        return record_in(found[newest])
+        return record_in(erased_unless_marked(found[newest], mark))
 
     async def absent_among(self, keys: Sequence[str]) -> set[str]:
         """The keys that are certainly not stored. It reads the entries of all of them together."""
@@ -158,7 +175,7 @@ class StoredKeys:
 
         hashed = hash_of(key)
         self._filter.add(bucket, hashed)  # before the write, which may be applied without a reply
-        entry = {entry_name(bucket, hashed): entry_of(expiry_ms, record)}
+        entry = {entry_name(bucket, hashed): entry_of(expiry_ms, with_mark(record, mark_of(self.progress)))}
         # Without reminders there is no sweep, so this write deletes expired keys itself.
         drops_before = entry_name(now_ms) if self._reminders is None else None
         changes = Changes(maps={KEYS: MapWrite(entry, drops_before)})
@@ -166,7 +183,7 @@ class StoredKeys:
             all_buckets = [*self.buckets, bucket]  # with the expired ones, which still need their sweep
             self._filter.retain(all_buckets)  # drops the buckets of earlier writes that have failed
             changes.add(self.storing_buckets([*unexpired, bucket]))
-            changes.add(self.scheduling_sweep(now_ms if self.progress else min(all_buckets)))
+            changes.add(self.scheduling_sweep(now_ms if self._is_sweeping else min(all_buckets)))
         return changes
 
     def buckets_after(self, now_ms: int) -> list[int]:
@@ -181,8 +198,9 @@ class StoredKeys:
 
     def storing_progress(self, progress: Progress | None) -> Changes:
         def saved() -> None:
-            self.progress = progress
+            self.progress, self._is_sweeping = progress, progress is not None
 
+        self._is_sweeping |= progress is not None
         return Changes(values={PROGRESS: None if progress is None else msgspec.msgpack.encode(progress)}, saved=saved)
 
     def scheduling_sweep(self, due_ms: int) -> Changes:

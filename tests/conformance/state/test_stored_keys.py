@@ -70,13 +70,6 @@ class KeysSuite:
             messages = bank.messages("deposits", start="first")
             assert [(await anext(messages)).value for _ in range(3)] == [1, 2, 3]
 
-    async def test_forget_deletes_keys(self, bank):
-        await ada(bank, "a").deposit(5)
-
-        await ada(bank).close()
-
-        assert await ada(bank).stored_keys() == 0
-
     async def test_expired_keys_are_deleted(self, stores):
         async with bank_on(keep_keys=0.1, config=ClusterConfig(idempotency_ttl_s=0.1), **stores) as bank:
 
