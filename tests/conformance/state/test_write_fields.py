@@ -16,7 +16,7 @@ from dbgrains import Cluster, RedisIdentityStorage
 from dbgrains.backends.group_commit import can_batch
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.interfaces.state_index import Index, IndexWrite
-from dbgrains.interfaces.state_store import KeyRange, MapWrite, ReminderWrite, SaveCode, Write
+from dbgrains.interfaces.state_store import KEYS, KeyRange, MapWrite, ReminderWrite, SaveCode, Write
 from dbgrains.model.identity import ClusterIdentity, shard_of
 from dbgrains.reminders.store import Place
 from dbgrains.state.database_store import PagedDatabaseStore
@@ -37,11 +37,15 @@ OTHER_VALUES = {
         "forgets": True,
         "index": IndexWrite("~1"),
         "id": "other",
+        "_keeps_reminders": True,
+        "_keeps_keys": True,
     },
     MapWrite: {"entries": {b"key": b"other"}, "drops_before": b"z", "clears": True},
     ReminderWrite: {"due_us": 2, "at_us": FUTURE_US + 1, "plan": "other", "progress": '{"a":1}', "before": 2},
     IndexWrite: {"versions": "~1", "values": {"a": b"other"}},
 }
+
+OF_DELETIONS = {"_keeps_reminders", "_keeps_keys"}
 
 NOT_APPLIED = {
     (ReminderWrite, "asked"),  # only the writer reads it
@@ -64,6 +68,12 @@ def write_with(cls, **changed):
     return replace(Write({"a": b"new"}, id="same"), **changed)
 
 
+def writes_of(cls, name):
+    """A write without the field, and one with it."""
+    common = {"forgets": True} if name in OF_DELETIONS else {}
+    return write_with(cls, **common), write_with(cls, **common, **{name: OTHER_VALUES[cls][name]})
+
+
 @dataclass
 class Database:
     """An empty database, with activations of `k/0` and `k/1`."""
@@ -76,7 +86,9 @@ class Database:
     async def data_after(self, write, *, is_batched):
         """Everything that is stored for `k/0` after the write."""
         states, grain = self.states, self.grain
-        first = await states.write(grain, 0, Write({"a": b"old"}, {"m": MapWrite({b"key": b"old"})}, id="first"))
+        maps = dict.fromkeys(["m", KEYS], MapWrite({b"key": b"old"}))
+        reminders = {"earlier": ReminderWrite(due_us=3, at_us=FUTURE_US + 2, plan="plan")}
+        first = await states.write(grain, 0, Write({"a": b"old"}, maps, reminders, id="first"))
         assert first.code is SaveCode.OK
         others = [states.write(self.neighbor, 0, Write({"a": b""}))] if is_batched else []
         *_, reply = await asyncio.gather(*others, states.write(grain, 1, write))
@@ -88,8 +100,9 @@ class Database:
             "reply": reply.code,
             "values": await states.look(grain),
             "map": list(await states.scan(grain, "m", KeyRange(), 10)),
+            "keys": list(await states.scan(grain, KEYS, KeyRange(), 10)),
             "index": await states.find(index, KeyRange(index.beginning, index.end), 10),
-            "reminders": [(one.due_us, one.plan, one.progress) for one in await self.reminders.of_grain("k/0")],
+            "reminders": {(one.due_us, one.plan, one.progress) for one in await self.reminders.of_grain("k/0")},
             "scheduled": due.next_us,
         }
 
@@ -124,7 +137,7 @@ async def effect_of(cls, name, new_database, *, is_batched=False):
     """The stored data without and with the field."""
     assert name in OTHER_VALUES[cls], "apply the new field in every store, and add a value for it here"
     found = []
-    for write in (write_with(cls), write_with(cls, **{name: OTHER_VALUES[cls][name]})):
+    for write in writes_of(cls, name):
         async with new_database() as database:
             found.append(await database.data_after(write, is_batched=is_batched))
     return found
@@ -163,5 +176,4 @@ async def test_redis_agrees_with_memory(server, cls, name, is_batched):
     found = await effect_of(cls, name, lambda: in_storage(Storage(server.url)), is_batched=is_batched)
 
     assert found == await effect_of(cls, name, in_process)
-    is_batchable = can_batch(write_with(cls, **{name: OTHER_VALUES[cls][name]}))
-    assert sum(batches) == (1 + is_batchable if is_batched else 0)
+    assert sum(batches) == (sum(map(can_batch, writes_of(cls, name))) if is_batched else 0)
