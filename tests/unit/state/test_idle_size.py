@@ -101,7 +101,9 @@ def own_classes(use, *, kind="meter", idle_s=20.0):
         own = (type(first[key]) for key in first.keys() - second.keys())
         return sorted(cls.__qualname__ for cls in own if cls.__module__ != "builtins")
 
-    return run_on_member(work, replace(topic_stage(Meter, Hall), extensions=lambda _: [Topics(), Reminders()]))
+    return run_on_member(
+        work, replace(topic_stage(Meter.kind(keep_keys=60), Hall), extensions=lambda _: [Topics(), Reminders()])
+    )
 
 
 @pytest.mark.parametrize("method", ["add", "save", "reject", "call_other", "read_slowly", "add_concurrently"])
@@ -122,7 +124,7 @@ def test_job_leaves_nothing():
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("method", ["add", "save"])
+@pytest.mark.parametrize("method", ["add", "save", "call_other"])
 def test_expired_key_leaves_nothing(method):
     def use(cluster, identity):
         return getattr(cluster.grain(Meter, identity, idempotency_key="first"), method)()

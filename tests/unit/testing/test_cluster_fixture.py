@@ -74,15 +74,14 @@ async def test_client_pass_time_fires_reminders():
 
 @pytest.mark.slow
 @pytest.mark.short_lease
-async def test_cached_key_is_lost_with_member():
-    """The docs state this limit wherever they offer a key, and name what is still applied exactly once."""
+async def test_key_survives_killed_member():
     async with cluster_of(2, kinds=[Score], client=True) as cluster:
         score = cluster.client.grain(Score, "ada", idempotency_key="game 1")
         assert [await score.win(), await score.win()] == [1, 1]
 
         await cluster.kill(cluster.owner_of("ada", "score"))
 
-        assert await score.win() == 2
+        assert await score.win() == 1
 
 
 @pytest.mark.slow

@@ -143,7 +143,7 @@ def test_grains_with_something_to_lose_stay():
             await cluster.grain(Order, "unsaved").place_later()
             await cluster.grain(Order, "alarm").set_timer()
             await cluster.grain(Order, "subscriber").follow()
-            await cluster.grain(Order, "keyed", idempotency_key="once").place()
+            await cluster.grain(Order, "keyed", idempotency_key="once").read()  # it saves nothing, so it is only cached
             await cluster.grain(Order, "watcher").watch()
             working = asyncio.ensure_future(cluster.grain(Order, "busy", timeout=30).work())
 
