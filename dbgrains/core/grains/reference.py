@@ -112,9 +112,8 @@ class GrainCalls:
         The comparison of arguments ignores the order of sets, new fields that have their defaults, and scalars from a
         pydantic `default_factory`. To have a generated ID compared, set it explicitly.
 
-        `forget` and `forget_after` delete a grain's keys, so a transaction that calls `forget()` runs again for a
-        duplicate. To close an account exactly once, mark it as closed, and leave the deletion to a `forget_after` of
-        at least `keep_keys`.
+        `forget` and `forget_after` erase the results, but keep the keys. A duplicate is then still not applied, and
+        fails with the code `idempotency_result_lost`.
 
         Raises `InvalidIdentityError` for an invalid identity, and `ConfigError` for an invalid timeout or key.
         """

@@ -37,6 +37,7 @@ from dbgrains.state.declaration import declarations_of, new_session
 from dbgrains.state.deletion.expiry import confirm_expiry, postpone_expiry
 from dbgrains.state.deletion.interrupted_jobs import find_interrupted_jobs
 from dbgrains.state.receipts.job_journal import PAGE_MAX
+from dbgrains.state.receipts.key_after_call import key_of_deleting_call
 from dbgrains.state.receipts.key_sweep import KeySweep
 from dbgrains.state.receipts.message_dedup import handles_message
 from dbgrains.state.receipts.stored_keys import is_key_sweep
@@ -105,11 +106,19 @@ async def _open_session(context: GrainCell, cls: type | None) -> StateSession | 
     return session
 
 
-async def _add_erasure(session: StateSession, final_write: Changes) -> None:
+async def _kept_keys(session: StateSession, grain: GrainBase | None) -> Changes:
+    """The changes that keep the grain's keys without their records. The caller holds the write lock."""
+    changes = await KeySweep(session).erasing()
+    if session_of(grain) is not None:  # a class without state never looks a key up
+        changes.add(key_of_deleting_call(session, grain))
+    return changes
+
+
+async def _add_erasure(session: StateSession, grain: GrainBase | None, final_write: Changes) -> None:
     """Make a deletion outside a transaction keep the keys that are stored when it has got the write lock."""
     if (earlier := session.in_doubt) is not None and not earlier.write.forgets:  # a deletion is resent instead
         await session.settle_before(final_write)
-    erasure = await KeySweep(session).erasing()
+    erasure = await _kept_keys(session, grain)
     await erasure.apply_external()
     final_write.add(erasure)
 
@@ -163,11 +172,11 @@ class _Deletion:
         if (transaction := session.transaction) is None:
             await final_write.apply_external()
             if keeps_keys:  # a concurrent call can still add a key
-                final_write.prepare = partial(_add_erasure, session, final_write)
+                final_write.prepare = partial(_add_erasure, session, self._grain, final_write)
         else:
             self._warn_if_not_exactly_once(transaction)
             if keeps_keys:
-                final_write.add(await KeySweep(session).erasing())
+                final_write.add(await _kept_keys(session, self._grain))
         await session.save(final_write)
 
     def _prepare_final_write(self, session: StateSession, *, keeps_keys: bool) -> Changes:

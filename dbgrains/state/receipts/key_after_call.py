@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.grains.method import IS_TRANSACTION, GrainMethod
 from dbgrains.errors import DbgrainsError
+from dbgrains.state.commit.changes import Changes
 from dbgrains.state.receipts.answer import is_rejection
 from dbgrains.state.receipts.keyed_call import KeyReceipt, handler_of, keyed_turn, last_attempt_of
 
@@ -31,6 +32,14 @@ def run_keyed(session: StateSession, grain: object, method: GrainMethod | None, 
     if hasattr(handler_of(grain, method), IS_TRANSACTION):
         return _run_decorators(turn, call)
     return _run_without_transaction(session, turn, method, call)
+
+
+def key_of_deleting_call(session: StateSession, grain: object) -> Changes:
+    """The key of a running method that is no transaction. No write can follow a deletion, so that includes it."""
+    turn = keyed_turn(session)
+    if turn is None or hasattr(handler_of(grain, turn.grain_method), IS_TRANSACTION):
+        return Changes()
+    return KeyReceipt(session, turn, turn.grain_method, is_decorated=False).deletion_outside_transaction()
 
 
 async def _run_decorators(turn: Turn, call: Call) -> object:

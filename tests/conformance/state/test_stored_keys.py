@@ -52,6 +52,15 @@ class KeysSuite:
 
             assert await reactivate(bank) == 10
 
+    async def test_deletion_outside_a_transaction_keeps_its_key(self, bank):
+        await ada(bank).deposit(5)
+        await ada(bank, "a").close()
+        await ada(bank).deposit(7)
+
+        with pytest.raises(GrainError, match="deleted"):
+            await ada(bank, "a").close()
+        assert await reactivate(bank) == 7
+
     async def test_keys_outlive_their_activation(self, bank):
         await ada(bank, "a").deposit(5)
         await reactivate(bank)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 
 from dbgrains import Grain, GrainError, State, StateMap, StorageUnavailableError, oneway, reentrant, transaction
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.waiting import until
+from tests.unit.state.lost_writes import lose_next_write
 
 
 class Account(Grain, transactional=False):
@@ -45,6 +47,10 @@ class Account(Grain, transactional=False):
     async def wait_for(self, balance: int) -> int:
         await until(lambda: self.balance.value >= balance)
         return self.balance.value
+
+    async def close(self, in_block: bool) -> None:
+        async with transaction(self) if in_block else nullcontext():
+            await self.forget()
 
     async def leave(self) -> int:
         self.context.deactivate()
@@ -110,6 +116,31 @@ async def test_one_way_call_stores_its_key(bank):
     for _ in range(2):
         await ada(bank, "a").donate(5)
         assert await ada(bank).leave() == 5
+
+
+@pytest.mark.parametrize("first_key", [None, "first"])
+@pytest.mark.parametrize("in_block", [False, True])
+async def test_duplicate_of_a_deletion_spares_the_new_grain(bank, in_block, first_key):
+    await ada(bank, first_key).deposit(5)
+    await ada(bank, "a").close(in_block)
+    await ada(bank).deposit(7)
+
+    with pytest.raises(GrainError) as caught:
+        await ada(bank, "a").close(in_block)
+
+    assert (caught.value.code, await ada(bank).leave()) == ("idempotency_result_lost", 7)
+
+
+async def test_unacknowledged_deletion_has_its_key(bank, site):
+    await ada(bank).deposit(5)
+    lose_next_write(site, applied=True)
+    with pytest.raises(GrainError):
+        await ada(bank, "a").close(False)
+    assert await ada(bank).deposit(7) == 7
+
+    with pytest.raises(GrainError, match="deleted"):
+        await ada(bank, "a").close(False)
+    assert await ada(bank).leave() == 7
 
 
 async def test_call_that_raises_makes_no_second_write(bank, writes):
