@@ -1,4 +1,4 @@
-"""A bank, written as the manual recommends: keyed deposits, transfers through the outbox, sagas and a ledger.
+"""A bank, written as the manual recommends: keyed deposits, transfers through the outbox, sagas, vouchers and a ledger.
 
 Each request moves an amount that no other request has, so an entry's amount identifies its request. The sagas are the
 sales of `make workflows`. `bank_audit` has the checks, and `bank_deployment` runs the bank on processes. The
@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from functools import partial
@@ -19,7 +19,7 @@ from random import Random
 from pydantic import BaseModel
 
 from dbgrains import Cluster, Grain, GrainError, RequestError, State, StateMap, Topics, group_commit, readonly
-from tests.long.chaos.bank_audit import Audit, Entry
+from tests.long.chaos.bank_audit import DELETING_KEY, RESULT_LOST, Answer, Audit, Entry, VoucherUse
 from tests.long.chaos.judge import Call
 from tests.long.chaos.member import now
 from tests.multiprocess.workflows import workflow_orders
@@ -35,6 +35,13 @@ GIFTS = 6
 """The calls that one request sends to the fund together."""
 READING_GIFTS = 2 / 3
 """The fraction of those that read the fund's last page and mutate it. The others add a page."""
+REDEEMED_EARLY = 1 / 8
+"""The fraction of vouchers that are asked to pay before they exist. A member stores a limited number of such keys."""
+
+
+def declined(grain: Grain, reason: str) -> GrainError:
+    """Its text is unique, so the audit notices if a duplicate has run again."""
+    return GrainError(f"{reason} (case {grain.context.system.random.getrandbits(64)})", code="declined")
 
 
 class Summary(BaseModel):
@@ -83,7 +90,7 @@ class Account(Book, workflow_orders.Account):
         await self.add(-cents)
         await self.outbox.call(to.add, cents)
         if not is_allowed:
-            raise GrainError("the transfer is not allowed", code="declined")
+            raise declined(self, "the transfer is not allowed")
 
 
 class Fund(Book):
@@ -98,11 +105,32 @@ class Fund(Book):
             await self.pages.put(summary.entry_count, [entry])
             summary.entry_count += 1
         if gift % GIFTS == 1:
-            raise GrainError("the gift is not allowed", code="declined")
+            raise declined(self, "the gift is not allowed")
+
+
+class Voucher(Grain, transactional=True):
+    """Is loaded once, and deletes itself when it is redeemed. Its keys have the default retention."""
+
+    cents = State(int, default=0)
+
+    async def load(self, cents: int) -> int:
+        self.cents.value += cents
+        return self.cents.value
+
+    async def redeem(self, to: Account, cents: int) -> None:
+        if cents > self.cents.value:
+            raise declined(self, "the voucher is worth less")
+        await self.outbox.call(to.add, cents)
+        await self.forget()
+
+    @readonly
+    async def worth(self) -> int:
+        return self.cents.value
 
 
 def kinds():
-    return [Account.kind(keep_keys=RETENTION), Fund.kind(keep_keys=RETENTION), Ledger, Sale]
+    accounts = [cls.kind(keep_keys=RETENTION) for cls in (Account, Fund)]  # the default of 0.10.0 is a minute
+    return [*accounts, Voucher.kind(idle_timeout_s=5), Ledger, Sale]
 
 
 def topics(**others: timedelta) -> Topics:
@@ -114,10 +142,22 @@ def account_of(number: int) -> str:
 
 
 class Customers(Sales):
-    """One customer per account. Each retries a request with the same key until it is acknowledged."""
+    """One customer per account. Each retries a request with the same key until it is acknowledged.
 
-    def __init__(self, client: Cluster, draw: Random, *, pause_s: float, reading_gifts: float = READING_GIFTS) -> None:
+    `has_final_answers` is False if a member may run 0.10.0, which stores no rejections, and deletes keys with a grain.
+    """
+
+    def __init__(
+        self,
+        client: Cluster,
+        draw: Random,
+        *,
+        pause_s: float,
+        reading_gifts: float = READING_GIFTS,
+        has_final_answers: bool = True,
+    ) -> None:
         super().__init__(client, count=0)
+        self._has_final_answers = has_final_answers
         self._draw, self._pause_s, self._reading_gifts = draw, pause_s, reading_gifts
         self._audit = Audit()
         self._is_open = True
@@ -141,12 +181,14 @@ class Customers(Sales):
 
         That restores a request that was lost entirely, and changes nothing else, so the audit stays exact. It fails if
         a job or message in flight has outlived its commit, because the repeated request stores another one.
+
+        The vouchers of this block leave the audit, because a customer may have continued after a lost step.
         """
         in_flight = [max(0, len(requests) - 1) for requests in self._requests]
 
         async def repeat(customer: int) -> None:
             for request, number in self._requests[customer][in_flight[customer] :]:
-                self._audit.deposits.pop(number + 1, None)  # a deposit that runs again returns another balance
+                self._audit.may_be_lost(number + 1)
                 await self._retried(partial(self._logged, request, number))
 
         with self._audit.allowing_lost_runs():
@@ -161,8 +203,13 @@ class Customers(Sales):
         return [entry for number in range(ACCOUNTS) for entry in await self._retried(self._account(number).read)]
 
     async def check(self, timeout_s: float) -> list[str]:
-        """Return the violations that remain when jobs, runs and messages have made no progress for `timeout_s`."""
-        await self._each([cents - 1 for cents in self._audit.deposits], self._deposit)  # the grains have moved since
+        """Return the violations before and after a duplicate of each keyed request, which would restore a lost one."""
+        before = await self._settled_violations(timeout_s)
+        await self._send_duplicates()
+        return list(dict.fromkeys(before + await self._settled_violations(timeout_s)))
+
+    async def _settled_violations(self, timeout_s: float) -> list[str]:
+        """The violations that remain when jobs, runs and messages have made no progress for `timeout_s`."""
         clock = asyncio.get_running_loop().time
         fewest, deadline = math.inf, math.inf
         while True:
@@ -183,12 +230,32 @@ class Customers(Sales):
     def __str__(self) -> str:
         return str(self._audit)
 
+    async def _send_duplicates(self) -> None:
+        """Repeat the keyed requests, now that their grains have moved."""
+        others = [self._transfer, self._give, self._use_voucher] if self._has_final_answers else []
+        for request in (self._deposit, *others):
+            await self._each([number for one, number in itertools.chain(*self._requests) if one == request], request)
+
+    async def _answer(self, number: int, key: str, call: Awaitable[object]) -> Answer:
+        """Make a keyed call, and record its result or its rejection."""
+        try:
+            answer = Answer(result=await call)
+        except GrainError as error:
+            if error.code not in ("declined", RESULT_LOST):
+                raise
+            answer = Answer(code=error.code, text=str(error))
+        if self._has_final_answers:
+            self._audit.answered(number + 1, key, answer)
+        return answer
+
     async def _subscribe(self, number: int) -> None:
         await self._client.subscribe(f"entries/{account_of(number)}", self._ledger(number), guarantee="at_least_once")
 
     async def _make_requests(self, first: int) -> None:
         for number in itertools.takewhile(lambda _: self._is_open, itertools.count(first, ACCOUNTS)):
-            choices = [self._deposit], [self._transfer], [self._give], [self._place, self._decide]
+            choices = [[self._deposit], [self._transfer], [self._give], [self._place, self._decide]]
+            if self._has_final_answers:
+                choices.append([self._use_voucher])
             for request in self._draw.choice(choices):
                 self._requests[first].append((request, number))
                 await self._retried(partial(self._logged, request, number))
@@ -211,29 +278,38 @@ class Customers(Sales):
 
     async def _transfer(self, number: int) -> None:
         payer, payee, cents = self._keyed_account(number), self._account(number + 1), number + 1
-        try:
-            await payer.transfer(payee, cents, is_allowed=number % 7 != 0)
-        except GrainError as error:
-            if error.code != "declined":
-                raise
-            self._audit.transfers[cents] = []
-        else:
-            self._audit.transfers[cents] = _payment(number)
+        answer = await self._answer(number, "transfer", payer.transfer(payee, cents, is_allowed=number % 7 != 0))
+        self._audit.transfers[cents] = [] if answer.code else _payment(number)
 
     async def _give(self, number: int) -> None:
         async def give(gift: int) -> None:
             fund = self._client.grain(Fund, "one", timeout=TIMEOUT_S, idempotency_key=str(gift))
-            try:
-                await fund.give(gift, reads_page=Random(gift).random() < self._reading_gifts)  # the same in a retry
-            except GrainError as error:
-                if error.code != "declined":
-                    raise
-            else:
+            reads_page = Random(gift).random() < self._reading_gifts  # the same in a retry
+            if not (await self._answer(number, f"gift {gift}", fund.give(gift, reads_page))).code:
                 self._audit.gifts.add(gift)
 
         gifts = range(number * GIFTS, (number + 1) * GIFTS)
         for error in filter(None, await asyncio.gather(*map(give, gifts), return_exceptions=True)):
             raise error
+
+    async def _use_voucher(self, number: int) -> None:
+        """Load a voucher, get a rejection, and redeem every other one. The customer sends everything twice."""
+        account, cents, draw = self._account(number), number + 1, Random(number)
+        use = self._audit.vouchers.setdefault(cents, VoucherUse(Entry(account_of(number), cents)))
+
+        def voucher(key: str | None) -> Voucher:
+            return self._client.grain(Voucher, str(number), timeout=TIMEOUT_S, idempotency_key=key)
+
+        is_early, is_redeemed = draw.random() < REDEEMED_EARLY, draw.random() < 0.5
+        for _ in range(2):
+            if is_early:  # it would succeed the second time
+                await self._answer(number, "early", voucher("early").redeem(account, cents))
+            await self._answer(number, "load", voucher("load").load(cents))
+            await self._answer(number, "too much", voucher("too much").redeem(account, cents + 1))
+            if is_redeemed:
+                use.may_be_deleted = True
+                await self._answer(number, DELETING_KEY, voucher(DELETING_KEY).redeem(account, cents))
+        use.worth = await voucher(None).worth()
 
     async def _place(self, number: int) -> None:
         await super()._place(number)

@@ -1,6 +1,7 @@
 """The bank on three member processes, with a replicated database. The members run this module.
 
 No fault excuses a violation: after the only one that loses acknowledged writes, the customers repeat their requests.
+Only the vouchers of those seconds leave the audit.
 """
 
 from __future__ import annotations
@@ -33,13 +34,20 @@ class BankDeployment(Deployment):
 
     member_module = __spec__.name
     reading_gifts = bank.READING_GIFTS
+    has_final_answers = True
 
     async def _start_load(self) -> None:
         self.identities = [bank.account_of(number) for number in range(bank.ACCOUNTS)]
         client = cluster_of(parser().parse_args(self.arguments("client")), client=True)
         self.client = await self._stack.enter_async_context(client)
         draw = random.Random(self._seed)
-        self.customers = bank.Customers(client, draw, pause_s=self.pause_s, reading_gifts=self.reading_gifts)
+        self.customers = bank.Customers(
+            client,
+            draw,
+            pause_s=self.pause_s,
+            reading_gifts=self.reading_gifts,
+            has_final_answers=self.has_final_answers,
+        )
         self._load = asyncio.create_task(self.customers.run())
         self._stack.callback(self._load.cancel)
 

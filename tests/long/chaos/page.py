@@ -85,7 +85,8 @@ account is read: calls that got no answer are in it once or not at all, and mone
 before one that had ended when it began. Two programs look for such an order:
 <a href="https://github.com/anishathalye/porcupine">porcupine</a>, and one of dbgrains.</p>
 <p><b>The bank is audited instead.</b> Money is conserved, each acknowledged deposit and transfer is applied once, each
-saga completes or compensates, and the ledger has exactly the entries of the accounts.</p>"""
+idempotency key has one answer, each saga completes or compensates, and the ledger has exactly the entries of the
+accounts.</p>"""
 
 
 # --- one cluster ------------------------------------------------------------------------------------------

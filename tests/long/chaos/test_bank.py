@@ -10,6 +10,7 @@ import pytest
 from dbgrains import Reminders, StorageUnavailableError, WorkflowRun
 from dbgrains.pubsub.message_log import MemoryMessageLog
 from dbgrains.pubsub.publishing.stored_publish import StoredPublisher
+from dbgrains.state.deletion import forgetting
 from dbgrains.state.group_commit.transactions import GroupTransaction
 from dbgrains.state.receipts.keyed_call import KeyReceipt
 from dbgrains.testing.simulation.simulation import Simulation, Stage
@@ -67,6 +68,10 @@ async def publish_without_a_key(*arguments, publish=StoredPublisher.publish, **o
     await publish(*arguments, **options | {"headers": {}, "search_s": None})
 
 
+async def forget_with_keys(grain, forget=forgetting.forget, **_):
+    await forget(grain, keeps_keys=False)
+
+
 ABLATIONS = {
     "storing mutated map entries": (
         "state.commit.tracked_objects.TrackedEntries.prepare_commit",
@@ -77,6 +82,21 @@ ABLATIONS = {
         "state.receipts.keyed_call.KeyReceipt.find",
         do_nothing,
         {"key not applied once", "money not conserved"},
+    ),
+    "stored rejections": (
+        "state.receipts.keyed_call.is_rejection",
+        lambda _: False,
+        {"key not answered once"},
+    ),
+    "keys that outlive their grain": (
+        "state.deletion.forgetting.forget",
+        forget_with_keys,
+        {"key not answered once", "voucher not applied once"},
+    ),
+    "erasure of answers": (
+        "state.receipts.key_sweep.erased_unless_marked",
+        lambda entry, _: entry,
+        {"answer not erased"},
     ),
     "deduplication of jobs": (
         "state.receipts.exactly_once.is_called_by_queue",
