@@ -254,4 +254,5 @@ def growth(*, hours, is_idle, seed):
     with pytest.MonkeyPatch.context() as patches:
         for name, value in SLOW_POLLS.items():
             patches.setattr(name, value)
+        patches.setattr("dbgrains.workflows.steps.call_step.KEEP_KEY_S", RETENTION_S)  # these keys outlive their grain
         return Simulation(STAGE, seed=seed).run(scenario)
