@@ -9,6 +9,7 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Cluster, GrainError, PostgresStateStore, RedisIdentityStorage, Reminders
+from dbgrains.state.search.values import read_here
 from dbgrains.testing.cluster_fixture import open_storage
 from tests.support.keyed_person import SECRET, Person, assert_erased, found_people, person
 from tests.support.waiting import until
@@ -49,6 +50,19 @@ class ErasureSuite:
 
         assert await person(town).read() == ("", 1)
         assert await found_people(town) == [["ada"], ["ada"]]
+
+    async def test_page_omits_grain_that_is_deleted_after_the_index_is_read(self, town, monkeypatch):
+        async def delete_and_read(*arguments):
+            await person(town, "a").close()
+            return await read_here(*arguments)
+
+        await person(town).move(1)
+        await person(town, name="bob").move(2)
+        monkeypatch.setattr("dbgrains.state.search.find.read_here", delete_and_read)
+
+        page = await town.find(Person).page(10, values=Person.address)
+
+        assert page.values == [f"2 {SECRET}"]
 
     async def test_rollback_erases_nothing(self, town):
         await person(town, "a").move(1)
