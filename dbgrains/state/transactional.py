@@ -9,7 +9,7 @@ import inspect
 import re
 from collections.abc import Awaitable, Callable, Container
 from functools import partial, wraps
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, cast
 
 from dbgrains.config import check_flag
 from dbgrains.core.activation.turns.turn import method_turn
@@ -45,7 +45,7 @@ def apply_transactional(
                 "transactions. To exempt a method, mark it @readonly or @reentrant"
             )
         cls.__dbgrains_has_chosen__ = True
-    elif not cls.__dbgrains_has_chosen__ and declarations_of(cls):
+    elif not cls.__dbgrains_has_chosen__ and declarations_of(cast("type", cls)):
         # Neither can be the default: True rolls back a `save` before a `raise`, and False stores nothing by itself.
         raise ConfigError(
             f"{cls.__qualname__} declares state, so it must choose how that is stored. Add transactional=True, as in "

@@ -11,7 +11,7 @@ import pytest
 import uvicorn
 
 from dbgrains.serialization import pydantic_api
-from dbgrains.state.commit.sharing import shares_objects
+from dbgrains.state.commit.object_graph import has_parts
 from dbgrains.util.failure import is_failure
 from dbgrains.util.request_scope import _HANDLERS
 
@@ -93,7 +93,7 @@ def test_pydantic_marks_models():
     page = Page(items=[])
 
     assert pydantic_api.generic_parameters(Page) == (T,)
-    assert shares_objects(page, [page.items])
+    assert has_parts(type(page))
     assert pydantic.RootModel.__pydantic_root_model__
     assert pkgutil.resolve_name("pydantic._internal._forward_ref.PydanticRecursiveRef")
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal
 
 from dbgrains.actor.cells.status import BLOCKED, ENDED, KEPT, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
+from dbgrains.actor.reply import Continuation
 
 if TYPE_CHECKING:
     from dbgrains.actor.cells.cell import Cell
@@ -26,6 +27,14 @@ def is_between_turns(cell: Cell) -> bool:
 
 def has_begun_to_stop(cell: Cell) -> bool:
     return cell._status & ENDED != 0
+
+
+def waiting_callbacks(cell: Cell) -> list[object]:
+    """The callbacks of `reenter_after` that have not run yet."""
+    if (rare := cell._rare) is None:
+        return []
+    waiting = (*(rare.reentering or ()), *(rare.urgent or ()))
+    return [one.callback for one in waiting if isinstance(one, Continuation)]
 
 
 def has_kept_sender(cell: Cell) -> bool:

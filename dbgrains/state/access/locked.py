@@ -20,6 +20,8 @@ from dbgrains.state.access.declared import (
     fingerprint_of,
 )
 from dbgrains.state.commit.changes import Changes, ListChange
+from dbgrains.state.commit.plain_saves import start_repair
+from dbgrains.state.commit.value_uses import compare
 from dbgrains.state.declaration import indexes_of, new_session, storage_key_of
 from dbgrains.state.deletion.expiry import postpone_expiry
 from dbgrains.state.list import item_key
@@ -88,6 +90,7 @@ class LockedState:
         value = load()
         if (memory := self._memory_of(state)) is None:
             return value
+        compare(memory)  # undoes the mutation of a `@readonly` method
         is_repeatable = not self._session.is_transactional and memory.snapshot(load()) == memory.snapshot(value)
         return value if is_repeatable else memory.current
 
@@ -107,7 +110,7 @@ class LockedState:
     def replace_value(self, state: DeclaredValue, payload: bytes | None) -> None:
         """Store another value, or with None the default. An active grain sees it at once, so `commit` must follow."""
         if (memory := self._memory_of(state)) is not None:
-            self._changes.add(memory.start_repair(payload))
+            self._changes.add(start_repair(memory, payload))
         else:
             key, metadata = state.key_in(self.stored)
             self._changes.add(Changes(values={key: payload, **metadata}))

@@ -1,8 +1,8 @@
 """Finds state that would load as something else, although its fields round-trip.
 
-Stored bytes lack an object's subclass, its attributes that are not fields, and its identity. An `_Outline` lists those
+Stored bytes lack an object's subclass, and its attributes that are not fields. An `_Outline` lists those
 for one value, and is usually empty. Otherwise the value is decoded and the two outlines are compared, because a
-validator or `__post_init__` may restore all three.
+validator or `__post_init__` may restore both.
 """
 
 from __future__ import annotations
@@ -22,8 +22,7 @@ from dbgrains.serialization.nodes import Container, Entries, Items, Node, Untype
 from dbgrains.serialization.protobuf import ProtobufNode
 from dbgrains.serialization.records import Record
 from dbgrains.state.checks import mistakes
-from dbgrains.state.commit.object_graph import frozen_fields
-from dbgrains.state.commit.value_in_memory import is_mutable
+from dbgrains.state.commit.object_graph import is_mutable
 
 if TYPE_CHECKING:
     from dbgrains.state.encoding.versioned import VersionedCodec
@@ -57,23 +56,13 @@ class _Position(NamedTuple):
     """The nearest field, such as "Board.players"."""
 
 
-def differences_after_load(values: Iterable[Stored], entries: Iterable[Stored], caller: object) -> list[Difference]:
+def differences_after_load(stored: Iterable[Stored], caller: object) -> list[Difference]:
     """Check a grain's values, and some of its map entries and list items."""
     found: list[Difference] = []
-    owners: dict[int, str] = {}
-    for codec, value in values:
+    for codec, value in stored:
         if is_mutable(value):
             with suppress(Exception):  # the application's code may raise anything, and a check must not fail its call
-                outline = _Outline(codec, value)
-                for key in outline.mutable:
-                    if (owner := owners.setdefault(key, codec.state)) != codec.state:
-                        found.append(Difference(codec.state, mistakes.SHARED_OBJECT, f"{owner} and {codec.state}"))
-                found += outline.differences(caller)
-    for codec, entry in entries:
-        with suppress(Exception):  # as above
-            # The next call already reads a copy of an entry, so no code can come to rely on an object that it shares.
-            differences = _Outline(codec, entry).differences(caller)
-            found += [one for one in differences if one.mistake is not mistakes.SHARED_OBJECT]
+                found += _Outline(codec, value).differences(caller)
     return found
 
 
@@ -83,9 +72,6 @@ class _Outline:
     def __init__(self, codec: VersionedCodec, value: object) -> None:
         self._codec, self._value = codec, value
         self.objects: dict[_Position, object] = {}
-        self.mutable: dict[int, _Position] = {}
-        """The first position of each mutable object, by its id."""
-        self._shared: list[tuple[_Position, _Position]] = []
         self._subclasses: list[_Position] = []
         self._attributes: list[tuple[_Position, str, object]] = []
         todo = [(_Position((), codec.state), codec.node, value)]
@@ -100,16 +86,13 @@ class _Outline:
     def _add(self, position: _Position, node: Node, part: object) -> None:
         cls: Any = type(part)
         self.objects[position] = part
-        can_change = cls.__hash__ in (None, object.__hash__) and frozen_fields(cls) is None
-        if can_change and (first := self.mutable.setdefault(id(part), position)) is not position:
-            self._shared.append((first, position))
         if node.cls in cls.__mro__[1:] and not (api.is_model(cls) and api.generic_origin(cls) is node.cls):
             self._subclasses.append(position)
         elif isinstance(node, Record | Model):
             self._attributes += [(position, *one) for one in _other_attributes(part).items()]
 
     def differences(self, caller: object) -> Iterator[Difference]:
-        if not (self._subclasses or self._shared or self._attributes):
+        if not (self._subclasses or self._attributes):
             return
         codec = self._codec
         if (snapshot := codec.snapshot(self._value)) is None or len(snapshot) > DECODED_BYTES_MAX:
@@ -118,9 +101,6 @@ class _Outline:
         for position in self._subclasses:
             if position in loaded and (cls := type(self.objects[position])) is not type(loaded[position]):
                 yield Difference(codec.state, mistakes.SUBCLASS, f"{cls.__name__} in {position.label}")
-        for first, second in self._shared:
-            if first in loaded and second in loaded and loaded[first] is not loaded[second]:
-                yield Difference(codec.state, mistakes.SHARED_OBJECT, f"{first.label} and {second.label}")
         pairs = (
             (f"{type(loaded[position]).__name__}.{name}", value, getattr(loaded[position], name, _MISSING))
             for position, name, value in self._attributes

@@ -1,128 +1,310 @@
-"""ObjectGraph: the collections and records that a state value consists of. Other objects are leaves."""
+"""Finds the mutable parts of a state value that something else refers to, and what that is.
+
+Lists and dicts support no weak references. So this does what the garbage collector does: it subtracts the references
+within a value from each part's reference count. Start with `referenced_parts`.
+"""
 
 from __future__ import annotations
 
-import ctypes
+import asyncio
 import gc
+import logging
+import sys
+import traceback
+import types
 from collections import deque
-from collections.abc import Iterable, Sequence
-from dataclasses import is_dataclass
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from contextvars import Context, ContextVar
+from datetime import date, time, timedelta
+from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
-from itertools import islice
-from typing import Final, NamedTuple, cast
+from functools import lru_cache, partial
+from itertools import chain, repeat
+from typing import Any, Final, NamedTuple, TypeAlias
+from uuid import UUID
 
 import msgspec
 from google.protobuf.message import Message
 
+from dbgrains.core.grains.protobuf import is_repeated
 from dbgrains.serialization.annotations import field_names
-from dbgrains.serialization.protobuf import submessages
+from dbgrains.serialization.models import Model
+from dbgrains.serialization.nodes import Entries, Items, Leaf, Node, Opaque, Untyped
+from dbgrains.serialization.protobuf import ProtobufNode, submessages
 from dbgrains.serialization.pydantic_api import config_of, is_model
+from dbgrains.serialization.records import Record
+from dbgrains.serialization.references import is_grain_class
 
+REFERENCES_MAX: Final = 20_000
+"""How many references a search follows. A grain's attributes may lead to all of an application's data."""
+
+_IMMUTABLE: Final = (int, str, type(None), float, bytes, Enum, date, time, timedelta, Decimal, UUID)
 _COLLECTIONS: Final = (list, dict, set, frozenset, tuple, deque, bytearray)
 _RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
 
+_LEAD_EVERYWHERE: Final = (
+    type, types.ModuleType, types.CodeType, types.FrameType, types.TracebackType, Context, asyncio.AbstractEventLoop,
+    logging.Logger,
+)  # fmt: skip
 
-class Links(NamedTuple):
-    """Objects of one class, and the objects that they referred to when they were examined."""
+_ONLY_PARENT: Final = max(map(sys.getrefcount, list[object]([[]]))) + 1
+"""The reference count that `_find_suspects` sees for a part to which only its parent refers."""
 
-    cls: type
-    parents: Sequence[object]
-    children: tuple[object, ...]
-
-    @property
-    def are_intact(self) -> bool:
-        """False if a child has been replaced, even by an equal object."""
-        return _addresses(_children_of(self.cls, self.parents)) == _addresses(self.children)
+_Column: TypeAlias = tuple[Node | None, list[Any]]
+"""The objects at one position of a type, such as the `tags` of all lines. None stands for an untyped position."""
 
 
-class ObjectGraph:
-    """This is built at a commit, so it handles all sibling objects of one class at a time."""
+class _Step(NamedTuple):
+    """The way from some objects of one class to their children in one position."""
 
-    def __init__(self, values: Iterable[object]) -> None:
-        self.mutable: dict[int, object] = {}
-        """The mutable collections and records, by id."""
-        self.links: list[Links] = []
-        """The references between collections and records that an assignment could replace."""
-        todo = [Links(tuple, (), tuple(values))]
-        for links in todo:  # grows during the loop
-            classes: set[type] = set(map(type, links.children))
-            part_classes = [cls for cls in classes if has_parts(cls)]
-            # A Protobuf message copies what is assigned to it.
-            if part_classes and not (_is_frozen_class(links.cls) or issubclass(links.cls, Message)):
-                self.links.append(links)
-            for cls in part_classes:
-                found: Sequence[object] = links.children
-                if len(classes) > 1:
-                    found = [one for one in found if type(one) is cls]
-                if not _is_frozen_class(cls):  # every cycle passes through a mutable object
-                    parts = dict(zip(map(id, found), found, strict=True))
-                    for key in parts.keys() & self.mutable.keys():
-                        del parts[key]
-                    self.mutable |= parts
-                    found = list(map(vars, parts.values()) if _has_fixed_dict(cls) else parts.values())
-                todo.append(Links(cls, found, _children_of(cls, found)))
+    position: Node | None
+    children_of: Callable[[list[Any]], Iterable[object]]
+    is_last: bool
+    """True if those children can contain nothing mutable, as with a `list[str]`."""
 
 
-def parts_near(values: Iterable[object], references_max: int) -> dict[int, object]:
-    """The collections and records in `values` by id, the nearest first, until `references_max` have been followed.
+_class_of: Final[Callable[[object], Any]] = type
+"""Type checkers take the result of `type` for unhashable."""
 
-    A collection that would exceed the limit is included without its items, so it does not hide its smaller neighbors.
+
+def is_mutable(value: object) -> bool:
+    return not isinstance(value, _IMMUTABLE)
+
+
+# --- the parts of a value ---------------------------------------------------------------------------------
+
+
+class Parts(NamedTuple):
+    held: dict[int, object]
+    """The mutable parts, by id, that something other than the value's fields refers to. Not the parts of those."""
+    has_repeats: bool
+    """True if a mutable part is in several positions of the value."""
+
+
+_NO_PARTS: Final = Parts({}, has_repeats=False)
+
+
+def referenced_parts(node: Node, references: list[object], errors: Iterable[BaseException] = ()) -> Parts:
+    """Examine a value of type `node`. `references` has it once for each known reference, and is emptied.
+
+    The locals in the tracebacks of `errors` do not count, because their functions have ended.
+    This runs after each write, so it handles all objects of one position at a time, and skips the immutable ones.
     """
-    parts: dict[int, object] = {}
-    found = list(islice(values, references_max))
-    for one in found:  # grows during the loop
-        cls: type = type(one)
-        if has_parts(cls) and id(one) not in parts:
-            parts[id(one)] = one
-            if len(found) + (len(one) if isinstance(one, _COLLECTIONS) else 1) <= references_max:
-                found += gc.get_referents(one)
-    return parts
+    value_id, known = id(references[0]), len(references)
+    del references[1:]
+    suspects, counts = _find_suspects(node, references, _ONLY_PARENT - 1 + known)
+    if not suspects:
+        return _NO_PARTS
+    has_repeats = max(counts.values()) > 1
+    counts[value_id] = counts.get(value_id, 0) + known - 1
+    frames = {frame for error in errors for frame, _ in traceback.walk_tb(error.__traceback__)}
+    for key in list(map(id, gc.get_referents(*frames))):  # a frame that can still run shows no locals here
+        counts[key] = counts.get(key, 0) + 1
+    # The dict and this list take the places of the parent and the column.
+    others = dict(zip(suspects, map(sys.getrefcount, list(suspects.values())), strict=True))
+    return Parts({key: part for key, part in suspects.items() if others[key] - _ONLY_PARENT > counts[key]}, has_repeats)
 
 
-def referents_of(part: object) -> Iterable[object]:
-    """The objects whose reference counts include a reference from this collection or record."""
-    if isinstance(part, msgspec.Struct):  # it may be hidden from the garbage collector
-        return msgspec.structs.astuple(part)
-    cls: type = type(part)
-    return gc.get_referents(part) if has_parts(cls) else ()
+def _find_suspects(node: Node, root: list[object], root_count: int) -> tuple[dict[int, object], dict[int, int]]:
+    """The mutable parts with more references than expected, and the number of positions that each has in the value."""
+    suspects: dict[int, object] = {}
+    counts: dict[int, int] = {}
+    todo: list[_Column] = [(node, root)]
+    while todo:
+        position, column = todo.pop()
+        expected = root_count if column is root else _ONLY_PARENT
+        classes = set(map(type, column))
+        for cls, parts in ((classes.pop(), column),) if len(classes) == 1 else _by_class(column, classes):
+            if (steps := _steps_from(position, cls)) is None:
+                continue
+            if max(map(sys.getrefcount, parts)) > expected:
+                parts[:] = _without_repeats(parts, suspects, counts)
+            for inner, children_of, is_last in steps:
+                if not is_last or max(map(sys.getrefcount, children_of(parts)), default=0) >= _ONLY_PARENT:
+                    todo.append((inner, list(children_of(parts))))
+            parts.clear()
+        column.clear()
+    return suspects, counts
 
 
-def _children_of(cls: type, parents: Sequence[object]) -> tuple[object, ...]:
-    if (names := _fields_to_read(cls)) is not None:
-        return tuple([getattr(one, name, None) for name in names for one in parents])
-    if issubclass(cls, Message):
-        return tuple(inner for one in parents for inner in submessages(cast("Message", one)))
-    return tuple(gc.get_referents(*parents))
+def _by_class(column: list[Any], classes: set[type]) -> list[tuple[type, list[Any]]]:
+    """Move the objects into one list for each class."""
+    groups = [(cls, [one for one in column if type(one) is cls]) for cls in classes if _is_part(cls)]
+    column.clear()
+    return groups
 
 
-@lru_cache(maxsize=1024)
-def _fields_to_read(cls: type) -> Sequence[str] | None:
-    """None if the garbage collector finds the right children.
+def _without_repeats(parts: list[Any], suspects: dict[int, object], counts: dict[int, int]) -> Iterator[object]:
+    """Record the suspects among `parts`. Each is yielded only once, because a value may contain a cycle."""
+    for count, part in zip(list(map(sys.getrefcount, parts)), parts, strict=True):
+        if count > _ONLY_PARENT and not is_frozen(part):
+            counts[id(part)] = counts.get(id(part), 0) + 1
+            if id(part) in suspects:
+                continue
+            suspects[id(part)] = part
+        yield part
 
-    It cannot see into a Struct with `gc=False`, and it finds the `__dict__` of a frozen record, which seems mutable.
-    """
-    is_hidden = not getattr(getattr(cls, "__struct_config__", None), "gc", True)
-    return field_names(cls) if is_hidden else frozen_fields(cls)
+
+@lru_cache(maxsize=4096)
+def _steps_from(position: Node | None, cls: type) -> Sequence[_Step] | None:
+    """How to find the children that may be mutable. None if an object of this class is no part."""
+    if not _is_part(cls) or (position is not None and not may_be_mutable(position)):
+        return None
+    matching = [] if position is None else position.alternatives
+    matching = [one for one in matching if isinstance(one.cls, type) and _is_subclass(cls, one)]
+    node = matching[0] if len(matching) == 1 else None
+    steps: list[tuple[Node | None, Callable[[list[Any]], Iterable[object]]]] = []
+    if issubclass(cls, dict):
+        steps = [(node.item if isinstance(node, Entries) else None, _values_of)]
+    elif (names := field_names(cls)) is not None:
+        declared = {one.name: one.node for one in node.fields} if isinstance(node, Record | Model) else {}
+        steps = [(declared.get(name), partial(_items if is_model(cls) else _attributes, name)) for name in names]
+        if is_model(cls) and config_of(cls).get("extra") == "allow":
+            steps.append((None, partial(_attributes, "model_extra")))
+    elif issubclass(cls, list | tuple | deque):  # the items of a set are hashable, and so taken to be immutable
+        steps = [(node.items[0] if isinstance(node, Items) and not node.is_fixed else None, chain.from_iterable)]
+    return [_Step(inner, find, _is_last(inner)) for inner, find in steps if inner is None or may_be_mutable(inner)]
 
 
-@lru_cache(maxsize=1024)
-def _has_fixed_dict(cls: type) -> bool:
-    """True if an object's `__dict__` can stand for it, which saves a level. pydantic replaces that dict."""
-    if _is_frozen_class(cls) or issubclass(cls, _COLLECTIONS) or hasattr(cls, "__pydantic_validator__"):
+def _is_last(position: Node | None) -> bool:
+    return isinstance(position, Items | Entries) and not any(map(may_be_mutable, position.children))
+
+
+def _is_subclass(cls: type, node: Node) -> bool:
+    return not (isinstance(node, Untyped) or (isinstance(node, Record) and node.is_dict)) and node.cls in cls.__mro__
+
+
+def _values_of(dicts: list[Any]) -> Iterable[object]:
+    return chain.from_iterable(map(dict.values, dicts))
+
+
+def _attributes(name: str, records: list[Any]) -> Iterable[object]:
+    return map(getattr, records, repeat(name), repeat(None))
+
+
+def _items(name: str, models: list[Any]) -> Iterable[object]:
+    """Not `getattr`, which warns of a deprecated field."""
+    fields: Iterable[Any] = map(vars, models)
+    return map(dict.get, fields, repeat(name))
+
+
+def may_be_mutable(node: Node) -> bool:
+    """False if nothing in a value of this type can be mutated."""
+    return any(map(_is_mutable_node, node.walk()))
+
+
+def _is_mutable_node(node: Node) -> bool:
+    if isinstance(node, Record | Model | Items):
+        return not issubclass(node.cls, tuple | frozenset) and frozen_fields(node.cls) is None
+    return isinstance(node, Untyped | Entries | ProtobufNode) or _is_opaque_node(node)
+
+
+def _is_opaque_node(node: Node) -> bool:
+    """True for a class with a serializer of its own, whose objects may contain anything."""
+    if not isinstance(node, Leaf | Opaque):
         return False
-    has_slots = any(vars(base).get("__slots__") for base in cls.__mro__)
-    return cls.__dictoffset__ != 0 and not has_slots and is_dataclass(cls)
-
-
-def _addresses(objects: tuple[object, ...]) -> bytes:
-    """The tuple's array of pointers. Comparing its items with `is` would take longer than encoding the value."""
-    return ctypes.string_at(id(objects) + tuple.__basicsize__, len(objects) * tuple.__itemsize__)
+    return not (isinstance(node.cls, type) and (issubclass(node.cls, _IMMUTABLE) or is_grain_class(node.cls)))
 
 
 @lru_cache(maxsize=1024)
-def _is_frozen_class(cls: type) -> bool:
-    return frozen_fields(cls) is not None or issubclass(cls, tuple | frozenset)
+def is_opaque(node: Node) -> bool:
+    """True if the application can hold something inside such a value that is not among its parts."""
+    return any(map(_is_opaque_node, node.walk()))
+
+
+@lru_cache(maxsize=1024)
+def _is_part(cls: Any) -> bool:
+    """An object with a hash of its own is taken to be immutable."""
+    return has_parts(cls) or (cls.__hash__ in (None, object.__hash__) and _is_followed(cls))
+
+
+@lru_cache(maxsize=1024)
+def has_submessages(node: Node) -> bool:
+    """True if the value has Protobuf messages with mutable fields. No reference count shows who holds one of those."""
+    messages = (one.cls.DESCRIPTOR for one in node.walk() if isinstance(one, ProtobufNode))
+    return any(field.message_type or is_repeated(field) for one in messages for field in one.fields)
+
+
+@lru_cache(maxsize=1024)
+def has_messages(node: Node) -> bool:
+    return any(isinstance(one, ProtobufNode) for one in node.walk())
+
+
+def messages_in(value: object) -> dict[int, object]:
+    """The Protobuf messages in a value, at any depth, by id. Each keeps its id only as long as something holds it."""
+    found = {id(value): value}
+    todo = [value]
+    for part in todo:  # grows during the loop
+        children = submessages(part) if isinstance(part, Message) else referents_of(part)
+        new = {id(one): one for one in children if has_parts(_class_of(one)) and id(one) not in found}
+        found |= new
+        todo += new.values()
+    return {key: one for key, one in found.items() if isinstance(one, Message)}
+
+
+# --- what refers to them ----------------------------------------------------------------------------------
+
+
+def find_reachable(roots: Iterable[object], ids: Container[int], *, or_protobuf: bool = False) -> set[int] | None:
+    """The nearest of the objects with these `ids` that `roots` lead to. None if the search is inconclusive.
+
+    It passes through any of the application's objects and closures, but not through a grain or dbgrains' own objects.
+    """
+    seen: set[int] = set()
+    level = list(roots)
+    while level:
+        if found := {id(one) for one in level if id(one) in ids}:
+            return found
+        new = {id(one): one for one in level if _is_followed(_class_of(one)) and id(one) not in seen}
+        seen.update(new)
+        level = []
+        for one in new.values():
+            if or_protobuf and (isinstance(one, Message) or type(one).__module__.startswith("google.")):
+                return None
+            if len(seen) + len(level) + (len(one) if isinstance(one, _COLLECTIONS) else 0) > REFERENCES_MAX:
+                return None
+            level += referents_of(one)
+    return set()
+
+
+@lru_cache(maxsize=1024)
+def _is_followed(cls: type) -> bool:
+    is_own = any(str(base.__module__).startswith("dbgrains.") for base in cls.__mro__)
+    return not (is_own or issubclass(cls, (*_IMMUTABLE, *_LEAD_EVERYWHERE)))
+
+
+def referents_of(holder: object) -> Iterable[object]:
+    """The objects that `holder` refers to. For a function, that excludes the variables of its module."""
+    if isinstance(holder, msgspec.Struct):  # it may be hidden from the garbage collector
+        return msgspec.structs.astuple(holder)
+    if isinstance(holder, types.FunctionType):
+        return holder.__closure__, holder.__defaults__, holder.__kwdefaults__
+    return gc.get_referents(holder)
+
+
+def tasks_with(variable: ContextVar[Any], values: Container[object]) -> list[asyncio.Task[Any]]:
+    """The unfinished tasks in which `variable` has one of these values. `Task.get_context` needs Python 3.12."""
+    return [
+        task
+        for task in asyncio.all_tasks()
+        for context in gc.get_referents(task)
+        if type(context) is Context and context.get(variable) in values
+    ]
+
+
+# --- classes ----------------------------------------------------------------------------------------------
+
+
+def is_frozen(value: object) -> bool:
+    """True for a tuple or a frozen record that contains nothing mutable, such as a default that many values share."""
+    cls: type = type(value)
+    if isinstance(value, tuple | frozenset):
+        fields: Iterable[object] = value
+    elif (names := frozen_fields(cls)) is not None:
+        fields = [getattr(value, name, None) for name in names]
+    else:
+        return False
+    return all(not is_mutable(field) or is_frozen(field) for field in fields)
 
 
 @lru_cache(maxsize=1024)

@@ -11,7 +11,7 @@ import msgspec
 
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.pydantic_api import is_model
-from dbgrains.state.commit.object_graph import ObjectGraph, frozen_fields, has_parts
+from dbgrains.state.commit.object_graph import find_reachable, frozen_fields, has_parts
 
 T = TypeVar("T")
 
@@ -33,7 +33,7 @@ def replace_parts(value: T, ids: Set[int], copy: T) -> T:
         if id(part) in ids:
             return counterpart
         if (children := _children(part, counterpart)) is None:
-            return part if ids.isdisjoint(ObjectGraph([part]).mutable) else counterpart
+            return part if find_reachable([part], ids, or_protobuf=True) == set() else counterpart
         seen.add(id(part))
         for child, copied, assign in children:
             if (new := replaced(child, copied)) is not child:

@@ -8,18 +8,19 @@ applied, and so comes after the changes until then. docs/design/transactions.md 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from dbgrains.core.activation.turns.effects import record_effect
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.errors import DbgrainsError, StateError, StorageUnavailableError
 from dbgrains.state.checks.call_record import record_of
 from dbgrains.state.commit.changes import Changes
-from dbgrains.state.commit.value_in_memory import Encoded, ValueInMemory
+from dbgrains.state.commit.object_graph import is_mutable
+from dbgrains.state.commit.plain_saves import encode_save, start_in_place
+from dbgrains.state.commit.value_encoding import Encoded
+from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind, ValidForm
-
-CHECKED_BYTES_MAX: Final = 2_000
-"""Up to this size, each `save_later` validates the value. A larger one is validated once per write, to save CPU."""
+from dbgrains.state.commit.value_uses import UNKNOWN, check_not_rolled_back, compare, watch_of
 
 T = TypeVar("T")
 
@@ -27,7 +28,8 @@ T = TypeVar("T")
 def request_save(value: ValueInMemory[T]) -> None:
     """Record a `save_later`. Raises if its change could not be stored, and then undoes that change."""
     session, history = value.session, value.history
-    value.prepare_save_in_place()
+    value.detach()
+    check_not_rolled_back(value)
     if (error := _conflict_of(value)) is not None:
         if not value.has_pending_save:
             value.roll_back_to(None)
@@ -35,15 +37,18 @@ def request_save(value: ValueInMemory[T]) -> None:
             record_effect(responsible_turns(session.context))
         else:
             value.restore_last_valid()
+        watch_of(value).record_taken(UNKNOWN)
         if session.in_doubt is not None:
             session.roll_back_after(error, (), even_outside_methods=True)  # keeps trying to settle that write
         raise error
-    save = value.new_save(value.current, SaveKind.MUTATION)
-    if value.last_valid is None or len(value.last_valid.payload or b"") <= CHECKED_BYTES_MAX:
-        value.record_valid(save, value.encode_save(save))
+    is_encoded = not value.is_large
+    save = start_in_place(value, SaveKind.MUTATION, is_encoded=is_encoded)
+    if is_encoded:
+        encoded = encode_save(save)
+        value.last_valid = ValidForm(save.number, encoded.payload, encoded.index_keys)
         if session.context.hosted.checks.running and (record := record_of(session.context)) is not None:
             record.validations += 1
-    history.last_requested = save.number
+    history.last_requested, watch_of(value).is_deferred = save.number, True
     session.context.hosted.states_saved_later.add(value.storage_key)
 
 
@@ -93,15 +98,21 @@ def pending_changes(values: Iterable[ValueInMemory[object]], *, is_final: bool) 
 
 def _validate(value: ValueInMemory[object], *, is_final: bool) -> ValidForm:
     """Update and return the last valid form. If `is_final`, an invalid value returns to it, so retries can succeed."""
-    valid = value.last_valid
+    valid, watch = value.last_valid, watch_of(value)
     assert valid is not None
+    if watch.is_read and watch.snapshot is not UNKNOWN:
+        compare(value)  # undoes the mutation of a `@readonly` method
+    snapshot = value.snapshot(value.current)
     # Usually nothing has changed since `save_later`, and a snapshot costs much less than another validation.
-    if value.has_unchecked_changes or valid.payload is None or value.snapshot(value.current) != valid.payload:
+    if value.has_unchecked_changes or valid.payload is None or snapshot != valid.payload:
         try:
-            valid.payload, valid.index_keys = value.encode(value.current)
+            valid.payload, valid.index_keys, _ = value.encode(value.current, snapshot)
             valid.number = value.history.last_started
         except Exception as error:  # noqa: BLE001 - the application's serializers may raise anything
             if is_final:
-                value.report_invalid_changes(error)
-                value.restore_last_valid()
+                value.restore_last_valid(error, is_lost=True)
+                snapshot = UNKNOWN
+    if is_final:
+        watch.record_taken(snapshot if is_mutable(value.current) else UNKNOWN)
+        watch.is_deferred = False
     return valid

@@ -12,8 +12,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from dbgrains.state.checks.mutation_watch import Entry
 from dbgrains.state.commit.changes import Changes
-from dbgrains.state.commit.sharing import is_frozen, is_referenced_elsewhere
-from dbgrains.state.commit.value_in_memory import is_mutable
+from dbgrains.state.commit.object_graph import has_submessages, is_frozen, is_mutable, referenced_parts
 from dbgrains.state.encoding.versioned import VersionedCodec
 
 T = TypeVar("T")
@@ -77,9 +76,11 @@ class TrackedEntries(Generic[T]):
         """
         mutated = self._mutated()
         self.mutated_count = len(mutated)
-        self.by_key = {
-            key: entry for key, entry in self.by_key.items() if key in mutated or is_referenced_elsewhere(entry)
-        }
+        if not has_submessages(node := self._codec.node):
+            entries = self.by_key.items()
+            self.by_key = {
+                key: one for key, one in entries if key in mutated or referenced_parts(node, [one.value]).held
+            }
         self._bytes_until_eviction = max(EVICTION_BYTES, sum(entry.size for entry in self.by_key.values()))
 
 
@@ -116,8 +117,6 @@ class TrackedObjects:
     def __init__(self) -> None:
         self.maps: dict[VersionedCodec, TrackedEntries[Any]] = {}
         self.lists: dict[VersionedCodec, TrackedItems[Any]] = {}
-        self.uncopied_items: dict[int, object] = {}
-        """The list items that a transaction of a plain class has read, by id. No state value may keep a part of one."""
 
     def entries(self) -> Iterator[Entry]:
         for codec, entries in self.maps.items():

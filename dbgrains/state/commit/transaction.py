@@ -35,11 +35,12 @@ from dbgrains.state.checks.call_check import report_if_left_open
 from dbgrains.state.checks.call_record import record_of
 from dbgrains.state.checks.mistakes import CALL_BEFORE_ROLLBACK, report_in_turn
 from dbgrains.state.commit.changes import Changes
-from dbgrains.state.commit.draft import Draft, unshare
-from dbgrains.state.commit.sharing import shares_objects
+from dbgrains.state.commit.draft import Draft
+from dbgrains.state.commit.separation import unshare
 from dbgrains.state.commit.sql_transaction import SqlTransaction
 from dbgrains.state.commit.tracked_objects import TrackedObjects
-from dbgrains.state.commit.value_in_memory import ValueInMemory, is_mutable, values_used
+from dbgrains.state.commit.value_in_memory import ValueInMemory
+from dbgrains.state.commit.value_uses import objects_used, shares_parts_with_state
 from dbgrains.state.commit.write_lock import deadlock_of
 from dbgrains.state.receipts.receipt import Receipt
 from dbgrains.state.session import session_of
@@ -80,6 +81,8 @@ class Transaction:
 
     _has_group_commit: ClassVar[bool] = False
     """True for the block of a `@group_commit` method, which may have no direct effect."""
+    _has_encoded_reply = False
+    """True once a call in a group no longer needs its result."""
     _new_keys: Collection[str] = ()
     """Idempotency keys that the block's group has found not to be stored."""
     _stored_jobs: Collection[object] = ()
@@ -170,10 +173,6 @@ class Transaction:
         if outermost._tracked_objects is None:
             outermost._tracked_objects = TrackedObjects()
         return outermost._tracked_objects
-
-    @property
-    def _uncopied_items(self) -> Collection[object]:
-        return () if self._tracked_objects is None else self._tracked_objects.uncopied_items.values()
 
     def stored_keys(self, name: str) -> dict[bytes, bool]:
         """A cache of whether keys of a map are stored. The write lock keeps it valid."""
@@ -406,12 +405,11 @@ class Transaction:
             await session.begin_transaction()
             if session.is_transactional and session.lock is not None and session.lock.holder is None:
                 self._background_timer = report_if_left_open(session)
-            for value, used in values_used(session).items():
-                if used is value.current:
-                    self._draft(value)  # its mutations commit or roll back with the transaction
-                # Otherwise a rollback or another call has replaced the object. A mutation of it would be lost, so the
-                # commit will fail if it finds one. But an object that shares parts with the state may change with it.
-                elif is_mutable(used) and not shares_objects(used, (other.current for other in session.values)):
+            for value, used in objects_used(session).items():
+                # The mutations of a draft commit or roll back with the transaction. Otherwise a rollback or another
+                # call has replaced the object. A mutation of it would be lost, so the commit fails if it finds one.
+                is_tracked = used is value.current and self._draft(value).value is used
+                if not (is_tracked or shares_parts_with_state(used, session)):
                     self._outdated_objects.append((value, used, value.snapshot(used)))
         session.add_open(self._changes)  # a rollback after another call's failure must preserve these saves
 
@@ -508,10 +506,11 @@ class Transaction:
         if not self._changes.forgets:  # after `forget()`, the commit deletes the state instead
             if self._tracked_objects is not None:
                 self._add_tracked(self._tracked_objects)
+            if len(self._drafts) > 1:
+                unshare(self._drafts.values())
             for draft in self._drafts.values():
                 if (changes := draft.prepare_commit()) is not None:
                     self.add(changes)
-            unshare(self._drafts.values(), self._uncopied_items)
         elif self._session.is_transactional:
             self._check_unchanged_since_forget()
 
@@ -585,9 +584,9 @@ class Transaction:
         if not is_committed:
             for draft in drafts:
                 draft.roll_back()
-            unshare(drafts, self._uncopied_items)
+            unshare(drafts)
         for draft in drafts:
-            draft.close(is_committed=is_committed)
+            draft.close()
 
     async def _raise_if_caused_by_loss(self, error: BaseException) -> None:
         """Replace an unexpected `error` of the body with the conflict that its commit would have found.

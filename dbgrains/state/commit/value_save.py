@@ -13,6 +13,7 @@ import msgspec
 
 if TYPE_CHECKING:
     from dbgrains.state.commit.value_in_memory import ValueInMemory
+    from dbgrains.state.commit.value_uses import Other, Use
 
 T = TypeVar("T")
 
@@ -67,6 +68,12 @@ class ValueSave(msgspec.Struct, Generic[T], eq=False):
     """The bytes to write. None deletes the stored value."""
     index: Mapping[str, bytes | None] = {}
     """The value's key by index name. Empty if the state has no index."""
+    snapshot: bytes | None = None
+    """The snapshot of a mutable `value`."""
+    user: Use | Other | None = None
+    """The code that has started it, and may go on to mutate `value`. None for a commit."""
+    authors: tuple[Use | Other, ...] = ()
+    """The authors whose unsaved changes a replacement includes or overwrites."""
     is_conflicting: bool = False
     """True if a transaction or a `save_later` changed the value after it was read. Writing it would undo that."""
     is_rolled_back: bool = False

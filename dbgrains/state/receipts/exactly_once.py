@@ -72,6 +72,8 @@ def in_block(
                         receipt.record_deletion()
                     else:
                         receipt.record(result)
+                if has_group_commit and block._has_encoded_reply:
+                    args, kwargs, result = (), {}, None  # or the group's next call would take their objects for shared
                 return result
         except BaseException as error:
             if receipt is not None:

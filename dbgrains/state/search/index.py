@@ -34,7 +34,7 @@ from dbgrains.interfaces.state_store import KeyRange
 from dbgrains.serialization.annotations import meaning
 
 if TYPE_CHECKING:
-    from dbgrains.state.commit.value_in_memory import FieldIndex, SavedIndex
+    from dbgrains.state.commit.value_encoding import FieldIndex, SavedIndex
     from dbgrains.state.search.state_index import StateIndex
     from dbgrains.state.value import State
 

@@ -72,7 +72,7 @@ async def test_state_from_init_names_class_body(state, attribute):
             await cluster.grain(Account, "ada").use()
 
 
-async def test_change_in_readonly_method_names_decorator(caplog):
+async def test_change_in_readonly_method_names_decorator():
     class Account(Grain, transactional=True):
         balance = State(int, default=0)
 
@@ -81,9 +81,8 @@ async def test_change_in_readonly_method_names_decorator(caplog):
             self.balance.value += 1
 
     async with Cluster("bank", kinds=[Account]) as cluster:
-        await cluster.grain(Account, "ada").add()
-
-    assert "@readonly, remove that decorator" in caplog.text
+        with pytest.raises(GrainError, match=r"in a @readonly method\. Remove that decorator"):
+            await cluster.grain(Account, "ada").add()
 
 
 async def test_bug_in_step_explains_the_wait(caplog):

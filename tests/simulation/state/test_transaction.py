@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -416,7 +417,10 @@ def test_concurrent_transaction_preserves_discovered_write():
 def test_unacknowledged_flush_keeps_later_items(flushes_again):
     class Collects(Ledger):
         async def collect(self, text: str) -> None:
-            self.seen.value.append(text)
+            async def append() -> None:
+                self.seen.value.append(text)
+
+            await asyncio.create_task(append(), context=contextvars.Context())  # a background task need not save
 
         async def flush(self) -> None:
             with suppress(StorageUnavailableError):

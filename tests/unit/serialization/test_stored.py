@@ -1,6 +1,8 @@
 """State that released versions accept, state across class changes, and the snapshots of transactions."""
 
+import asyncio
 import collections
+import contextvars
 import dataclasses
 import datetime
 import uuid
@@ -130,7 +132,11 @@ class Profile(Grain, transactional=False):
     async def rename(self, nick: str, phone: str | None) -> None:
         self.contact.value.nick = nick
         await self.contact.save()
-        self.contact.value.phone = phone
+
+        async def leave_unsaved() -> None:
+            self.contact.value.phone = phone
+
+        await asyncio.create_task(leave_unsaved(), context=contextvars.Context())  # only a background task may do so
 
     @transaction
     async def fail(self) -> None:

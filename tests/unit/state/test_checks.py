@@ -59,6 +59,7 @@ class Wallet(Grain, transactional=False):
 
     async def top_up(self, amount: int) -> None:
         self.balance.value += amount
+        await self.balance.save()
 
     @readonly
     async def read(self) -> int:
@@ -157,7 +158,6 @@ def bob(self):
 @pytest.mark.parametrize(
     ("action", "mistake"),
     [
-        (assign, mistakes.UNSAVED_VALUE),
         (mutate_entry, mistakes.MAP_ENTRY),
         (mutate_item, mistakes.LIST_ITEM),
         (mutate_cached, mistakes.CACHED_OBJECT),
@@ -224,43 +224,15 @@ async def test_an_acknowledged_job_is_not_reported(cluster, reported):
     assert (await cluster.grain(Wallet, "ada").read(), reported()) == (1, [])
 
 
-async def test_a_reader_is_not_blamed_for_a_concurrent_change(cluster, reported):
-    changed, has_read = asyncio.Event(), asyncio.Event()
-
-    async def read(self):
-        await changed.wait()
-        assert self.balance.value == 1
-
-    async def write(self):
-        await assign(self)
-        changed.set()
-        await has_read.wait()
-        await self.balance.save()
-
-    wallet = cluster.grain(Wallet, "ada")
-    reader, writer = (asyncio.ensure_future(wallet.run_interleaved(body(one))) for one in (read, write))
-    await reader
-    has_read.set()
-    await writer
-
-    assert reported() == []
-
-
 async def test_code_that_a_transactional_class_does_not_wrap_is_checked(reported):
     class Counter(Grain, transactional=True):
-        count = State(int, default=0)
-        streamed = State(int, default=0)
         cards = StateMap(str, list[int])
 
         async def on_started(self) -> None:
-            self.count.value += 1
+            await self.late()
 
         async def on_stopping(self) -> None:
-            self.count.value += 1
-
-        @readonly
-        async def peek(self) -> None:
-            self.count.value += 1
+            await self.late()
 
         @reentrant
         async def late(self) -> None:
@@ -269,16 +241,15 @@ async def test_code_that_a_transactional_class_does_not_wrap_is_checked(reported
             card.append(1)
 
         async def stream(self) -> AsyncIterator[int]:
-            self.streamed.value += 1
+            await self.late()
             yield 1
 
     async with Cluster("bank", kinds=[Counter]) as cluster:
         counter = cluster.grain(Counter, "a")
-        await counter.peek()
         await counter.late()
         assert [one async for one in counter.stream()] == [1]
 
-    names = ["on_started", "peek", "late", "stream", "on_stopping"]
+    names = ["on_started", "late", "stream", "on_stopping"]
     assert [method for method, _ in reported()] == [f"Counter.{name}" for name in names]
 
 
@@ -358,38 +329,37 @@ def test_a_public_background_loop_is_reported(reported, loop):
 async def test_on_receive_is_checked(reported):
     class Subscriber(Wallet):
         async def on_receive(self, amount: int) -> None:
-            self.balance.value += amount
+            await mutate_entry(self)
 
     async with Cluster("bank", kinds=[Subscriber]) as cluster:
         await cluster.subscribe("sales", cluster.grain(Subscriber, "a"))
         await cluster.publisher().publish("sales", 1, wait_for="delivered")
 
-    assert reported() == [("Subscriber.on_receive", mistakes.UNSAVED_VALUE.event)]
+    assert reported() == [("Subscriber.on_receive", mistakes.MAP_ENTRY.event)]
 
 
-async def test_only_a_test_cluster_checks_later_calls(reported, caplog):
+async def test_only_a_test_cluster_checks_later_calls(reported):
     kinds = [Wallet.kind()]
 
     async def fail_late(cluster):
-        for amount in [0] * 20 + [1]:
-            await cluster.grain(Wallet, "ada").top_up(amount)
+        for action in [save] * 20 + [mutate_entry]:
+            await cluster.grain(Wallet, "ada").run(body(action))
 
     async with Cluster("bank", kinds=kinds) as cluster:
         await fail_late(cluster)
     assert reported() == []
-    assert "grain deactivated with unsaved state" in caplog.text
 
     async with cluster_of(1, kinds=kinds) as fixture:
         await fail_late(fixture.members[0])
-    assert reported() == [("Wallet.top_up", mistakes.UNSAVED_VALUE.event)]
+    assert reported() == [("Wallet.run", mistakes.MAP_ENTRY.event)]
 
 
 async def test_a_deliberate_use_is_silenced_by_its_logger(caplog):
-    caplog.set_level(logging.ERROR, "dbgrains.checks.Wallet.top_up")
+    caplog.set_level(logging.ERROR, "dbgrains.checks.Wallet.run_interleaved")
     caplog.handler.setLevel(logging.WARNING)
 
     async with Cluster("bank", kinds=[Wallet]) as cluster:
-        await cluster.grain(Wallet, "ada").top_up(1)
+        await cluster.grain(Wallet, "ada").run_interleaved(body(mutate_item))
         await cluster.grain(Wallet, "ada").run(body(mutate_item))
 
     assert [record.name for record in caplog.records] == ["dbgrains.checks.Wallet.run"]

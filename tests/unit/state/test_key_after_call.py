@@ -39,10 +39,6 @@ class Account(Grain, transactional=False):
     async def donate(self, amount: int) -> None:
         await self.deposit(amount)
 
-    async def deposit_and_draft(self, amount: int) -> None:
-        await self.deposits.put(amount, amount)
-        self.balance.value = -1
-
     @reentrant
     async def wait_for(self, balance: int) -> int:
         await until(lambda: self.balance.value >= balance)
@@ -154,13 +150,6 @@ async def test_reader_makes_no_write_although_another_call_saves(bank, writes):
     await asyncio.gather(ada(bank, "a").wait_for(5), ada(bank).deposit(5))
 
     assert len(writes) == 1
-
-
-async def test_second_write_stores_no_unsaved_change(bank):
-    await ada(bank, "a").deposit_and_draft(5)
-    await ada(bank).leave()
-
-    assert await ada(bank).leave() == 0
 
 
 @pytest.mark.parametrize("hook", ["on_request", "on_reply"], ids=["lost", "applied"])

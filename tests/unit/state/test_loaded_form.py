@@ -6,14 +6,13 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
 
 import pydantic
 import pytest
 from google.protobuf.duration_pb2 import Duration
 
 from dbgrains import Cluster, Grain, State, StateList, StateMap
-from dbgrains.state.checks.mistakes import SHARED_OBJECT, SUBCLASS, UNSTORED_ATTRIBUTE
+from dbgrains.state.checks.mistakes import SUBCLASS, UNSTORED_ATTRIBUTE
 
 
 @dataclass
@@ -92,9 +91,6 @@ async def store(annotation, value, *, transactional=True):
         (Card, changed(Card(), unspent=0), UNSTORED_ATTRIBUTE, "Card.unspent"),
         (dict[str, Card], {"secret": changed(Card(), is_blocked=True)}, UNSTORED_ATTRIBUTE, "Card.is_blocked"),
         (Profile, changed(Profile(), _visits=1), UNSTORED_ATTRIBUTE, "Profile._visits"),
-        (Hand, Hand([Card()] * 2), SHARED_OBJECT, "Hand.top and Hand.cards"),
-        (list[Duration], [Duration()] * 2, SHARED_OBJECT, "Box.item and Box.item"),
-        (Any, [[0]] * 2, SHARED_OBJECT, "Box.item and Box.item"),
     ],
 )
 async def test_a_difference_is_reported_once(reported, annotation, value, mistake, found, transactional):
@@ -118,21 +114,6 @@ async def test_what_loading_restores_is_not_reported(reported, annotation, value
     await store(annotation, value)
 
     assert reported() == []
-
-
-@pytest.mark.parametrize("transactional", [True, False])
-async def test_an_object_of_two_fields_is_reported_unless_the_commit_copies_it(reported, transactional):
-    class Shop(Grain, transactional=transactional):
-        cart = State(list[Card], default_factory=lambda: [Card()])
-        order = State(Hand)
-
-        async def check_out(self) -> None:
-            await self.order.save(Hand(self.cart.value))
-
-    async with Cluster("shop", kinds=[Shop]) as cluster:
-        await cluster.grain(Shop, "a").check_out()
-
-    assert reported() == ([] if transactional else [("order", SHARED_OBJECT.event, "Shop.cart and Shop.order")])
 
 
 async def test_entries_and_items_are_checked(reported):

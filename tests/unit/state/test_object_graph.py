@@ -1,17 +1,20 @@
-"""`ObjectGraph` finds the mutable objects of a value, and its links show whether one was replaced."""
+"""`referenced_parts` finds the parts of a value that something else holds, and `find_reachable` finds the holder."""
 
 import copy
 import enum
+import functools
+import logging
 from collections import OrderedDict, deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from types import SimpleNamespace
+from typing import Any
 
 import msgspec
 import pydantic
 import pytest
 
-from dbgrains import Cluster, Grain, State
-from dbgrains.state.commit import draft
-from dbgrains.state.commit.object_graph import ObjectGraph
+from dbgrains.serialization.tree import node_of
+from dbgrains.state.commit.object_graph import REFERENCES_MAX, find_reachable, referenced_parts
 from dbgrains.state.commit.part_copies import replace_parts
 
 
@@ -32,56 +35,84 @@ class Line(msgspec.Struct):
     cents: int
 
 
+@dataclass
+class Plain:
+    users: list[str] = field(default_factory=list)
+
+
+class Model(pydantic.BaseModel):
+    users: list[str] = []
+
+
+class Packed(msgspec.Struct, gc=False):
+    users: list[str] = []
+
+
+@dataclass(frozen=True, slots=True)
+class Frozen:
+    users: list[str] = field(default_factory=list)
+    shared_default: tuple[int, ...] = (1, 2)
+
+
+def parts_of(holder, annotation=Any):
+    parts = referenced_parts(node_of(annotation, is_stored=True), [holder.value])
+    return set(parts.held), parts.has_repeats
+
+
 @pytest.mark.parametrize("constant", [Price(1), FrozenModel(cents=1), Size.SMALL, (1, (2,)), Line])
 def test_constants_are_not_mutable(constant):
-    value = [constant]
+    holder = SimpleNamespace(value=[constant, constant])
 
-    assert ObjectGraph([value]).mutable == {id(value): value}
+    assert parts_of(holder) == (set(), False)
+
+
+@pytest.mark.parametrize("is_typed", [True, False])
+@pytest.mark.parametrize("cls", [Plain, Model, Packed, Frozen])
+def test_reference_to_a_nested_part_is_found(cls, is_typed):
+    holder = SimpleNamespace(value={"a": (cls(),), "b": None})
+    annotation = dict[str, tuple[cls, ...] | None] if is_typed else Any
+
+    part = holder.value["a"][0].users
+    assert parts_of(holder, annotation) == ({id(part)}, False)
+    del part
+    assert parts_of(holder, annotation) == (set(), False)
+
+
+def test_cycle_is_a_repeat_that_nothing_else_holds():
+    holder = SimpleNamespace(value=[[]])
+    holder.value[0].append(holder.value)
+
+    assert parts_of(holder) == (set(), True)
 
 
 @pytest.mark.parametrize(
-    "holder", [[[], []], deque([[], []]), {0: [], 1: []}, OrderedDict({0: [], 1: []}), {0: "a", 1: Line(1)}]
+    "holding",
+    [
+        lambda part: SimpleNamespace(inner={"a": [part]}),
+        lambda part: lambda: part,
+        lambda part: lambda items=part: items,
+        lambda part: part.append,
+        lambda part: functools.partial(len, part),
+        lambda part: (item for item in part),
+        lambda part: Packed(part),
+    ],
 )
-def test_links_show_an_equal_replacement(holder):
-    links = ObjectGraph([{"outer": (holder,)}]).links
-    assert all(one.are_intact for one in links)
+def test_holder_is_found(holding):
+    part = ["ada"]
 
-    holder[1] = copy.copy(holder[1])
-
-    assert not all(one.are_intact for one in links)
+    assert find_reachable([holding(part)], {id(part)}) == {id(part)}
+    assert find_reachable([holding(["ada"])], {id(part)}) == set()
 
 
-def test_cycle_ends():
-    value = [[]]
-    value[0].append(value)
-
-    assert len(ObjectGraph([value]).mutable) == 2
+def test_search_skips_what_leads_to_every_constant():
+    assert find_reachable([parts_of, logging.getLogger(), pytest, Plain], {id(CONSTANT)}) == set()
 
 
-class Ledger(Grain, transactional=True):
-    credits = State(list[Line], default=[])
-    debits = State(list[Line], default=[])
-
-    async def book(self, count: int) -> None:
-        self.credits.value += [Line(1) for _ in range(count)]
-        self.debits.value += [Line(1) for _ in range(count)]
-
-    async def latest(self) -> tuple[Line, Line]:
-        return self.credits.value[-1], self.debits.value[-1]
+def test_search_of_too_much_data_is_inconclusive():
+    assert find_reachable([[0] * 2 * REFERENCES_MAX], {id(CONSTANT)}) is None
 
 
-async def test_reading_large_values_builds_no_graph(monkeypatch):
-    built = []
-    monkeypatch.setattr(draft, "ObjectGraph", lambda values: built.append(values) or ObjectGraph(values))
-    async with Cluster("bank", kinds=[Ledger]) as cluster:
-        ledger = cluster.grain(Ledger, "a")
-        await ledger.book(1000)
-        assert len(built) == 2
-
-        for _ in range(5):
-            await ledger.latest()
-
-    assert len(built) == 2
+CONSTANT = Plain()
 
 
 class Loose(pydantic.BaseModel, extra="allow"):

@@ -149,9 +149,8 @@ class Desk(Grain, transactional=True):
 
 async def test_a_repeated_commit_encodes_its_value_once(monkeypatch):
     encoded = []
-    for name in ("pack", "snapshot"):
-        encode = getattr(VersionedCodec, name)
-        monkeypatch.setattr(VersionedCodec, name, lambda *given, encode=encode: encoded.append(1) or encode(*given))
+    snapshot = VersionedCodec.snapshot
+    monkeypatch.setattr(VersionedCodec, "snapshot", lambda *given: encoded.append(1) or snapshot(*given))
 
     async with Cluster("desks", kinds=[Desk]) as cluster:
         desk = cluster.grain(Desk, "one")

@@ -1,8 +1,8 @@
 """A grain that stays in memory answers like one that is reloaded after every call, whatever objects its methods move.
 
-Random methods assign one state's objects to another, repeat that, mutate and raise. Numbers are few, so that an object
-often replaces an equal one, which needs no write. No method puts one object twice into a single value: that loads as
-two objects, and gets a warning.
+Random methods assign one state's objects to another, to another position of the same one, or take them from constants.
+They repeat that, mutate and raise. Numbers are few, so that an object often replaces an equal one, which needs no
+write. A constant is mutated only after the call that has assigned it, because that call has the constant itself.
 """
 
 import asyncio
@@ -15,7 +15,18 @@ import msgspec
 import pydantic
 import pytest
 
-from dbgrains import Cluster, Grain, GrainError, State, StateList, StateMap, group_commit, readonly, transaction
+from dbgrains import (
+    Cluster,
+    Grain,
+    GrainError,
+    State,
+    StateList,
+    StateMap,
+    group_commit,
+    readonly,
+    reentrant,
+    transaction,
+)
 from tests.support.parameters import thorough_after_first
 
 BATCHES, PROGRAMS_PER_BATCH = 60, 6
@@ -51,7 +62,7 @@ class ModelRow(pydantic.BaseModel, validate_assignment=True):
 ROW_CLASSES = [Row, SlotRow, FrozenRow, StructRow, UntrackedRow, ModelRow]
 VALUES = ["draft", "published", "rows", "tags"]
 ACTIONS = {"share": 6, "copy": 2, "share new": 1, "swap": 1, "mutate": 4, "insert": 2, "read": 1, "clear": 0.3,
-           "save": 0.5, "put": 1, "append": 1}  # fmt: skip
+           "save": 0.5, "put": 1, "append": 1, "constant": 2}  # fmt: skip
 
 
 class Step(NamedTuple):
@@ -97,7 +108,7 @@ class Method:
     """Performs the steps of one call. It touches only the states that they name."""
 
     def __init__(self, grain):
-        self.grain, self.roots, self.seen = grain, {}, []
+        self.grain, self.seen = grain, []
         self.has_read_item = False
 
     async def slots_of(self, name):
@@ -106,8 +117,7 @@ class Method:
             return Slot("row", [await grain.entries.get(0) or grain.row_class(tags=[])], 0).with_inner()
         if name == "history":
             return Slot("row", grain.history[-1:] or [grain.row_class(tags=[])], 0).with_inner()
-        self.roots[name] = Slot(name if name in ("rows", "tags") else "document", getattr(grain, name), "value")
-        return self.roots[name].with_inner()
+        return Slot(name if name in ("rows", "tags") else "document", getattr(grain, name), "value").with_inner()
 
     async def perform(self, step):
         draw = Random(step.choice)
@@ -122,6 +132,10 @@ class Method:
         match step.action:
             case "share":
                 self.assign((target, source.get()))
+            case "constant":
+                self.assign(
+                    (target, draw.choice([one for one in self.grain.constants if one.sort == target.sort]).get())
+                )
             case "copy":
                 self.assign((target, copy.copy(source.get())))
             case "share new":
@@ -145,14 +159,8 @@ class Method:
         self.seen.append(repr([slot.get() for slot in (sources[0], targets[0])]))
 
     def assign(self, *assignments):
-        before = [(slot, slot.get()) for slot, _ in assignments]
         for slot, value in assignments:
             slot.set(value)
-        for root in self.roots.values():
-            ids = [id(slot.get()) for slot in root.with_inner()]
-            if len(set(ids)) < len(ids):
-                for slot, value in before:
-                    slot.set(value)
 
 
 def page_class(row, *, is_transactional):
@@ -174,6 +182,9 @@ def page_class(row, *, is_transactional):
         entries = StateMap(int, row)
         history = StateList(row, maxlen=2)
         row_class, checks_items = row, is_transactional
+        constants = tuple(
+            slot for one in (Document(), Document([1])) for slot in Slot("document", [one], 0).with_inner()
+        )
 
         @transaction
         async def create(self, text: str) -> None:
@@ -188,6 +199,13 @@ def page_class(row, *, is_transactional):
         @transaction
         async def grouped(self, call: Call) -> list[str]:
             return await self._run(call)
+
+        @reentrant
+        async def saved(self, call: Call) -> list[str]:
+            seen = await self._run(call)
+            for name in sorted({name for step in call.steps for name in (step.target, step.source)}):
+                await getattr(self, name).save()
+            return seen
 
         async def _run(self, call):
             method = Method(self)
@@ -207,15 +225,17 @@ def page_class(row, *, is_transactional):
     return Page
 
 
-def draw_program(draw):
-    names = draw.sample(VALUES, 2) + draw.sample([*VALUES, "entries", "history"], draw.randrange(3))
+def draw_program(draw, others=("entries", "history"), actions=ACTIONS):
+    names = draw.sample(VALUES, 2) + draw.sample([*VALUES, *others], draw.randrange(3))
     calls = []
     for _ in range(8):
         steps = []
-        for action in draw.choices(list(ACTIONS), list(ACTIONS.values()), k=draw.choice([1, 1, 2, 3])):
+        for action in draw.choices(list(actions), list(actions.values()), k=draw.choice([1, 1, 2, 3])):
             target = draw.choice(names)
             is_alone = action == "mutate" and draw.random() < 0.8
             steps.append(Step(action, target, target if is_alone else draw.choice(names), draw.randrange(1000)))
+            if action == "constant":
+                break
         calls += [Call(steps, fails=draw.random() < 0.2) for _ in range(draw.choice([1, 1, 2]))]
     return calls
 
@@ -232,6 +252,7 @@ async def outcome_of(call):
 @pytest.mark.parametrize(("row", "is_transactional"), [*((row, True) for row in ROW_CLASSES), (Row, False)])
 async def test_active_grain_answers_like_one_that_is_reloaded(row, is_transactional, batch, seed):
     draw, cls = Random(f"{seed}/{row.__name__}/{batch}"), page_class(row, is_transactional=is_transactional)
+    constants = repr([one.get() for one in cls.constants])
     async with Cluster("site", kinds=[cls]) as cluster:
         for number in range(PROGRAMS_PER_BATCH):
             program, text, burst = draw_program(draw), draw.choice(["", "large" * 1000]), draw.choice([3, 6, 20])
@@ -254,6 +275,27 @@ async def test_active_grain_answers_like_one_that_is_reloaded(row, is_transactio
                 shown = await page.view()
                 await page.leave()
                 assert shown == await page.view() == await reloaded.view(), note
+            assert repr([one.get() for one in cls.constants]) == constants, note
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("batch", thorough_after_first(range(BATCHES)))
+@pytest.mark.parametrize("row", [Row, StructRow, ModelRow])
+async def test_plain_saves_store_the_same_in_an_active_and_a_reloaded_grain(row, batch, seed):
+    draw, cls = Random(f"{seed}/{row.__name__}/{batch}"), page_class(row, is_transactional=False)
+    actions = {name: weight for name, weight in ACTIONS.items() if name not in ("put", "append")}
+    constants = repr([one.get() for one in cls.constants])
+    async with Cluster("site", kinds=[cls]) as cluster:
+        for number in range(PROGRAMS_PER_BATCH):
+            program = draw_program(draw, others=(), actions=actions)
+            reloaded, active = (cluster.grain(cls, f"{name}{number}") for name in "ra")
+
+            for call in program:
+                note = f"seed {seed}: {call} of {program}"
+                assert await outcome_of(active.saved(call)) == await outcome_of(reloaded.saved(call)), note
+                await reloaded.leave()
+                assert await active.view() == await reloaded.view(), note
+                assert repr([one.get() for one in cls.constants]) == constants, note
 
 
 @dataclass

@@ -717,11 +717,6 @@ def test_cancel_after_commit_undoes_nothing():
 # --- warnings ---------------------------------------------------------------------------------------------
 
 
-async def forget_decorator(self):
-    self.count.value += 1
-    self.book.value.lines.append("paid")
-
-
 async def use_block_correctly(self):
     async with transaction(self):
         await self.count.save(self.count.value + 1)
@@ -735,26 +730,16 @@ async def use_block_correctly(self):
             raise ValueError("no")
 
 
-UNSAVED = "a method changed a value but did not save it"
-
-
-@pytest.mark.parametrize(
-    ("mistake", "expected"),
-    [
-        (forget_decorator, [(UNSAVED, "Wallet.count, Wallet.book")]),
-        (use_block_correctly, []),
-        (debit_slowly, []),
-    ],
-)
+@pytest.mark.parametrize("action", [use_block_correctly, debit_slowly])
 @in_virtual_time
-async def test_lost_update_is_logged_once(bank, mistake, expected):
+async def test_correct_blocks_log_nothing(bank, action):
     with capture_logs() as logs:
         for _ in range(2):
-            await bank.run(mistake)
+            await bank.run(action)
             await bank.wallet.deactivate()
             await asyncio.sleep(5)
 
-    assert warnings_in(logs) == expected
+    assert warnings_in(logs) == []
 
 
 @in_virtual_time

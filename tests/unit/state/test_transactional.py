@@ -12,8 +12,6 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Generic, TypeVar
 
-import msgspec
-import pydantic
 import pytest
 
 from dbgrains import (
@@ -31,8 +29,6 @@ from dbgrains import (
     transaction,
     workflow,
 )
-from dbgrains.state.commit.sharing import is_referenced_elsewhere
-from dbgrains.state.commit.tracked_objects import Tracked
 from dbgrains.state.encoding.versioned import VersionedCodec
 from dbgrains.testing import cluster_of, virtual_clock
 from tests.support.waiting import until
@@ -272,30 +268,6 @@ async def test_a_scan_frees_only_the_entries_that_are_out_of_reach(early_evictio
 
         assert await shop.run(body(scan)) < 20
         assert list((await stored(shop))[2].values())[:4] == [Voucher(0), Voucher(10, ["ada"]), Voucher(2), Voucher()]
-
-
-class Model(pydantic.BaseModel):
-    users: list[str] = []
-
-
-class Packed(msgspec.Struct, gc=False):
-    users: list[str] = []
-
-
-@dataclass(frozen=True, slots=True)
-class Frozen:
-    users: list[str] = field(default_factory=list)
-    shared_default: tuple[int, ...] = (1, 2)
-
-
-@pytest.mark.parametrize("cls", [Voucher, Model, Packed, Frozen])
-def test_a_reference_to_a_nested_part_is_found(cls):
-    entry = Tracked({"a": (cls(),)}, b"")
-
-    part = entry.value["a"][0].users
-    assert is_referenced_elsewhere(entry)
-    del part
-    assert not is_referenced_elsewhere(entry)
 
 
 async def test_a_scan_that_mutates_too_much_fails_early(early_eviction, monkeypatch):

@@ -41,24 +41,27 @@ def add_deduplication(handlers: Mapping[type, MethodHandler], cls: type[GrainBas
         method = handler.method
         may_save = handler.waits and method.mode is not TurnMode.SHARED
         has_result = not (handler.responds_later or method.is_stream)
-        if may_save and has_result and not _deduplicates_itself(getattr(cls, method.attribute)):
+        if may_save and has_result and not is_whole_transaction(getattr(cls, method.attribute)):
             handler.invoke = handler.own_invoke = _unless_duplicate(method, handler.invoke)
 
 
-def _deduplicates_itself(function: object) -> bool:
+def is_whole_transaction(function: object) -> bool:
+    """True if all code of a method is in its transaction."""
     return hasattr(function, IS_TRANSACTION) and not is_decorated_transaction(function)
 
 
-def receive_unless_duplicate(grain: GrainBase, message: object) -> Awaitable[object]:
+def receive_unless_duplicate(
+    grain: GrainBase, on_receive: Callable[[object], Awaitable[object]], message: object
+) -> Awaitable[object]:
     """Call the grain's `on_receive`, or respond with the cached reply to an earlier message with this idempotency key.
 
     A cached reply alone does not prove a duplicate: a database failover may have undone the earlier transaction. That
     transaction has also stored the key, so the reply is used only if the state store still has it.
     """
     turn = CURRENT_TURN.get()
-    if turn is None or _deduplicates_itself(type(grain).on_receive):
-        return grain.on_receive(message)
-    run = partial(_run_keyed, grain, None, partial(grain.on_receive, message))  # None selects `on_receive`
+    if turn is None or is_whole_transaction(type(grain).on_receive):
+        return on_receive(message)
+    run = partial(_run_keyed, grain, None, partial(on_receive, message))  # None selects `on_receive`
     if (earlier := _earlier_run(turn)) is None:
         return run()
 

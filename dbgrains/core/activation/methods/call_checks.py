@@ -46,6 +46,11 @@ class CallChecks:
             self.finished.add(key)
         return nullcontext() if check is None else check
 
+    def start_again(self) -> None:
+        """Check the next calls of each method too, after a mistake of an unknown one."""
+        self.finished.clear()
+        self._counts.clear()
+
     async def run(self, grain: GrainBase | None, attribute: str, call: Awaitable[T], key: Hashable = None) -> T:
         with self.around(grain, attribute, key):
             return await call

@@ -17,6 +17,7 @@ from dbgrains.actor.cells.status import APPLIED
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
 from dbgrains.core.activation.idempotency.outside_transaction import receive_unless_duplicate
 from dbgrains.core.activation.methods.failures import fail_call, message_error, method_error
+from dbgrains.core.activation.methods.saved_changes import checked_on_receive, release_values
 from dbgrains.core.activation.methods.streams import stream_message
 from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten
 from dbgrains.core.grains.method import CallMessage, InvalidValue
@@ -105,9 +106,12 @@ class GrainActor:
                 value = await handler.invoke(self._grain, message)
             else:
                 value = await self._invoke_checked(context, handler, message)
-            return oneway_reply(context, method) if method.oneway else method.reply(value)
+            value = oneway_reply(context, method) if method.oneway else method.reply(value)
         except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
-            return self._fail_call(context, method, error)
+            value = self._fail_call(context, method, error)
+        if context._mailbox_turn is not None:
+            release_values(context._mailbox_turn)
+        return value
 
     async def _invoke_checked(self, context: GrainCell, handler: MethodHandler, message: CallMessage) -> object:
         with context.hosted.checks.around(self._grain, handler.method.attribute):
@@ -140,7 +144,9 @@ class GrainActor:
         grain = self._grain
         assert grain is not None
         has_key = context._headers is not None and IDEMPOTENCY_HEADER in context._headers
-        receive = partial(receive_unless_duplicate, grain) if has_key else grain.on_receive
+        receive = grain.on_receive if grain.__dbgrains_states__ is None else checked_on_receive(context, grain)
+        if has_key:
+            receive = partial(receive_unless_duplicate, grain, receive)
         propagation = context._system.propagation
         if propagation is None:
             return receive(message)

@@ -20,6 +20,7 @@ from dbgrains.core.activation.methods.cancellation import add_cancellation
 from dbgrains.core.activation.methods.interceptor import Interceptor, intercepted, set_invoke
 from dbgrains.core.activation.methods.invoker import GrainActor, InlineGrainActor
 from dbgrains.core.activation.methods.method_handler import MethodHandler, handlers_of
+from dbgrains.core.activation.methods.saved_changes import add_check_of_saves
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.equality import extend_dataclass_eq
@@ -118,6 +119,7 @@ class GrainProducer:
 
     def _build_handlers(self, cls: type[GrainBase], methods: Iterable[GrainMethod]) -> Mapping[type, MethodHandler]:
         handlers = handlers_of(methods, cls)
+        add_check_of_saves(handlers, cls)
         add_deduplication(handlers, cls)
         add_cancellation(handlers, self.kind.turn_timeout_s)
         handlers = intercepted(handlers, self._interceptors)

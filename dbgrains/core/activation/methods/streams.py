@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.actor.process import ReplyTo, Sender
 from dbgrains.actor.reply import FencedReply
 from dbgrains.core.activation.methods.failures import method_error
+from dbgrains.core.activation.methods.saved_changes import check_saved, release_values
 from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.streams import READER_TIMEOUT_S, StreamCancel, StreamItems, StreamNext, StreamOpened
@@ -119,16 +120,21 @@ class StreamSource:
                         error.outcome = Outcome.RAN
                         self._final_error = error
                         break
+                    del item  # it may be a part of the state, which counts as held while anything refers to it
                     self._buffer.append(payload)
                     self._buffer_bytes += len(payload)
                     self._end_fetch_if_ready()
                     while len(self._buffer) >= ITEMS_MAX or self._buffer_bytes >= BYTES_MAX:
                         self._may_produce = self._context.system.loop.create_future()
                         await self._may_produce  # until a fetch takes items
+            check_saved(self.turn, self._final_error)
         except BaseException as error:
+            check_saved(self.turn, error)
             if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
                 raise  # this task itself was cancelled, not just something that the generator awaits
             self._final_error = method_error(self._context, self._method, error, has_response=self._is_closed)
+        finally:
+            release_values(self.turn)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if task.cancelled():

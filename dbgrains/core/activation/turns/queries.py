@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 from dbgrains.actor.cells.queries import is_in_turn
 from dbgrains.core.activation.turns.turn import Turn, method_turn
+from dbgrains.core.grains.method import CallMessage
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
@@ -29,6 +30,22 @@ def concurrent_turns(cell: GrainCell) -> RunningTurns | None:
 
 def has_interleaved_turns(cell: GrainCell) -> bool:
     return cell._running_turns is not None and bool(cell._running_turns.interleaved)
+
+
+def has_other_turns(turn: Turn) -> bool:
+    """True if another method or a stream of the activation is running."""
+    cell = turn.cell
+    interleaved = () if cell._running_turns is None else cell._running_turns.interleaved
+    return len(interleaved) > (turn in interleaved) or cell._mailbox_turn not in (None, turn, turn.outer)
+
+
+def has_suspended(turn: Turn) -> bool:
+    """False if no other code can have run since this running turn began."""
+    cell = turn.cell
+    if turn is cell._mailbox_turn:
+        return cell._system.workers.task_of(cell) is not None
+    is_interleaved_method = isinstance(turn.message, CallMessage) and not turn.message.method.is_stream
+    return not is_interleaved_method or cell._system.workers.task_of(turn) is not None
 
 
 def method_turns(cell: GrainCell) -> list[Turn]:

@@ -1,0 +1,80 @@
+"""Has the end of a method, stream or hook checked for unsaved state. `state/commit/call_end` has the rules."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import TYPE_CHECKING, TypeVar
+
+from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.core.activation.idempotency.outside_transaction import is_whole_transaction
+from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
+from dbgrains.core.grains.reentrancy import TurnMode
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.methods.method_handler import Invoke, MethodHandler
+    from dbgrains.core.grains.context import GrainBase, StateLoader
+    from dbgrains.core.grains.method import CallMessage
+
+T = TypeVar("T")
+
+
+def add_check_of_saves(handlers: Mapping[type, MethodHandler], cls: type[GrainBase]) -> None:
+    """Wrap the methods that could leave a change unsaved. This is the innermost wrapper, so all others see its error.
+
+    A method that replies through callbacks may save in a later turn, and so counts as a background task.
+    """
+    if cls.__dbgrains_states__ is None:
+        return
+    for handler in handlers.values():
+        method = handler.method
+        is_exempt = method.mode is TurnMode.SHARED or method.is_stream or handler.responds_later
+        if not (is_exempt or is_whole_transaction(getattr(cls, method.attribute))):
+            handler.invoke = handler.own_invoke = _checking(handler.invoke)
+
+
+def _checking(invoke: Invoke) -> Invoke:
+    def run(grain: GrainBase, call: CallMessage) -> Awaitable[object]:
+        return checking_saves(grain.context, invoke(grain, call))  # type: ignore[arg-type]
+
+    return run
+
+
+def checked_on_receive(cell: GrainCell, grain: GrainBase) -> Callable[[object], Awaitable[object]]:
+    if is_whole_transaction(type(grain).on_receive):
+        return grain.on_receive
+    return lambda message: checking_saves(cell, grain.on_receive(message))
+
+
+async def checking_saves(cell: GrainCell, code: Awaitable[T]) -> T:
+    """Await the grain's code in the running turn. Raises StateError if that has left a change unsaved."""
+    try:
+        result = await code
+    except BaseException as error:
+        check_saved(_running_turn(cell), error)
+        raise
+    check_saved(_running_turn(cell), None)
+    return result
+
+
+def _running_turn(cell: GrainCell) -> Turn | None:
+    turn = CURRENT_TURN.get()
+    return turn if turn is not None and turn.cell is cell else cell._mailbox_turn
+
+
+def check_saved(turn: Turn | None, error: BaseException | None) -> None:
+    if turn is not None and turn.used_values is not None:
+        _states_of(turn).check_saved(turn, error)
+
+
+def release_values(turn: Turn | None) -> None:
+    """Call this once the turn's result is encoded. Until then it refers to the state's objects."""
+    if turn is not None and turn.used_values is not None:
+        _states_of(turn).release_values(turn)
+
+
+def _states_of(turn: Turn) -> StateLoader:
+    grain = grain_in(turn.cell)
+    assert grain is not None
+    assert grain.__dbgrains_states__ is not None
+    return grain.__dbgrains_states__

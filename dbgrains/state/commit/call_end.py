@@ -1,0 +1,152 @@
+"""What happens to the values that a call has used, once its code has ended.
+
+`check_saved` undoes its unsaved changes, and fails it. Storing them instead would need no error, but it would also
+store a draft, or a field that was only blanked for a reply. `release` runs when the call holds no object any more.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.core.activation.turns.queries import has_other_turns, has_suspended
+from dbgrains.core.activation.turns.turn import Turn
+from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.errors import StateError
+from dbgrains.state.commit.object_graph import find_reachable, is_mutable
+from dbgrains.state.commit.separation import find_held_by_grain, separate, tasks_of
+from dbgrains.state.commit.value_in_memory import ValueInMemory
+from dbgrains.state.commit.value_uses import (
+    NO_OBJECT,
+    TASK_MARKER,
+    UNKNOWN,
+    Before,
+    Other,
+    Use,
+    Uses,
+    Watch,
+    compare,
+    differs,
+    parts_of,
+)
+from dbgrains.state.commit.writer_state import Ended
+
+_NOT_UNDONE: Final = "A concurrent change of the same value decides whether it is stored"
+
+_ADVICE: Final = (
+    "Make the change inside `async with transaction(self):`, or call the field's `save` or `save_later`. Keep data "
+    "that must not be stored in an ordinary attribute"
+)
+
+
+def check_saved(turn: Turn, error: BaseException | None) -> None:
+    """Undo the turn's unsaved changes. Raises StateError for them, unless its code has already raised `error`."""
+    uses: Uses = turn.used_values
+    if error is not None:
+        uses.errors = (error,)
+    unsaved = [
+        (memory, _undo(memory, memory.watch, use, uses))
+        for memory, use in list(uses.items())
+        if memory.watch is not None and _has_unsaved_change(memory, memory.watch, use, uses)
+    ]
+    if not unsaved:
+        return
+    names = ", ".join(memory.name for memory, _ in unsaved)
+    summary, about = turn.cell.system.summary, {"identity": turn.cell.identity}
+    if error is not None:
+        summary.warning(
+            "a call failed or was cancelled, so its unsaved change is undone", about, method=turn.method, state=names
+        )
+        return
+    summary.error("a call did not save its change", about, method=turn.method, state=names)  # a tick has no caller
+    outcome = "That change is undone" if all(is_undone for _, is_undone in unsaved) else _NOT_UNDONE
+    what = unsaved[0][0].session.what
+    raise StateError(f"{turn.method} changed {names} of {what}, but did not save it. {outcome}. {_ADVICE}")
+
+
+def _has_unsaved_change(memory: ValueInMemory[Any], watch: Watch, use: Use, uses: Uses) -> bool:
+    is_suspect = watch.last is use or use in (watch.holders or ())
+    if (is_suspect or use.before is not None) and not (watch.is_deferred and watch.snapshot is UNKNOWN):
+        compare(memory, use if is_suspect and (use.is_uninterrupted or not has_suspended(use.turn)) else None)
+    watch.remove(use)
+    if (before := use.before) is None:
+        return False
+    is_taken = watch.is_deferred and not uses.errors
+    is_reverted = watch.snapshot is not UNKNOWN and use.first_seen == (watch.snapshot, memory.history.last_started)
+    if is_taken or is_reverted or type(memory.session.state) is Ended or not _differs_from(memory, before):
+        watch.remove_author(use)
+        return False
+    # A task that the call has started may have made the change, and be about to save it.
+    started = [one for one in tasks_of(uses) if getattr(one.get_coro(), "cr_suspended", True)]
+    if started and find_reachable(started, {id(grain_in(memory.session.context))}) != set():
+        watch.remove_author(use)
+        watch.add_author(Other.TASK, None)
+        return False
+    return True
+
+
+def _differs_from(memory: ValueInMemory[Any], before: Before) -> bool:
+    if before.value is memory.current and not is_mutable(before.value):
+        return False
+    snapshot = memory.snapshot(before.value) if before.snapshot is UNKNOWN else before.snapshot
+    return differs(memory, snapshot, memory.snapshot(memory.current))
+
+
+def _undo(memory: ValueInMemory[Any], watch: Watch, use: Use, uses: Uses) -> bool:
+    """Return the value to its state before the change of `use`, unless that could lose a change about to be saved."""
+    before, is_overlaid, is_author = use.before, use.is_overlaid, use in watch.authors
+    assert before is not None
+    watch.remove_author(use)
+    is_intact = before.value is not NO_OBJECT and before.snapshot in (UNKNOWN, memory.snapshot(before.value))
+    held = () if is_intact or not is_mutable(memory.current) else parts_of(memory).held.keys()
+    has_other_holders = bool(held and (watch.holders or watch.last or watch.kept))
+    if is_overlaid or memory.is_in_draft or (before.has_other_changes and watch.authors and has_other_holders):
+        for author in watch.authors if is_author and is_overlaid else ():
+            if isinstance(author, Use) and author.before is not None and author.before.has_other_changes:
+                author.before = before  # if that one does not save either, both changes are undone
+        return not is_author  # a rollback or a commit has replaced the object
+    for author in before.overlaid:
+        author.is_overlaid = False
+    if is_intact:
+        memory.set_current(before.value)
+        watch.last = Other.TASK if is_mutable(before.value) else None  # anything may still hold it
+        compare(memory)
+        return True
+    is_kept = bool(held) and find_held_by_grain(memory, held, uses) not in (None, set())
+    unaffected = [one for one in watch.authors if isinstance(one, Use)]
+    memory.roll_back_to(before.snapshot)
+    for author in unaffected:  # the copy has their changes, and they hold no old object
+        author.invalidations = memory.history.invalidations
+    context = memory.session.context
+    if is_kept and context.transition is None:  # its next change through that old object would be lost
+        context.restart(StateError(f"{memory.name} was undone, and the grain keeps a part of it"))
+    return True
+
+
+def release(turn: Turn) -> None:
+    """Stop tracking a turn, and separate the mutable values that it has used."""
+    uses: Uses = turn.used_values
+    turn.used_values = None
+    if uses.markers:
+        TASK_MARKER.set(None)
+    for memory, use in uses.items():
+        if (watch := memory.watch) is None:
+            continue
+        watch.readers -= use.is_reading
+        if use.before is not None:  # nothing has checked the turn, so it counts as a background task
+            watch.remove_author(use)
+            watch.add_author(Other.TASK, None)
+        if watch.last is use and not use.is_in_transaction:
+            watch.last = Other.TASK
+        watch.remove(use)
+        if not is_mutable(memory.current):
+            if not (watch.authors or watch.readers or watch.is_deferred or watch.last or watch.holders):
+                memory.watch = None
+            continue
+        has_tasks = any(marker() is not None for marker in uses.markers)
+        if has_tasks:
+            watch.handed_to_task = use.handed
+        is_unencoded = watch.is_deferred and watch.snapshot is UNKNOWN
+        if (watch.may_be_shared or turn.mode is not TurnMode.SHARED) and (has_tasks or not is_unencoded):
+            # A waiting call may use an attribute of the value that is no field, such as an event.
+            separate(memory, uses, None if has_other_turns(turn) else use.loaded)

@@ -1,0 +1,150 @@
+"""Starts the saves of a value outside a transaction. Each function returns the changes for its caller to write.
+
+A save writes the value as it is when `save` is called. Mutations during the write stay in memory for the next save.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Final, TypeVar
+
+from dbgrains.state.commit.changes import Changes
+from dbgrains.state.commit.object_graph import is_mutable
+from dbgrains.state.commit.value_encoding import Encoded
+from dbgrains.state.commit.value_in_memory import ValueInMemory
+from dbgrains.state.commit.value_save import SaveKind, ValidForm, ValueSave
+from dbgrains.state.commit.value_uses import (
+    UNKNOWN,
+    Use,
+    check_not_rolled_back,
+    find_holders,
+    record_use,
+    running_turn,
+    user_of,
+    watch_of,
+)
+
+T = TypeVar("T")
+
+UNCHANGED: Final[Any] = object()
+"""The default argument of `save`: the current value, with its mutations."""
+
+
+def start_save(memory: ValueInMemory[T], value: T) -> Changes:
+    """Number and encode a `save(value)`.
+
+    The kind of save records whether concurrent calls see the change, and so include it in their own saves:
+
+    * `MUTATION`: `items.value.append(x)`, then `items.save()`, whose `value` is `UNCHANGED`. They already see `x`.
+    * `REPLACEMENT`: `count.save(5)`. They see 5 only after the write.
+    * `SAME_VALUE`: `count.save(0)` while the value is 0. The object is the same, but no later save includes this.
+    """
+    if memory.draft is not None:
+        memory.draft.detach()  # or this could store the uncommitted mutations of another call's transaction
+    if value is UNCHANGED:
+        check_not_rolled_back(memory)
+        save = start_in_place(memory, SaveKind.MUTATION)
+    elif value is memory.current:  # as in `items.save(items.value)`
+        may_have_changed = memory.is_assigned or _is_unhashable(value)  # an unhashable object is taken to be mutable
+        save = start_in_place(memory, SaveKind.MUTATION if may_have_changed else SaveKind.SAME_VALUE)
+    else:
+        save = _start_replacement(memory, value)
+    if save.is_in_place and memory.watch is not None:
+        memory.watch.is_deferred = False
+    return memory.changes(save, encode_save(save))
+
+
+def start_clear(memory: ValueInMemory[T]) -> Changes:
+    save = _start_replacement(memory, memory.make_default())
+    return memory.changes(save, memory.encode_default(save.value))
+
+
+def start_repair(memory: ValueInMemory[T], payload: bytes | None) -> Changes:
+    """Replace the value by an operator's. The caller holds the write lock.
+
+    The grain sees the new object before the write, so that a `save_later` during the write changes that object.
+    """
+    memory.replace_with_repair(payload)
+    for waiting in memory.waiting_saves():  # they were computed from the old value, and would undo this
+        waiting.is_conflicting = True
+    save = memory.new_save(memory.current, SaveKind.MUTATION)
+    encoded = Encoded(payload, memory.spec.keys_of(memory.current))
+    if memory.has_pending_save:
+        memory.last_valid = ValidForm(save.number, payload, encoded.index_keys)
+    return memory.changes(save, encoded)
+
+
+def start_in_place(memory: ValueInMemory[T], kind: SaveKind, *, is_encoded: bool = True) -> ValueSave[T]:
+    """Start a save of `current`, which takes the changes of all calls until now."""
+    if not is_mutable(memory.current):
+        if memory.watch is not None:
+            memory.watch.record_taken(UNKNOWN)
+        return memory.new_save(memory.current, kind)
+    user = record_use(memory, running_turn(memory), is_saving=True)
+    if is_encoded:  # if the running code holds no part, its end needs no further encoding
+        find_holders(memory, watch_of(memory))
+    save = memory.new_save(memory.current, kind)
+    save.user, save.snapshot = user, memory.snapshot(save.value) if is_encoded else None
+    watch_of(memory).record_taken(save.snapshot if is_encoded else UNKNOWN)
+    return save
+
+
+def _start_replacement(memory: ValueInMemory[T], value: T) -> ValueSave[T]:
+    save = memory.new_save(value)
+    if is_mutable(value):
+        watch_of(memory)
+        save.snapshot = memory.snapshot(value)
+    if memory.watch is not None:
+        save.user, save.authors = user_of(memory, running_turn(memory)), memory.watch.authors
+        memory.watch.handed_to_task = None  # a timer's or hook's record of the old object is obsolete
+    return save
+
+
+def encode_save(save: ValueSave[T]) -> Encoded:
+    """Encode the saved object now, because the grain may mutate it while the save waits for earlier writes.
+
+    If another state field holds the same object, `save` gets a copy. That happens in `archive.save(cart.value)`, after
+    which a mutation of the cart must not change the archive.
+    """
+    memory = save.of
+    try:
+        encoded = memory.encode(save.value, save.snapshot)
+    except BaseException as error:  # an invalid mutation must not stay in memory, where every save would fail on it
+        if memory.has_pending_save and save.is_in_place:  # a rollback would discard the pending changes
+            memory.restore_last_valid(error)
+        else:
+            memory.session.roll_back_after(error, [save])
+        raise
+    if memory.has_pending_save and save.is_in_place:
+        memory.last_valid = ValidForm(save.number, encoded.payload, encoded.index_keys)
+    if save.snapshot is not None and is_held_by_other_state(memory, save.value):
+        save.value = memory.decode(encoded.payload)
+        save.snapshot = memory.snapshot(save.value)
+        if save.is_in_place:  # the shared object is already `current`, as after `archive.value = cart.value`
+            memory.set_current(save.value)
+            record_use(memory, running_turn(memory))
+    elif encoded.copy is not None and isinstance(save.user, Use):
+        save.user.loaded = save.snapshot, encoded.copy
+    return encoded
+
+
+def is_held_by_other_state(memory: ValueInMemory[T], value: object) -> bool:
+    """True if `value`, or one of its direct items, is the mutable object of another state field of the grain."""
+    held_ids: set[int] = set()
+    for other in memory.session.values:
+        if other is not memory:
+            held = other.current if other.draft is None else other.draft.value
+            if _is_unhashable(held):  # hashable objects are taken to be immutable, and so safe to share
+                held_ids.add(id(held))
+    if not held_ids:
+        return False
+    items: Iterable[object] = ()
+    if isinstance(value, dict):
+        items = value.values()
+    elif isinstance(value, list | tuple):
+        items = value
+    return id(value) in held_ids or not held_ids.isdisjoint(map(id, items))
+
+
+def _is_unhashable(value: object) -> bool:
+    return type(value).__hash__ is None

@@ -1,0 +1,288 @@
+"""From the next call on, a stored value shares no object, unless the grain holds a part of it."""
+
+import asyncio
+from dataclasses import dataclass, field
+from typing import Annotated
+
+import pydantic
+import pytest
+from google.protobuf.struct_pb2 import Struct
+from pydantic_core import core_schema
+
+from dbgrains import Cluster, Grain, GrainError, State, readonly, reentrant, transaction
+from dbgrains.state.encoding.versioned import VersionedCodec
+
+BODIES = []
+
+
+def body(function):
+    BODIES.append(function)
+    return len(BODIES) - 1
+
+
+@dataclass
+class Plan:
+    seats: int = 0
+
+
+@dataclass
+class Data:
+    plans: list[Plan] = field(default_factory=lambda: [Plan()])
+
+
+class ModelPlan(pydantic.BaseModel):
+    seats: int = 0
+
+
+class Model(pydantic.BaseModel):
+    name: Annotated[str, pydantic.AfterValidator(str.strip)] = ""
+    plans: list[ModelPlan] = []
+
+
+@dataclass
+class Scaled:
+    cents: int = 0
+
+    def __post_init__(self):
+        self.cents *= 100
+
+
+class Text:
+    """A class that only its own serializer knows."""
+
+    def __init__(self, lines=()):
+        self.lines = list(lines)
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, source, handler):
+        return core_schema.no_info_plain_validator_function(
+            lambda given: given if isinstance(given, cls) else cls(given),
+            serialization=core_schema.plain_serializer_function_ser_schema(lambda text: text.lines),
+        )
+
+
+class Account(Grain, transactional=False):
+    data = State(Data, default_factory=Data)
+    model = State(Model, default_factory=Model)
+    scaled = State(Scaled, default_factory=Scaled)
+    text = State(Text, default_factory=Text)
+    message = State(Struct, default_factory=Struct)
+
+    async def on_started(self) -> None:
+        self.plan_count = len(self.data.value.plans)
+
+    async def save(self, number: int) -> None:
+        BODIES[number](self)
+        await self.data.save()
+
+    async def save_later(self, number: int) -> None:
+        BODIES[number](self)
+        self.data.save_later(within=60)
+
+    @transaction
+    async def commit(self, number: int) -> None:
+        BODIES[number](self)
+
+    @reentrant
+    async def block(self, number: int) -> None:
+        async with transaction(self):
+            BODIES[number](self)
+
+    @reentrant
+    async def run(self, number: int) -> None:
+        await BODIES[number](self)
+
+    @transaction
+    async def add_plan(self, plan: ModelPlan) -> list[ModelPlan]:
+        self.model.value.plans.append(plan)
+        return self.model.value.plans
+
+    @readonly
+    async def seats_then_leave(self) -> list[int]:
+        self.context.deactivate()
+        return [plan.seats for plan in self.data.value.plans]
+
+
+WRITES = ["save", "save_later", "commit", "block"]
+
+
+@pytest.fixture
+async def cluster():
+    async with Cluster("shop", kinds=[Account]) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def ada(cluster):
+    return cluster.grain(Account, "ada")
+
+
+def buy(self):
+    self.data.value.plans[-1].seats += 49
+
+
+async def seats_of(account):
+    in_memory = await account.seats_then_leave()
+    assert await account.seats_then_leave() == in_memory
+    return in_memory
+
+
+@pytest.mark.parametrize("seats", [0, 1], ids=["equal", "different"])
+@pytest.mark.parametrize("write", WRITES)
+async def test_constant_is_not_shared_by_two_grains(cluster, ada, write, seats):
+    standard, bob = Plan(seats), cluster.grain(Account, "bob")
+
+    def choose(self):
+        self.data.value.plans[0] = standard
+
+    for account in (ada, bob):
+        await getattr(account, write)(body(choose))
+    await getattr(ada, write)(body(buy))
+
+    assert (await seats_of(ada), await seats_of(bob), standard) == ([seats + 49], [seats], Plan(seats))
+
+
+@pytest.mark.parametrize("write", WRITES)
+async def test_repeated_object_is_separated(ada, write):
+    await getattr(ada, write)(body(lambda self: self.data.value.plans.extend(self.data.value.plans)))
+    await getattr(ada, write)(body(buy))
+
+    assert await seats_of(ada) == [0, 49]
+
+
+@pytest.mark.parametrize("holds_value", [False, True])
+async def test_long_poll_delays_separation_only_while_it_holds_a_part(ada, holds_value):
+    standard, polling, may_end = Plan(1), asyncio.Event(), asyncio.Event()
+
+    async def poll(self):
+        _seen = self.data.value if holds_value else len(self.data.value.plans)
+        polling.set()
+        await may_end.wait()
+
+    waiting = asyncio.ensure_future(ada.run(body(poll)))
+    await polling.wait()
+    await ada.commit(body(lambda self: self.data.value.plans.append(standard)))
+    if holds_value:
+        may_end.set()
+        await waiting
+    await ada.commit(body(buy))
+    may_end.set()
+    await waiting
+
+    assert standard == Plan(1)
+
+
+async def test_rejected_call_does_not_end_the_separation(ada):
+    standard = Plan(1)
+
+    async def reject(self):
+        _data = self.data.value
+        raise GrainError("no")
+
+    with pytest.raises(GrainError) as _held_traceback:
+        await ada.run(body(reject))
+    await ada.save(body(lambda self: self.data.value.plans.append(standard)))
+    await ada.save(body(buy))
+
+    assert standard == Plan(1)
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("holder", ["task", "callback"])
+async def test_part_that_was_handed_to_later_work_stays_in_the_value(ada, write, holder):
+    may_run, is_saved = asyncio.get_running_loop().create_future(), asyncio.Event()
+
+    async def finish(self, plan):
+        await may_run
+        plan.seats = 7
+        await self.data.save()
+        is_saved.set()
+
+    def start(self):
+        self.data.value.plans.append(plan := Plan())
+        if holder == "task":
+            TASKS.append(asyncio.create_task(finish(self, plan)))
+        else:
+            self.context.reenter_after(may_run, lambda _: finish(self, plan))
+
+    await getattr(ada, write)(body(start))
+    await ada.commit(body(lambda self: self.data.value.plans.insert(0, Plan(3))))
+    may_run.set_result(None)
+    await is_saved.wait()
+
+    assert await seats_of(ada) == [3, 0, 7]
+
+
+TASKS = []
+
+
+async def test_part_that_a_reading_call_has_given_away_stays_in_the_value(ada):
+    registry = []
+
+    async def register(self):
+        registry.append(self.data.value.plans)
+
+    await ada.run(body(register))
+    for seats in (1, 2):
+        await ada.save(body(lambda _, seats=seats: registry[0].append(Plan(seats))))
+
+    assert await seats_of(ada) == [0, 1, 2]
+
+
+async def test_kept_submessage_stays_in_its_value(ada):
+    seen = []
+
+    def keep(self):
+        self.inner = self.message.value.fields["a"]
+        self.inner.number_value = 1
+
+    def change(self):
+        self.inner.number_value += 1
+        seen.append(self.message.value["a"])
+
+    for action in (keep, change, change):
+        await ada.commit(body(action))
+
+    assert seen == [2, 3]
+
+
+@pytest.mark.parametrize("keeps_root", [True, False])
+async def test_kept_object_of_a_custom_class_stays_in_its_value(ada, keeps_root):
+    seen = []
+
+    def keep(self):
+        self.text.value.lines.append(1)
+        self.kept = self.text.value if keeps_root else self.text.value.lines
+
+    def change(self):
+        (self.kept.lines if keeps_root else self.kept).append(2)
+        seen.append(list(self.text.value.lines))
+
+    for action in (keep, change, change):
+        await ada.commit(body(action))
+
+    assert seen == [[1, 2], [1, 2, 2]]
+
+
+async def test_value_is_what_it_would_load_as_unless_each_load_changes_it(ada):
+    seen = []
+
+    def change(self):
+        self.model.value.name, self.scaled.value.cents = " Ada ", 5
+
+    await ada.commit(body(change))
+    await ada.commit(body(lambda self: seen.extend([self.model.value.name, self.scaled.value.cents])))
+
+    assert seen == ["Ada", 5]
+
+
+async def test_model_that_shares_nothing_is_not_decoded_again(cluster, ada, monkeypatch):
+    await ada.add_plan(ModelPlan())
+    decoded = []
+    decode = VersionedCodec.decode
+    monkeypatch.setattr(VersionedCodec, "decode", lambda *args, **kwargs: decoded.append(1) or decode(*args, **kwargs))
+
+    for number in range(30):
+        await cluster.grain(Account, "ada", idempotency_key=str(number) if number % 2 else None).add_plan(ModelPlan())
+
+    assert decoded == []
