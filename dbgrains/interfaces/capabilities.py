@@ -57,6 +57,9 @@ class Capabilities:
     # Subscriber stores
     can_open_early = _value_of("can_open_early", default=False)
 
+    # Message logs
+    finds_keys = _has("find_keys")
+
     # Lookups, providers and their registries
     allows_rebalancing = _value_of("_allows_rebalancing", default=False)
     stores_no_records = _value_of("_stores_no_records", default=False)  # even if it has a `storage`
