@@ -21,13 +21,14 @@ from dbgrains import (
     RedisProvider,
     RemoteConfig,
 )
+from tests.released.class_options import NOT_TRANSACTIONAL
 
 NAME = "orders"
 
 IDENTITIES = [f"Zürich {{{number}}}/a:b" for number in range(60)]
 
 
-class Order(Grain, transactional=False):
+class Order(Grain, **NOT_TRANSACTIONAL):
     """Its status is the only value that it keeps."""
 
     if hasattr(dbgrains, "State"):

@@ -16,11 +16,12 @@ import structlog
 
 from dbgrains import Cluster, ClusterConfig, DbgrainsError, Grain, PostgresStateStore, State
 from dbgrains.testing.member_process import announce, parent_gone
+from tests.released.class_options import NOT_TRANSACTIONAL
 
 COUNT = 12
 
 
-class FirstTicket(Grain, kind="ticket", transactional=False):
+class FirstTicket(Grain, kind="ticket", **NOT_TRANSACTIONAL):
     status = State(str, default="new", index=True)
     number = State(int, default=0, index=True)
 
@@ -29,7 +30,7 @@ class FirstTicket(Grain, kind="ticket", transactional=False):
         await self.number.save(number)
 
 
-class Ticket(Grain, transactional=False):
+class Ticket(Grain, **NOT_TRANSACTIONAL):
     status = State(str, default="new", index=True, upgrade=lambda old: "pending" if old == "open" else old)
     number = State(int, default=0, index=True)
 

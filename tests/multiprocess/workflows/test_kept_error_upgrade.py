@@ -17,7 +17,9 @@ import asyncio, os, sys
 from decimal import Decimal
 from dbgrains import *
 
-class BankError(GrainError, **({"keep_class": True} if "KEEP_CLASS" in os.environ else {})):
+IS_NEW = "IS_NEW" in os.environ  # 0.6.0 has neither of the class options
+
+class BankError(GrainError, **({"keep_class": True} if IS_NEW else {})):
     pass
 
 class Overdrawn(BankError):
@@ -33,7 +35,7 @@ def describe(error):
 async def echo(text: str) -> str:
     return text
 
-class Account(Grain, transactional=False):
+class Account(Grain, **({"transactional": False} if IS_NEW else {})):
     balance = State(int, default=0)
 
     @transaction
@@ -87,7 +89,7 @@ if __name__ == "__main__":
 
 SCRIPT = ["bank.py"]
 MODULE = ["-c", "import asyncio, sys; sys.path.append('.'); import bank; asyncio.run(bank.main())"]
-NEW = {"KEEP_CLASS": "1"}
+NEW = {"IS_NEW": "1"}
 PLAIN = "GrainError overdrawn {'left': 1} too little None"
 KEPT = "Overdrawn overdrawn {'left': 1} too little Decimal('2.50')"
 

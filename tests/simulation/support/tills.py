@@ -20,6 +20,7 @@ from dbgrains.asgi import gateway
 from dbgrains.codegen.command import Job, write
 from dbgrains.grpc_server.calls import Calls
 from dbgrains.grpc_server.service import ServedService
+from tests.released.class_options import NOT_TRANSACTIONAL
 
 PROTO = """
 syntax = "proto3";
@@ -50,7 +51,7 @@ def _generate():
 generated = _generate()
 
 
-class Warehouse(Grain, transactional=False):
+class Warehouse(Grain, **NOT_TRANSACTIONAL):
     shipped = State(list[str], default=[])
 
     async def reserve(self) -> None: ...
@@ -87,7 +88,7 @@ async def _sell(till, order: str) -> int:
     return len(till.sold.value) - 1
 
 
-class Till(Grain, transactional=False):
+class Till(Grain, **NOT_TRANSACTIONAL):
     sold = State(list[str], default=[])
 
     @transaction
@@ -103,7 +104,7 @@ class Till(Grain, transactional=False):
         return self.sold.value
 
 
-class ProtoTill(generated.TillBase, transactional=False):
+class ProtoTill(generated.TillBase, **NOT_TRANSACTIONAL):
     sold = State(list[str], default=[])
 
     @transaction

@@ -43,7 +43,7 @@ from dbgrains import Cluster, Grain, State, transaction
 
 assert "dbgrains-0.4.0" in dbgrains.__file__
 
-class Credits(Grain, transactional=False):
+class Credits(Grain):
     balance = State(int, default=0)
 
     @transaction

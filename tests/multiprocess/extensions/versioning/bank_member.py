@@ -14,6 +14,7 @@ import dbgrains
 from dbgrains import Cluster, ClusterConfig, Grain, GrainError, State, Topics, readonly, run, transaction, workflow
 from dbgrains.testing.member_process import announce, parent_gone
 from tests.multiprocess.extensions.versioning import cards, loans
+from tests.released.class_options import NOT_TRANSACTIONAL
 from tests.released.packages import VERSIONS
 from tests.support.waiting import until
 
@@ -30,7 +31,7 @@ STORED_STATES = {
 """The state in which `store` leaves the run of each account."""
 
 
-class Account(Grain, transactional=False):
+class Account(Grain, **NOT_TRANSACTIONAL):
     balance = State(int, default=0, index=True)
 
     @transaction

@@ -10,6 +10,7 @@ import msgspec
 
 import dbgrains
 from dbgrains import Grain, State, readonly, transaction, workflow
+from tests.released.class_options import NOT_TRANSACTIONAL
 from tests.released.packages import VERSIONS
 from tests.support.waiting import until
 
@@ -29,7 +30,7 @@ else:
         currency: str = "EUR"
 
 
-class Card(Grain, transactional=False):
+class Card(Grain, **NOT_TRANSACTIONAL):
     charged = State(list[int], default_factory=list)
 
     @transaction

@@ -5,6 +5,7 @@ The released program waits for a signal of the wrong type, and the checkout runs
 
 import dbgrains
 from dbgrains import Grain, State, readonly, transaction, workflow
+from tests.released.class_options import NOT_TRANSACTIONAL
 from tests.released.packages import VERSIONS
 from tests.support.waiting import until
 
@@ -15,7 +16,7 @@ async def read_payslip() -> None:
     raise FileNotFoundError(2, "missing", "payslip.pdf") from KeyError(17)
 
 
-class Loans(Grain, transactional=False):
+class Loans(Grain, **NOT_TRANSACTIONAL):
     notes = State(list[str], default_factory=list)
 
     @transaction

@@ -10,9 +10,10 @@ import sys
 from datetime import timedelta
 
 from dbgrains import Cluster, ClusterConfig, Grain, LeaseConfig, State, Topics
+from tests.released.class_options import NOT_TRANSACTIONAL
 
 
-class Invoice(Grain, transactional=False):
+class Invoice(Grain, **NOT_TRANSACTIONAL):
     status = State(str, default="new", index=True)
 
     async def be(self, status: str) -> None:
