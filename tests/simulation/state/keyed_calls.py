@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 
-from dbgrains import Reminders
+from dbgrains import Reminders, __version__
 from dbgrains.config import GossipConfig
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config
 from dbgrains.testing.simulation.storm import quiet
@@ -118,7 +118,9 @@ async def scenario(ways: Sequence[str], sim: Simulation) -> tuple[int, list[str]
 def simulate(seed: int, ways: Sequence[str] = tuple(tills.WAYS)) -> tuple[int, list[str]]:
     """Returns the number of orders that got a result, and the violations."""
     config = replace(simulated_config(), idempotency_ttl_s=RETENTION_S, gossip=GossipConfig(interval_s=1.0))
-    kinds = [cls.kind(keep_keys=RETENTION_S) for cls in tills.KINDS]
+    options = {} if __version__ == "0.4.0" else {"keep_keys": RETENTION_S}  # 0.4.0 defaults to idempotency_ttl_s
+    proto_till = tills.generated.TillActor.kind(tills.ProtoTill, **options)
+    kinds = [tills.Till.kind(**options), proto_till, tills.Warehouse.kind(**options)]
     stage = Stage(kinds=lambda _: kinds, extensions=lambda _: [Reminders()], config=config)
     with quiet():
         return Simulation(stage, seed=seed).run(partial(scenario, ways))
