@@ -185,7 +185,8 @@ def test_only_error_handler_republishes_expired_batch(seed: int, topic: str, *, 
 
     async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
-        member, client = await simulation.add_member("a"), await simulation.add_client("c")
+        # A persistent topic remembers the key for longer by as much as its clock differs from the database's.
+        member, client = await simulation.add_member("a", offset_s=0), await simulation.add_client("c")
         await member.process.run(member.cluster.subscribe(topic, handler))
         producing = client.spawn(produce(client.cluster))
         await simulation.until(lambda: len(got) == 8)
