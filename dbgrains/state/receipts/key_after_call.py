@@ -43,11 +43,16 @@ def key_of_deleting_call(session: StateSession, grain: object) -> Changes:
 
 
 async def _run_decorators(turn: Turn, call: Call) -> object:
-    """Store the rejection of the last attempt, unless the decorators have made an error of it that is not final."""
+    """Store the rejection of the last attempt, unless the decorators have made an error of it that is not final.
+
+    If they turn an exception of the method into a rejection, that is stored, and a duplicate's transaction raises it.
+    """
     try:
         result = await call()
     except BaseException as error:
         if (receipt := last_attempt_of(turn)) is not None and is_rejection(error):
+            if receipt.has_own_exception:
+                receipt.record_error(error)
             await receipt.write_rejection()
         raise
     if (receipt := last_attempt_of(turn)) is not None:

@@ -58,6 +58,7 @@ ERRORS = {
     "no code": lambda: GrainError("oops"),
     "not implemented": lambda: GrainError("soon", code="not_implemented"),
     "bug": lambda: KeyError("oops"),
+    "outage": lambda: StorageUnavailableError("down"),
 }
 
 
@@ -69,6 +70,17 @@ def retried(method):
             return await method(self, error)
         await self.top_up_if_asked()
         return await method(self, error)
+
+    return run
+
+
+def translated(method):
+    @wraps(method)
+    async def run(self, error):
+        try:
+            return await method(self, error)
+        except (KeyError, StorageUnavailableError):
+            raise declined() from None
 
     return run
 
@@ -110,6 +122,11 @@ class Wallet(Grain, transactional=True):
     @retried
     @transaction
     async def pay_with_retry(self, error: str) -> str:
+        return self._pay(error)
+
+    @translated
+    @transaction
+    async def pay_translated(self, error: str) -> str:
         return self._pay(error)
 
     async def on_receive(self, error: str) -> str:
@@ -290,6 +307,22 @@ async def test_duplicate_of_a_rejection_skips_the_decorators(shop):
         assert (await error_of(ada(shop, "a").pay_with_retry("declined"))).code == "declined"
 
     assert attempts == ["decorator", "method", "method"]
+
+
+async def test_exception_that_a_decorator_turns_into_a_rejection_is_final(shop):
+    first = await error_of(ada(shop, "a").pay_translated("bug"))
+    await top_up_and_reactivate(shop)
+
+    duplicate = await error_of(ada(shop, "a").pay_translated("bug"))
+
+    assert (type(duplicate), vars(duplicate), await ada(shop).add(0)) == (DeclinedError, vars(first), 100)
+
+
+async def test_outage_that_a_decorator_turns_into_a_rejection_is_not_stored(shop):
+    await error_of(ada(shop, "a").pay_translated("outage"))
+    await top_up_and_reactivate(shop)
+
+    assert await ada(shop, "a").pay_translated("outage") == "paid"
 
 
 async def test_rejected_job_is_retried(shop):
