@@ -39,6 +39,10 @@ class Account(Grain, transactional=False):
     async def donate(self, amount: int) -> None:
         await self.deposit(amount)
 
+    async def deposit_by_job(self, amount: int) -> int:
+        await self.outbox.call_later(60, self.deposit, amount)
+        return amount
+
     @reentrant
     async def wait_for(self, balance: int) -> int:
         await until(lambda: self.balance.value >= balance)
@@ -112,6 +116,18 @@ async def test_one_way_call_stores_its_key(bank):
     for _ in range(2):
         await ada(bank, "a").donate(5)
         assert await ada(bank).leave() == 5
+
+
+@pytest.mark.parametrize("balance", [0, 10], ids=["no data", "data"])
+async def test_duplicate_stores_no_second_job(bank, balance):
+    if balance:
+        await ada(bank).deposit(balance)
+    for _ in range(2):
+        assert await ada(bank, "a").deposit_by_job(5) == 5
+        await ada(bank).leave()
+    await bank.pass_time(120)
+
+    assert await ada(bank).leave() == balance + 5
 
 
 @pytest.mark.parametrize("first_key", [None, "first"])
