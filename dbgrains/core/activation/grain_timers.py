@@ -16,6 +16,7 @@ from dbgrains.config import described_type
 from dbgrains.config.durations import check_seconds, in_seconds
 from dbgrains.core.activation.hosted_grain import contract_in
 from dbgrains.core.activation.turns.queries import method_turns
+from dbgrains.core.activation.turns.task_marker import Unmarked
 from dbgrains.core.grains.reference import attribute_of
 from dbgrains.errors import ConfigError
 from dbgrains.model.headers import TIMER_HEADER
@@ -66,7 +67,8 @@ class GrainTimers:
             raise ConfigError(f"{what}: it would never be due; pass after=, every= or both")
         timers._check_open()
         self.cancel(name)
-        timers._record_start(_MethodTimer(self._cell, name, call, delay_s, interval_s))
+        with Unmarked():
+            timers._record_start(_MethodTimer(self._cell, name, call, delay_s, interval_s))
 
     def cancel(self, name: str) -> bool:
         """Cancel a timer, and drop its queued tick. A running tick finishes. Returns False if no tick was to come."""

@@ -6,19 +6,20 @@ store a draft, or a field that was only blanked for a reply. `release` runs when
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, Final
 
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.turns.queries import has_other_turns, has_suspended
+from dbgrains.core.activation.turns.task_marker import TASK_MARKER
 from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
 from dbgrains.state.commit.object_graph import find_reachable, is_mutable
-from dbgrains.state.commit.separation import find_held_by_grain, separate, tasks_of
+from dbgrains.state.commit.separation import find_held_by_grain, keep_parts_of_tasks, separate, tasks_of
 from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_uses import (
     NO_OBJECT,
-    TASK_MARKER,
     UNKNOWN,
     Before,
     Other,
@@ -77,12 +78,16 @@ def _has_unsaved_change(memory: ValueInMemory[Any], watch: Watch, use: Use, uses
         watch.remove_author(use)
         return False
     # A task that the call has started may have made the change, and be about to save it.
-    started = [one for one in tasks_of(uses) if getattr(one.get_coro(), "cr_suspended", True)]
+    started = [one for one in tasks_of(uses) if _has_started(one)]
     if started and find_reachable(started, {id(grain_in(memory.session.context))}) != set():
         watch.remove_author(use)
         watch.add_author(Other.TASK, None)
         return False
     return True
+
+
+def _has_started(task: object) -> bool:
+    return isinstance(task, asyncio.Task) and getattr(task.get_coro(), "cr_suspended", True)
 
 
 def _differs_from(memory: ValueInMemory[Any], before: Before) -> bool:
@@ -112,7 +117,7 @@ def _undo(memory: ValueInMemory[Any], watch: Watch, use: Use, uses: Uses) -> boo
         watch.last = Other.TASK if is_mutable(before.value) else None  # anything may still hold it
         compare(memory)
         return True
-    is_kept = bool(held) and find_held_by_grain(memory, held, uses) not in (None, set())
+    is_kept = bool(held) and find_held_by_grain(memory, held, tasks_of(uses)) not in (None, set())
     unaffected = [one for one in watch.authors if isinstance(one, Use)]
     memory.roll_back_to(before.snapshot)
     for author in unaffected:  # the copy has their changes, and they hold no old object
@@ -129,6 +134,7 @@ def release(turn: Turn) -> None:
     turn.used_values = None
     if uses.markers:
         TASK_MARKER.set(None)
+    has_tasks = any(marker() is not None for marker in uses.markers)
     for memory, use in uses.items():
         if (watch := memory.watch) is None:
             continue
@@ -143,10 +149,10 @@ def release(turn: Turn) -> None:
             if not (watch.authors or watch.readers or watch.is_deferred or watch.last or watch.holders):
                 memory.watch = None
             continue
-        has_tasks = any(marker() is not None for marker in uses.markers)
         if has_tasks:
             watch.handed_to_task = use.handed
+            keep_parts_of_tasks(memory, uses)
         is_unencoded = watch.is_deferred and watch.snapshot is UNKNOWN
-        if (watch.may_be_shared or turn.mode is not TurnMode.SHARED) and (has_tasks or not is_unencoded):
+        if (watch.may_be_shared or turn.mode is not TurnMode.SHARED) and not is_unencoded:
             # A waiting call may use an attribute of the value that is no field, such as an event.
             separate(memory, uses, None if has_other_turns(turn) else use.loaded)

@@ -12,6 +12,7 @@ So `ValueInMemory` always holds what the code outside the transaction may see.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
@@ -21,7 +22,7 @@ from dbgrains.state.commit.object_graph import is_mutable
 from dbgrains.state.commit.value_encoding import Encoded
 from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind, ValueSave
-from dbgrains.state.commit.value_uses import begin_draft, end_draft, read
+from dbgrains.state.commit.value_uses import begin_draft, end_draft, keeping_holders, read
 
 T = TypeVar("T")
 
@@ -179,7 +180,8 @@ class Draft(Generic[T]):
         memory = self.memory
         memory.draft = None
         if self._commit_save is None and memory.current is self._original and self.value is not self._original:
-            memory.set_current(self.value)  # an equal object needs no write, but the method may go on to mutate it
+            with keeping_holders(memory) if self._is_mutable else nullcontext():
+                memory.set_current(self.value)  # an equal object needs no write, but the method may go on to mutate it
         if memory.current is not self.value or self._latest is None:
             return
         if self._latest[0] is not None:

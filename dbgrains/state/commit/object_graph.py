@@ -282,12 +282,18 @@ def referents_of(holder: object) -> Iterable[object]:
     return gc.get_referents(holder)
 
 
-def tasks_with(variable: ContextVar[Any], values: Container[object]) -> list[asyncio.Task[Any]]:
-    """The unfinished tasks in which `variable` has one of these values. `Task.get_context` needs Python 3.12."""
+def scheduled_with(variable: ContextVar[Any], values: Container[object]) -> list[object]:
+    """The unfinished tasks, and the handles of the event loop, in which `variable` has one of these values.
+
+    This takes about a microsecond for each of the process's tasks and timers. `Task.get_context` needs Python 3.12.
+    """
+    loop = asyncio.get_running_loop()
+    fields = (*gc.get_referents(loop), *getattr(loop, "__dict__", {}).values())
+    queues = {id(one): one for one in fields if type(one) in (list, set, deque)}
     return [
-        task
-        for task in asyncio.all_tasks()
-        for context in gc.get_referents(task)
+        one
+        for one in list(chain(asyncio.all_tasks(), *queues.values()))  # a thread may append to a queue
+        for context in gc.get_referents(one)
         if type(context) is Context and context.get(variable) in values
     ]
 

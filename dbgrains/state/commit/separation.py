@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from dbgrains.actor.cells.queries import waiting_callbacks
 from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.core.activation.turns.task_marker import TASK_MARKER
 from dbgrains.state.commit.object_graph import (
     find_reachable,
     has_messages,
@@ -25,13 +26,12 @@ from dbgrains.state.commit.object_graph import (
     messages_in,
     referenced_parts,
     referents_of,
-    tasks_with,
+    scheduled_with,
 )
 from dbgrains.state.commit.part_copies import replace_parts
 from dbgrains.state.commit.value_uses import (
     NO_OBJECT,
     SUBMESSAGES,
-    TASK_MARKER,
     Other,
     Uses,
     compare,
@@ -73,6 +73,7 @@ def separate_draft(draft: Draft[Any], uses: Uses) -> None:
         return
     memory = draft.memory
     watch, parts = watch_of(memory), parts_of(memory, draft.references, uses.errors)
+    keep_parts_of_tasks(memory, uses, parts.held.keys())
     if parts.held and (watch.holders or watch.readers or _is_kept(memory, parts.held.keys(), uses)):
         return
     is_shared = parts.held or parts.has_repeats
@@ -80,31 +81,43 @@ def separate_draft(draft: Draft[Any], uses: Uses) -> None:
         draft.replace_by_equal(stable[0])
 
 
-def _is_kept(memory: ValueInMemory[Any], held: Collection[int], uses: Uses) -> bool:
-    """True if the grain holds one of these parts. Otherwise a constant, a message or another grain does."""
+def keep_parts_of_tasks(memory: ValueInMemory[Any], uses: Uses, held: Collection[int] | None = None) -> None:
+    """Record it if a task or a callback of a call holds a part. Once that call has ended, nothing could find them."""
     watch = watch_of(memory)
-    found = watch.kept.intersection(held)
+    held = parts_of(memory, None, uses.errors).held.keys() if held is None else held
+    if held and (watch.kept.intersection(held) or _find(memory, held, tasks_of(uses)) != set()):
+        watch.kept = frozenset(held)
+
+
+def _is_kept(memory: ValueInMemory[Any], held: Collection[int], uses: Uses) -> bool:
+    """True if the grain holds one of these parts. Otherwise a constant, a message or another grain does.
+
+    All of them then count as kept: the grain may hold the others too, and pass them to a task that no search finds.
+    """
+    watch = watch_of(memory)
     has_only_read = not (watch.may_be_shared or uses.errors or memory.draft is not None)
-    if not found and (not has_only_read or SUBMESSAGES in held):
-        reached = find_held_by_grain(memory, held, uses)
-        found = frozenset(held if reached is None else reached)
-    elif not found:  # a call has only read the value, and given a part to something
-        found = frozenset(held)
-    watch.kept = found
-    return bool(found)
+    is_given_away = has_only_read and SUBMESSAGES not in held
+    is_kept = is_given_away or not watch.kept.isdisjoint(held) or find_held_by_grain(memory, held) != set()
+    watch.kept = frozenset(held if is_kept else ())
+    return is_kept
 
 
-def find_held_by_grain(memory: ValueInMemory[Any], ids: Collection[int], uses: Uses) -> set[int] | None:
-    """Search the grain's attributes and callbacks, and the tasks that the call has started. None if inconclusive."""
+def find_held_by_grain(
+    memory: ValueInMemory[Any], ids: Collection[int], tasks: Iterable[object] = ()
+) -> set[int] | None:
+    """Search the grain's attributes and callbacks, and `tasks`. None if that is inconclusive."""
     context = memory.session.context
-    roots = [*referents_of(grain_in(context)), *waiting_callbacks(context), *tasks_of(uses)]
+    return _find(memory, ids, [*referents_of(grain_in(context)), *waiting_callbacks(context), *tasks])
+
+
+def _find(memory: ValueInMemory[Any], ids: Collection[int], roots: Iterable[object]) -> set[int] | None:
     return find_reachable(roots, ids, or_protobuf=has_submessages(memory.spec.codec.node))
 
 
-def tasks_of(uses: Uses) -> list[asyncio.Task[Any]]:
-    """The unfinished tasks that a call has started since it first used a mutable value."""
+def tasks_of(uses: Uses) -> list[object]:
+    """The unfinished tasks that a call has started, and its callbacks that the event loop has yet to run."""
     markers = [marker for reference in uses.markers if (marker := reference()) is not None]
-    return [task for task in tasks_with(TASK_MARKER, markers) if task is not asyncio.current_task()] if markers else []
+    return [one for one in scheduled_with(TASK_MARKER, markers) if one is not asyncio.current_task()] if markers else []
 
 
 def _stable_copy(

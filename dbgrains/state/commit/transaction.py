@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, cast
 from dbgrains.config import described_type
 from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, OpenTransaction
 from dbgrains.core.activation.turns.outage import mark_if_outage
+from dbgrains.core.activation.turns.task_marker import mark_tasks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.errors import ConfigError, DbgrainsError, ReminderOutdatedError, StateError, StateFencedError
@@ -383,6 +384,7 @@ class Transaction:
         # `_close` undoes these registrations, whatever the outcome.
         self._cluster._open_transactions += 1
         self._reset_token = OPEN_TRANSACTION.set(self)
+        mark_tasks()
         self._turn = CURRENT_TURN.get()
         self._has_shield = outer is None or not session.is_transactional  # there, every helper is a nested block
         if self._turn is not None and self._has_shield:

@@ -12,13 +12,14 @@ Start with `apply_save` and `roll_back`. Writes begin in `plain_saves`, `pending
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import nullcontext
 from copy import copy
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from dbgrains.state.commit.object_graph import is_mutable
 from dbgrains.state.commit.value_encoding import NO_METADATA, ValueEncoding, ValueSpec
 from dbgrains.state.commit.value_save import SaveHistory, SaveKind, ValidForm, ValueSave
-from dbgrains.state.commit.value_uses import Other, Watch, compare
+from dbgrains.state.commit.value_uses import Other, Watch, compare, keeping_holders
 
 if TYPE_CHECKING:
     from dbgrains.state.commit.draft import Draft
@@ -208,7 +209,8 @@ class ValueInMemory(ValueEncoding[T]):
         watch = self.watch
         if watch is not None and watch.last not in (None, save.user) and save.value is not self.current:
             compare(self)  # a concurrent call that has changed the old object must not succeed without a save
-        self.replace(save.value)
+        with nullcontext() if watch is None or save.value is self.current else keeping_holders(self):
+            self.replace(save.value)
         if watch is not None:
             watch.record_stored(save)
 

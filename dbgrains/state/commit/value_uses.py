@@ -17,14 +17,15 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Iterable
-from contextlib import suppress
-from contextvars import Context, ContextVar
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import Context
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
+from dbgrains.core.activation.turns.task_marker import TaskMarker, mark_tasks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, method_turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
@@ -95,13 +96,6 @@ class Use(msgspec.Struct, eq=False):
     """The snapshot that it has stored last, and the copy that the check of that write has decoded."""
 
 
-class TaskMarker:
-    """Stays alive as long as a task or a callback has inherited it."""
-
-
-TASK_MARKER: Final = ContextVar[TaskMarker | None]("dbgrains_task_marker", default=None)
-
-
 class Uses(dict["ValueInMemory[Any]", Use]):
     """The `used_values` of a turn."""
 
@@ -109,10 +103,9 @@ class Uses(dict["ValueInMemory[Any]", Use]):
     errors: tuple[BaseException, ...] = ()
     """What its code has raised. A group has one for each failed call."""
 
-    def mark_tasks(self) -> None:
-        """Make the tasks that the running code starts from now on recognizable. It may pass them parts of a value."""
-        TASK_MARKER.set(marker := TaskMarker())
-        self.markers = (*(one for one in self.markers if one() is not None), weakref.ref(marker))
+    def watch_tasks(self) -> None:
+        """Remember the marker of the running code's tasks, to which it may pass parts of a value."""
+        self.markers = (*(one for one in self.markers if one() is not None), weakref.ref(mark_tasks()))
 
 
 class Watch(msgspec.Struct, eq=False):
@@ -232,7 +225,7 @@ def user_of(memory: ValueInMemory[Any], turn: Turn | Other) -> Use | Other:
         return Other.READER
     use = use_of(memory, turn)
     if not turn.used_values.markers:
-        turn.used_values.mark_tasks()
+        turn.used_values.watch_tasks()
     return use
 
 
@@ -352,6 +345,18 @@ def find_holders(memory: ValueInMemory[Any], watch: Watch) -> None:
         watch.last = None
     if not held:
         watch.holders = None
+
+
+@contextmanager
+def keeping_holders(memory: ValueInMemory[Any]) -> Iterator[None]:
+    """Keep the holders of a value while the application's own object replaces it, which may have the same parts."""
+    watch = watch_of(memory)
+    if watch.last is Other.TASK and is_mutable(memory.current):
+        find_holders(memory, watch)
+    _follow(watch, None)
+    earlier = watch.kept, watch.holders
+    yield
+    watch.kept, watch.holders = earlier
 
 
 def parts_of(

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from dbgrains.core.activation.turns.task_marker import TASK_MARKER
 from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.state.commit.draft import Draft
 from dbgrains.state.commit.separation import separate_draft, unshare
-from dbgrains.state.commit.value_uses import TASK_MARKER
 
 
 class Savepoint:
@@ -27,7 +27,7 @@ class Savepoint:
         if (uses := self._group.used_values) is not None:
             if draft in self._unseparated:
                 separate_draft(draft, uses)
-            uses.mark_tasks()
+            uses.watch_tasks()
 
     def advance(self) -> bool:
         """Keep the running call's values, and return whether it has changed any. Raises if one cannot be stored."""
@@ -48,7 +48,7 @@ class Savepoint:
         self._end_call()
 
     def _end_call(self) -> None:
+        TASK_MARKER.set(None)
         if self._group.used_values is not None:
-            TASK_MARKER.set(None)
             self._unseparated.update(self._used)
         self._used.clear()

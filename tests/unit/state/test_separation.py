@@ -11,6 +11,7 @@ from pydantic_core import core_schema
 
 from dbgrains import Cluster, Grain, GrainError, State, readonly, reentrant, transaction
 from dbgrains.state.encoding.versioned import VersionedCodec
+from dbgrains.testing import EmbeddedRedis
 
 BODIES = []
 
@@ -188,7 +189,7 @@ async def test_rejected_call_does_not_end_the_separation(ada):
 
 
 @pytest.mark.parametrize("write", WRITES)
-@pytest.mark.parametrize("holder", ["task", "callback"])
+@pytest.mark.parametrize("holder", ["task", "earlier task", "callback", "timer"])
 async def test_part_that_was_handed_to_later_work_stays_in_the_value(ada, write, holder):
     may_run, is_saved = asyncio.get_running_loop().create_future(), asyncio.Event()
 
@@ -199,10 +200,19 @@ async def test_part_that_was_handed_to_later_work_stays_in_the_value(ada, write,
         is_saved.set()
 
     def start(self):
-        self.data.value.plans.append(plan := Plan())
-        if holder == "task":
+        plan = Plan()
+
+        def start_task():
             TASKS.append(asyncio.create_task(finish(self, plan)))
-        else:
+
+        if holder == "earlier task":
+            start_task()
+        self.data.value.plans.append(plan)
+        if holder == "task":
+            start_task()
+        elif holder == "timer":
+            asyncio.get_running_loop().call_later(0.05, start_task)
+        elif holder == "callback":
             self.context.reenter_after(may_run, lambda _: finish(self, plan))
 
     await getattr(ada, write)(body(start))
@@ -214,6 +224,109 @@ async def test_part_that_was_handed_to_later_work_stays_in_the_value(ada, write,
 
 
 TASKS = []
+
+
+class Worker:
+    """Adds a plan, and leaves it to a task that no attribute of the grain refers to."""
+
+    def __init__(self, seats):
+        self.seats, self.may_run = seats, asyncio.Event()
+
+    def start(self, grain):
+        grain.data.value.plans.append(plan := Plan())
+        self.task = asyncio.create_task(self.run(grain, plan))
+
+    async def run(self, grain, plan):
+        await self.may_run.wait()
+        if self.seats:
+            plan.seats = self.seats
+            await grain.data.save()
+
+    async def finish(self):
+        self.may_run.set()
+        await self.task
+
+
+@pytest.mark.parametrize("write", WRITES)
+async def test_part_of_a_task_stays_when_an_earlier_task_ends(ada, write):
+    idle, busy = Worker(0), Worker(7)
+    for worker in (idle, busy):
+        await getattr(ada, write)(body(worker.start))
+    await idle.finish()
+    await ada.commit(body(lambda self: self.data.value.plans.insert(0, Plan(3))))
+    await busy.finish()
+
+    assert await seats_of(ada) == [3, 0, 0, 7]
+
+
+async def test_part_of_a_task_stays_when_a_long_poll_ends(ada):
+    worker, polling, may_end = Worker(7), asyncio.Event(), asyncio.Event()
+
+    async def poll(self):
+        _seen = self.data.value
+        polling.set()
+        await may_end.wait()
+
+    waiting = asyncio.ensure_future(ada.run(body(poll)))
+    await polling.wait()
+    await ada.save(body(worker.start))
+    may_end.set()
+    await waiting
+    await worker.finish()
+
+    assert await seats_of(ada) == [0, 7]
+
+
+async def filter_in_transaction(self, start):
+    async with transaction(self):
+        self.data.value = Data(self.data.value.plans[start:])
+
+
+async def filter_and_save(self, start):
+    await self.data.save(Data(self.data.value.plans[start:]))
+
+
+@pytest.mark.parametrize("start", [0, 1], ids=["equal", "different"])
+@pytest.mark.parametrize("replace", [filter_in_transaction, filter_and_save])
+async def test_part_of_a_task_stays_in_a_value_that_is_built_from_the_old_one(ada, replace, start):
+    worker = Worker(7)
+    await ada.save(body(worker.start))
+    await ada.run(body(lambda self: replace(self, start)))
+    await worker.finish()
+
+    assert await seats_of(ada) == [0, 7][start:]
+
+
+async def test_part_of_a_call_stays_in_a_value_that_is_built_from_the_old_one(ada):
+    worker, is_holding = Worker(7), asyncio.Event()
+
+    async def work(self):
+        self.data.value.plans.append(plan := Plan())
+        await self.data.save()
+        is_holding.set()
+        await worker.run(self, plan)
+
+    worker.task = asyncio.ensure_future(ada.run(body(work)))
+    await is_holding.wait()
+    await ada.run(body(lambda self: filter_and_save(self, 1)))
+    await worker.finish()
+
+    assert await seats_of(ada) == [7]
+
+
+async def test_write_on_redis_does_not_search_the_tasks_of_the_process(monkeypatch):
+    async with (
+        EmbeddedRedis(skip_quarantine=True) as redis,
+        Cluster("shop", kinds=[Account], redis=redis.url) as cluster,
+    ):
+        ada, searches, all_tasks = cluster.grain(Account, "ada"), [], asyncio.all_tasks
+        await ada.commit(body(buy))
+        with monkeypatch.context() as patch:
+            patch.setattr(asyncio, "all_tasks", lambda *loop: searches.append(1) or all_tasks(*loop))
+            for number in range(5):
+                await ada.commit(body(lambda self, number=number: self.message.value.update({"a": number})))
+
+    assert searches == []
 
 
 async def test_part_that_a_reading_call_has_given_away_stays_in_the_value(ada):

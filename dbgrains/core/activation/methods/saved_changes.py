@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.idempotency.outside_transaction import is_whole_transaction
+from dbgrains.core.activation.turns.task_marker import mark_tasks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.reentrancy import TurnMode
 
@@ -48,6 +49,7 @@ def checked_on_receive(cell: GrainCell, grain: GrainBase) -> Callable[[object], 
 
 async def checking_saves(cell: GrainCell, code: Awaitable[T]) -> T:
     """Await the grain's code in the running turn. Raises StateError if that has left a change unsaved."""
+    mark_tasks()
     try:
         result = await code
     except BaseException as error:

@@ -17,6 +17,7 @@ from dbgrains.actor.reply import FencedReply
 from dbgrains.core.activation.methods.failures import method_error
 from dbgrains.core.activation.methods.saved_changes import check_saved, release_values
 from dbgrains.core.activation.turns.open_transaction import transaction_of
+from dbgrains.core.activation.turns.task_marker import mark_tasks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.streams import READER_TIMEOUT_S, StreamCancel, StreamItems, StreamNext, StreamOpened
 from dbgrains.errors import DbgrainsError, Outcome, OverloadedError, SerializationError, StateError, StreamLostError
@@ -100,6 +101,7 @@ class StreamSource:
         A failure is stored instead of raised, so that the reader gets it after the items that came before it.
         """
         CURRENT_TURN.set(self.turn)
+        mark_tasks()
         item_codec = self._method.result
         assert item_codec is not None
         try:
