@@ -440,12 +440,18 @@ def compare(memory: ValueInMemory[Any], known_author: Use | Other | None = None)
 
 
 def differs(memory: ValueInMemory[Any], before: bytes | None, now: bytes | None) -> bool:
-    """True if `current`, whose snapshot is `now`, has changed. Bytes also differ for an equal set in another order."""
+    """True if `current`, whose snapshot is `now`, has changed.
+
+    Bytes also differ for an equal set in another order. But `==` alone is not enough, because it may ignore fields.
+    """
     if before == now:
         return False
     with suppress(Exception):  # the application's validators and `==` may raise anything
-        if before is not None and memory.decode(before) == memory.current:
-            return False
+        if before is not None and now is not None and (copy := memory.decode(before)) == memory.current:
+            # Loading normalizes a value, such as 1 in a float field.
+            forms = (memory.snapshot(one) or b"" for one in (copy, memory.decode(now)))
+            if sorted(next(forms)) == sorted(next(forms)):
+                return False
     return memory.snapshot(memory.current) == now  # otherwise a serializer is not deterministic
 
 

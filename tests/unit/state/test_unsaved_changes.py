@@ -4,6 +4,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
 from functools import wraps
 
 import pytest
@@ -246,6 +247,40 @@ async def test_call_that_leaves_no_change_succeeds(cart, action):
     await cart.plain(body(action))
 
     assert await stored(cart) == (["tea"], 0)
+
+
+@dataclass
+class User:
+    name: str = field(default="Ada", compare=False)
+    rate: float = 1.0
+    groups: set[int] = field(default_factory=lambda: {1, 9, 17, 25})
+
+
+class Profile(Cart):
+    user = State(User, default_factory=User)
+
+
+async def test_change_that_equality_ignores_is_found():
+    async def rename(self):
+        self.user.value.name = "Eve"
+
+    async def check(self):
+        assert self.user.value.name == "Ada"
+
+    async with open_cart(Profile) as (_, cart):
+        with pytest.raises(GrainError, match="did not save it"):
+            await cart.plain(body(rename))
+        await cart.reader(body(rename))
+        await cart.plain(body(check))
+
+
+async def test_equal_number_and_reordered_set_are_no_change():
+    async def touch(self):
+        user = self.user.value
+        user.rate, user.groups = 1, set(reversed(list(user.groups)))
+
+    async with open_cart(Profile) as (_, cart):
+        await cart.plain(body(touch))
 
 
 @pytest.mark.parametrize("size", [1, 5_000])
