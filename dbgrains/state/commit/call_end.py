@@ -40,25 +40,31 @@ _ADVICE: Final = (
 )
 
 
-def check_saved(turn: Turn, error: BaseException | None) -> None:
-    """Undo the turn's unsaved changes. Raises StateError for them, unless its code has already raised `error`."""
+def check_saved(turn: Turn, error: BaseException | None, may_wait: bool) -> bool:
+    """Undo the turn's unsaved changes. Raises StateError for them, unless its code has already raised `error`.
+
+    If `may_wait`, it instead returns False while a change may be that of a running call, which could still save it.
+    """
     uses: Uses = turn.used_values
     if error is not None:
         uses.errors = (error,)
-    unsaved = [
-        (memory, _undo(memory, memory.watch, use, uses))
+    changed = [
+        (memory, memory.watch, use)
         for memory, use in list(uses.items())
         if memory.watch is not None and _has_unsaved_change(memory, memory.watch, use, uses)
     ]
-    if not unsaved:
-        return
+    if not changed:
+        return True
+    if may_wait and any(not rival.turn.is_over for _, _, use in changed for rival in use.rivals):
+        return False
+    unsaved = [(memory, _undo(memory, watch, use, uses)) for memory, watch, use in changed]
     names = ", ".join(memory.name for memory, _ in unsaved)
     summary, about = turn.cell.system.summary, {"identity": turn.cell.identity}
     if error is not None:
         summary.warning(
             "a call failed or was cancelled, so its unsaved change is undone", about, method=turn.method, state=names
         )
-        return
+        return True
     summary.error("a call did not save its change", about, method=turn.method, state=names)  # a tick has no caller
     outcome = "That change is undone" if all(is_undone for _, is_undone in unsaved) else _NOT_UNDONE
     what = unsaved[0][0].session.what
@@ -139,6 +145,7 @@ def release(turn: Turn) -> None:
         if (watch := memory.watch) is None:
             continue
         watch.readers -= use.is_reading
+        use.rivals = ()
         if use.before is not None:  # nothing has checked the turn, so it counts as a background task
             watch.remove_author(use)
             watch.add_author(Other.TASK, None)

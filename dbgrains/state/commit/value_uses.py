@@ -81,6 +81,8 @@ class Use(msgspec.Struct, eq=False):
     last_started: int = 0
     before: Before | None = None
     """Set while it is an author."""
+    rivals: tuple[Use, ...] = ()
+    """The other users that may have made its change."""
     is_overlaid: bool = False
     """True if another author has changed the value since."""
     is_uninterrupted: bool = False
@@ -425,6 +427,8 @@ def compare(memory: ValueInMemory[Any], known_author: Use | Other | None = None)
         return
     author = known_author or _likely_author(watch, was_read=was_read)
     if author is not Other.READER:
+        if known_author is None and isinstance(author, Use):
+            author.rivals = tuple(one for one in _users(watch) if one is not author)
         watch.add_author(author, before)
         return
     memory.roll_back_to(before)
@@ -458,10 +462,15 @@ def differs(memory: ValueInMemory[Any], before: bytes | None, now: bytes | None)
 def _likely_author(watch: Watch, *, was_read: bool) -> Use | Other:
     if watch.kept or watch.last is Other.TASK:
         return Other.TASK
-    users = [one for one in (watch.last, *reversed(watch.holders or ())) if isinstance(one, Use)]
+    users = _users(watch)
     if running := [one for one in users if not one.turn.is_over]:
         return max(running, key=_rank)
     return Other.READER if was_read and not users else Other.TASK
+
+
+def _users(watch: Watch) -> list[Use]:
+    """The methods, hooks and streams that may hold a part, latest first."""
+    return [one for one in (watch.last, *reversed(watch.holders or ())) if isinstance(one, Use)]
 
 
 def _rank(use: Use) -> int:

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import wraps
 
@@ -438,6 +438,39 @@ async def test_change_that_is_about_to_be_saved_stays(cart, writer, reader, read
         await gate.finish()
 
     assert await stored(cart) == (["tea", "milk"], 0)
+
+
+@pytest.mark.parametrize("reader_fails", [False, True])
+@pytest.mark.parametrize("writer", ["interleaved", "stream"])
+async def test_change_through_a_held_object_is_not_blamed_on_a_call_that_ends_before_its_save(
+    cart, writer, reader_fails
+):
+    holding, writing, reading = Gate(), Gate(), Gate()
+
+    async def write(self):
+        items = self.items.value
+        await holding.wait()
+        items.append("milk")
+        await writing.wait()
+        await self.total.save(1)
+        await self.items.save()
+
+    async def read(self):
+        len(self.items.value)
+        await reading.wait()
+        writing.opened.set()
+        if reader_fails:
+            raise GrainError("sold out")
+
+    await holding.start(call(cart, writer, write))
+    await reading.start(cart.plain(body(read)))
+    holding.opened.set()
+    await writing.reached.wait()
+    with pytest.raises(GrainError, match="sold out") if reader_fails else nullcontext():
+        await reading.finish()
+    await holding.call
+
+    assert await stored(cart) == (["tea", "milk"], 1)
 
 
 @pytest.mark.parametrize("saves", [True, False])

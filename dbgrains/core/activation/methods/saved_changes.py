@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.idempotency.outside_transaction import is_whole_transaction
@@ -18,6 +19,9 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.method import CallMessage
 
 T = TypeVar("T")
+
+_DELAYS_S: Final = tuple(2**power / 1000 for power in range(10))
+"""About a second in all. The other call may be a long poll, which never saves."""
 
 
 def add_check_of_saves(handlers: Mapping[type, MethodHandler], cls: type[GrainBase]) -> None:
@@ -53,9 +57,10 @@ async def checking_saves(cell: GrainCell, code: Awaitable[T]) -> T:
     try:
         result = await code
     except BaseException as error:
-        check_saved(_running_turn(cell), error)
+        await check_saved(_running_turn(cell), error)
         raise
-    check_saved(_running_turn(cell), None)
+    if (turn := _running_turn(cell)) is not None and turn.used_values is not None:
+        await check_saved(turn, None)
     return result
 
 
@@ -64,9 +69,20 @@ def _running_turn(cell: GrainCell) -> Turn | None:
     return turn if turn is not None and turn.cell is cell else cell._mailbox_turn
 
 
-def check_saved(turn: Turn | None, error: BaseException | None) -> None:
-    if turn is not None and turn.used_values is not None:
-        _states_of(turn).check_saved(turn, error)
+async def check_saved(turn: Turn | None, error: BaseException | None) -> None:
+    """Check a turn whose code has ended. If a change may be a concurrent call's, first give that time to save it."""
+    if turn is None or turn.used_values is None:
+        return
+    check = _states_of(turn).check_saved
+    for delay_s in _DELAYS_S if error is None or isinstance(error, Exception) else ():
+        if check(turn, error, may_wait=True):
+            return
+        try:
+            await asyncio.sleep(delay_s)
+        except asyncio.CancelledError as cancelled:
+            check(turn, cancelled, may_wait=False)
+            raise
+    check(turn, error, may_wait=False)
 
 
 def release_values(turn: Turn | None) -> None:

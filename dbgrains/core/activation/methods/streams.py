@@ -129,9 +129,9 @@ class StreamSource:
                     while len(self._buffer) >= ITEMS_MAX or self._buffer_bytes >= BYTES_MAX:
                         self._may_produce = self._context.system.loop.create_future()
                         await self._may_produce  # until a fetch takes items
-            check_saved(self.turn, self._final_error)
+            await check_saved(self.turn, self._final_error)
         except BaseException as error:
-            check_saved(self.turn, error)
+            await check_saved(self.turn, error)
             if isinstance(error, asyncio.CancelledError) and self._task.cancelling():
                 raise  # this task itself was cancelled, not just something that the generator awaits
             self._final_error = method_error(self._context, self._method, error, has_response=self._is_closed)
