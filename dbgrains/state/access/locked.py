@@ -19,9 +19,9 @@ from dbgrains.state.access.declared import (
     declared_states,
     fingerprint_of,
 )
+from dbgrains.state.commit.change_authors import compare
 from dbgrains.state.commit.changes import Changes, ListChange
 from dbgrains.state.commit.plain_saves import start_repair
-from dbgrains.state.commit.value_uses import compare
 from dbgrains.state.declaration import indexes_of, new_session, storage_key_of
 from dbgrains.state.deletion.expiry import postpone_expiry
 from dbgrains.state.list import item_key

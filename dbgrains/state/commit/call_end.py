@@ -15,21 +15,12 @@ from dbgrains.core.activation.turns.task_marker import TASK_MARKER
 from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
+from dbgrains.state.commit.change_authors import compare, differs
 from dbgrains.state.commit.object_graph import find_reachable, is_mutable
 from dbgrains.state.commit.separation import find_held_by_grain, keep_parts_of_tasks, separate, tasks_of
 from dbgrains.state.commit.value_in_memory import ValueInMemory
-from dbgrains.state.commit.value_uses import (
-    NO_OBJECT,
-    UNKNOWN,
-    Before,
-    Other,
-    Use,
-    Uses,
-    Watch,
-    compare,
-    differs,
-    parts_of,
-)
+from dbgrains.state.commit.value_uses import parts_of
+from dbgrains.state.commit.value_watch import NO_OBJECT, UNKNOWN, Before, Other, Use, Uses, Watch
 from dbgrains.state.commit.writer_state import Ended
 
 _NOT_UNDONE: Final = "A concurrent change of the same value decides whether it is stored"

@@ -14,13 +14,15 @@ from dbgrains.core.activation.turns.effects import record_effect
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.errors import DbgrainsError, StateError, StorageUnavailableError
 from dbgrains.state.checks.call_record import record_of
+from dbgrains.state.commit.change_authors import compare
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.object_graph import is_mutable
+from dbgrains.state.commit.outdated_objects import check_not_rolled_back
 from dbgrains.state.commit.plain_saves import encode_save, start_in_place
 from dbgrains.state.commit.value_encoding import Encoded
 from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind, ValidForm
-from dbgrains.state.commit.value_uses import UNKNOWN, check_not_rolled_back, compare, watch_of
+from dbgrains.state.commit.value_watch import UNKNOWN, watch_of
 
 T = TypeVar("T")
 

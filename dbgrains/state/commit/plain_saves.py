@@ -10,19 +10,12 @@ from typing import Any, Final, TypeVar
 
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.object_graph import is_mutable
+from dbgrains.state.commit.outdated_objects import check_not_rolled_back
 from dbgrains.state.commit.value_encoding import Encoded
 from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind, ValidForm, ValueSave
-from dbgrains.state.commit.value_uses import (
-    UNKNOWN,
-    Use,
-    check_not_rolled_back,
-    find_holders,
-    record_use,
-    running_turn,
-    user_of,
-    watch_of,
-)
+from dbgrains.state.commit.value_uses import find_holders, record_use, running_turn, user_of
+from dbgrains.state.commit.value_watch import UNKNOWN, Use, watch_of
 
 T = TypeVar("T")
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from dbgrains.actor.cells.queries import waiting_callbacks
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.turns.task_marker import TASK_MARKER
+from dbgrains.state.commit.change_authors import compare
 from dbgrains.state.commit.object_graph import (
     find_reachable,
     has_messages,
@@ -29,15 +30,8 @@ from dbgrains.state.commit.object_graph import (
     scheduled_with,
 )
 from dbgrains.state.commit.part_copies import replace_parts
-from dbgrains.state.commit.value_uses import (
-    NO_OBJECT,
-    SUBMESSAGES,
-    Other,
-    Uses,
-    compare,
-    parts_of,
-    watch_of,
-)
+from dbgrains.state.commit.value_uses import parts_of
+from dbgrains.state.commit.value_watch import NO_OBJECT, SUBMESSAGES, Other, Uses, watch_of
 
 if TYPE_CHECKING:
     from dbgrains.state.commit.draft import Draft

@@ -37,11 +37,11 @@ from dbgrains.state.checks.call_record import record_of
 from dbgrains.state.checks.mistakes import CALL_BEFORE_ROLLBACK, report_in_turn
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.draft import Draft
+from dbgrains.state.commit.outdated_objects import objects_used, shares_parts_with_state
 from dbgrains.state.commit.separation import unshare
 from dbgrains.state.commit.sql_transaction import SqlTransaction
 from dbgrains.state.commit.tracked_objects import TrackedObjects
 from dbgrains.state.commit.value_in_memory import ValueInMemory
-from dbgrains.state.commit.value_uses import objects_used, shares_parts_with_state
 from dbgrains.state.commit.write_lock import deadlock_of
 from dbgrains.state.receipts.receipt import Receipt
 from dbgrains.state.session import session_of

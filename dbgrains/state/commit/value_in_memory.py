@@ -16,10 +16,12 @@ from contextlib import nullcontext
 from copy import copy
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from dbgrains.state.commit.change_authors import compare
 from dbgrains.state.commit.object_graph import is_mutable
 from dbgrains.state.commit.value_encoding import NO_METADATA, ValueEncoding, ValueSpec
 from dbgrains.state.commit.value_save import SaveHistory, SaveKind, ValidForm, ValueSave
-from dbgrains.state.commit.value_uses import Other, Watch, compare, keeping_holders
+from dbgrains.state.commit.value_uses import keeping_holders
+from dbgrains.state.commit.value_watch import Other, Watch
 
 if TYPE_CHECKING:
     from dbgrains.state.commit.draft import Draft

@@ -13,7 +13,7 @@ import msgspec
 
 if TYPE_CHECKING:
     from dbgrains.state.commit.value_in_memory import ValueInMemory
-    from dbgrains.state.commit.value_uses import Other, Use
+    from dbgrains.state.commit.value_watch import Other, Use
 
 T = TypeVar("T")
 

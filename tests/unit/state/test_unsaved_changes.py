@@ -277,7 +277,7 @@ async def test_change_that_equality_ignores_is_found():
 async def test_equal_number_and_reordered_set_are_no_change():
     async def touch(self):
         user = self.user.value
-        user.rate, user.groups = 1, set(reversed(list(user.groups)))
+        user.rate, user.groups = 1, {*reversed(list(user.groups))}
 
     async with open_cart(Profile) as (_, cart):
         await cart.plain(body(touch))

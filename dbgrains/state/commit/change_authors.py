@@ -1,0 +1,95 @@
+"""Finds the changes of a state value since its last snapshot, and attributes each to its *author*.
+
+That is the value's last user, unless an earlier one still holds a part:
+
+    among those that could have made it    the author is            so that
+    a background task or an attribute      unchecked                its next `save` finds the change
+    methods, hooks and streams             the least likely waiter  a long poll does not fail for another's change
+    only `@readonly` methods               none: it is undone       no write stores it
+
+`call_end` fails the authors that have not saved.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.state.commit.object_graph import is_mutable
+from dbgrains.state.commit.value_watch import (
+    UNKNOWN,
+    Other,
+    Use,
+    Watch,
+    watch_of,
+)
+
+if TYPE_CHECKING:
+    from dbgrains.state.commit.value_in_memory import ValueInMemory
+
+
+def compare(memory: ValueInMemory[Any], known_author: Use | Other | None = None) -> None:
+    """Renew the snapshot, and attribute any difference. Undo it if only a `@readonly` method can have made it."""
+    watch = watch_of(memory)
+    before = watch.snapshot
+    is_untouched = watch.last is None and not (watch.is_read or watch.holders or watch.kept)
+    if (is_untouched and before is not UNKNOWN) or memory.is_in_draft or not is_mutable(memory.current):
+        return
+    watch.snapshot = memory.deduplicated(memory.snapshot(memory.current))
+    was_read, watch.is_read = watch.is_read, watch.readers > 0
+    if before is UNKNOWN or not differs(memory, before, watch.snapshot):
+        return
+    author = known_author or _likely_author(watch, was_read=was_read)
+    if author is not Other.READER:
+        if known_author is None and isinstance(author, Use):
+            author.rivals = tuple(one for one in _users(watch) if one is not author)
+        watch.add_author(author, before)
+        return
+    memory.roll_back_to(before)
+    watch.snapshot = memory.deduplicated(memory.snapshot(memory.current))
+    context = memory.session.context
+    context.hosted.checks.start_again()  # so that its next mutations are undone before other readers see them
+    context.system.summary.error(
+        "a @readonly method mutated a value, which is undone",
+        {"identity": context.identity},
+        state=memory.name,
+        help="mutate a copy, or remove @readonly",
+    )
+
+
+def differs(memory: ValueInMemory[Any], before: bytes | None, now: bytes | None) -> bool:
+    """True if `current`, whose snapshot is `now`, has changed.
+
+    Bytes also differ for an equal set in another order. But `==` alone is not enough, because it may ignore fields.
+    """
+    if before == now:
+        return False
+    with suppress(Exception):  # the application's validators and `==` may raise anything
+        if before is not None and now is not None and (copy := memory.decode(before)) == memory.current:
+            # Loading normalizes a value, such as 1 in a float field.
+            forms = (memory.snapshot(one) or b"" for one in (copy, memory.decode(now)))
+            if sorted(next(forms)) == sorted(next(forms)):
+                return False
+    return memory.snapshot(memory.current) == now  # otherwise a serializer is not deterministic
+
+
+def _likely_author(watch: Watch, *, was_read: bool) -> Use | Other:
+    if watch.kept or watch.last is Other.TASK:
+        return Other.TASK
+    users = _users(watch)
+    if running := [one for one in users if not one.turn.is_over]:
+        return max(running, key=_rank)
+    return Other.READER if was_read and not users else Other.TASK
+
+
+def _users(watch: Watch) -> list[Use]:
+    """The methods, hooks and streams that may hold a part, latest first."""
+    return [one for one in (watch.last, *reversed(watch.holders or ())) if isinstance(one, Use)]
+
+
+def _rank(use: Use) -> int:
+    """A stream is the most likely to wait for another call's change, and a method that holds the mailbox the least."""
+    if use.turn.mode is not TurnMode.FREE:
+        return 2
+    return 0 if (method := use.turn.grain_method) is not None and method.is_stream else 1

@@ -1,0 +1,56 @@
+"""Finds the objects that code has read before a rollback or a commit replaced them. Their mutations would be lost."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from dbgrains.core.activation.turns.turn import method_turn
+from dbgrains.errors import StateError
+from dbgrains.state.commit.object_graph import find_reachable, is_mutable
+from dbgrains.state.commit.value_uses import parts_of
+from dbgrains.state.commit.value_watch import (
+    SUBMESSAGES,
+    Uses,
+)
+
+if TYPE_CHECKING:
+    from dbgrains.state.commit.value_in_memory import ValueInMemory
+    from dbgrains.state.session import StateSession
+
+
+def check_not_rolled_back(memory: ValueInMemory[Any]) -> None:
+    """Reject a method's `save()` if the object that it has mutated is not `current` any more.
+
+    That happens if a concurrent call causes a rollback between the method's read and its `save()`. The save would
+    write the new object, and report success although the method's mutation is lost.
+    """
+    turn, history = method_turn(memory.session.context), memory.history
+    use = None if turn is None or turn.used_values is None else turn.used_values.get(memory)
+    if turn is None or use is None or use.invalidations in (-1, history.invalidations):
+        return
+    use.invalidations = -1  # only the first save is rejected
+    # A save that started after the read has encoded the mutated object. A rollback to that save loses nothing.
+    if history.restored_from <= use.last_started:
+        raise StateError(
+            f"Cannot save {memory.name} of {memory.session.what}: it was rolled back or replaced by a transaction "
+            f"since {turn.method} read it. This save wrote nothing, but another write may have stored its "
+            "mutations. Read `value` again before you repeat the change, or make the change in a `transaction`"
+        )
+
+
+def shares_parts_with_state(outdated: object, session: StateSession) -> bool:
+    """True if an object that is no longer a value has a part of one, and so may change with it."""
+    ids = {key for value in session.values if is_mutable(value.current) for key in parts_of(value).held} - {SUBMESSAGES}
+    return bool(ids) and find_reachable([outdated], ids) != set()
+
+
+def objects_used(session: StateSession) -> dict[ValueInMemory[object], object]:
+    """The mutable values that the running code may have read or assigned, each with the object that it got last.
+
+    A transaction needs these, because its body can mutate such an object without reading `.value` again.
+    """
+    if (turn := method_turn(session.context)) is not None:
+        uses: Uses | None = turn.used_values
+        return {value: use.handed.value for value, use in uses.items() if use.handed is not None} if uses else {}
+    watches = ((value, value.watch) for value in session.values)
+    return {value: one.handed_to_task.value for value, one in watches if one and one.handed_to_task is not None}

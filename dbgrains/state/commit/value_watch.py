@@ -1,0 +1,175 @@
+"""Watch and Use: the records of which code has a state value outside a transaction, and of its unsaved changes.
+
+`value_uses` and `change_authors` update them, and `call_end` acts on them.
+"""
+
+from __future__ import annotations
+
+import weakref
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import msgspec
+
+from dbgrains.core.activation.turns.task_marker import TaskMarker, mark_tasks
+from dbgrains.core.activation.turns.turn import Turn
+
+if TYPE_CHECKING:
+    from dbgrains.state.commit.value_in_memory import ValueInMemory
+    from dbgrains.state.commit.value_save import ValueSave
+
+
+UNKNOWN: Final[Any] = object()
+"""No snapshot was taken. None cannot mean that, because it is the snapshot of an invalid value."""
+
+NO_OBJECT: Final = object()
+
+SUBMESSAGES: Final = 0
+"""Stands among the ids of held parts for those inside a Protobuf message, which anything may hold unseen."""
+
+NO_IDS: Final = frozenset[int]()
+
+
+class Other(Enum):
+    """Code whose end is not checked."""
+
+    READER = auto()
+    TASK = auto()
+
+
+class Handed(msgspec.Struct, eq=False):
+    """An object that `.value` has returned. Its users share this record, so that they add only one reference to it."""
+
+    value: object
+
+
+class Before(NamedTuple):
+    """A value before the first unsaved change of an author."""
+
+    snapshot: bytes | None
+    value: object = NO_OBJECT
+    """The object, if the change was an assignment."""
+    has_other_changes: bool = False
+    overlaid: tuple[Use, ...] = ()
+    """The authors whose changes were the latest until then."""
+
+
+class Use(msgspec.Struct, eq=False):
+    """One turn's use of one value."""
+
+    turn: Turn
+    handed: Handed | None = None
+    """The mutable object that it got last. The next two fields are those of the `SaveHistory` at that time."""
+    invalidations: int = -1
+    last_started: int = 0
+    before: Before | None = None
+    """Set while it is an author."""
+    rivals: tuple[Use, ...] = ()
+    """The other users that may have made its change."""
+    is_overlaid: bool = False
+    """True if another author has changed the value since."""
+    is_uninterrupted: bool = False
+    """True if no other code has run since the snapshot. It is tracked only for a value with `kept` parts."""
+    first_seen: tuple[bytes | None, int] | None = None
+    """The first snapshot of such a value, and the last save at that time. A turn that returns to both has only reverted
+    a change that was taken for a task's."""
+    is_reading: bool = False
+    """True if it counts among the `readers`."""
+    is_in_transaction: bool = False
+    """True if a transaction has seen all its changes, unless its code goes on after that."""
+    loaded: tuple[bytes | None, object] | None = None
+    """The snapshot that it has stored last, and the copy that the check of that write has decoded."""
+
+
+class Uses(dict["ValueInMemory[Any]", Use]):
+    """The `used_values` of a turn."""
+
+    markers: tuple[weakref.ref[TaskMarker], ...] = ()
+    errors: tuple[BaseException, ...] = ()
+    """What its code has raised. A group has one for each failed call."""
+
+    def watch_tasks(self) -> None:
+        """Remember the marker of the running code's tasks, to which it may pass parts of a value."""
+        self.markers = (*(one for one in self.markers if one() is not None), weakref.ref(mark_tasks()))
+
+
+class Watch(msgspec.Struct, eq=False):
+    """What is known about the object of a value. It exists once that is mutable and was used, or was assigned."""
+
+    snapshot: bytes | None = UNKNOWN
+    """The object's snapshot at the last handover or write."""
+    handed: Handed | None = None
+    handed_to_task: Handed | None = None
+    """The object that a hook or a background task used last, until the application replaces the value."""
+    last: Use | Other | None = None
+    """The last user that can write, if it came after the snapshot."""
+    holders: dict[Use, None] | None = None
+    """The earlier users that may still hold a part, oldest first."""
+    authors: tuple[Use | Other, ...] = ()
+    kept: frozenset[int] = NO_IDS
+    """The ids of the parts that an attribute, a task or other unchecked code holds."""
+    is_read: bool = False
+    """True if a `@readonly` method may have had the object since the snapshot."""
+    readers: int = 0
+    """The running `@readonly` methods that have got it."""
+    is_deferred: bool = False
+    """True if the write of a `save_later` has yet to encode the value, and so takes any change."""
+    has_left_transactions: bool = False
+    """True once other code than a transaction or a `@readonly` method has had it."""
+    may_be_shared: bool = False
+    """True if a write or a transaction has used it since its last `separation`."""
+
+    def record_taken(self, snapshot: bytes | None) -> None:
+        """Record that a save, `save_later` or commit has taken all changes until now."""
+        for author in self.authors:
+            if isinstance(author, Use):
+                author.before, author.is_overlaid = None, False
+        self.snapshot, self.authors, self.is_read, self.may_be_shared = snapshot, (), self.readers > 0, True
+
+    def record_stored(self, save: ValueSave[Any]) -> None:
+        """Record that the object of an applied commit or `save(value)` is now the value."""
+        for author in (*save.authors, save.user):
+            if isinstance(author, Use):
+                author.before, author.is_overlaid = None, False
+        if save.snapshot is not None:
+            self.snapshot, self.may_be_shared = save.snapshot, True
+            self.last, self.is_read = (None, True) if save.user is Other.READER else (save.user, self.readers > 0)
+
+    def record_discarded(self) -> None:
+        """Record that the changes in memory are gone. Their authors still fail, but have nothing to undo."""
+        for author in self.authors:
+            if isinstance(author, Use):
+                author.is_overlaid = True
+        self.authors = ()
+
+    def record_replaced(self) -> None:
+        """Record that the value has a new object, which no code holds."""
+        self.snapshot, self.kept, self.is_read = UNKNOWN, NO_IDS, False
+        self.handed = self.last = self.holders = None
+
+    def add_author(self, author: Use | Other, snapshot: bytes | None, assigned_over: object = NO_OBJECT) -> None:
+        others = [one for one in self.authors if one is not author]
+        overlaid = tuple(one for one in others if isinstance(one, Use) and not one.is_overlaid)
+        for other in overlaid:
+            other.is_overlaid = True
+        if isinstance(author, Use) and author.before is None:
+            author.before = Before(snapshot, assigned_over, bool(others), overlaid)
+        self.authors = (*others, author)
+
+    def remove_author(self, use: Use) -> None:
+        use.before, use.is_overlaid = None, False
+        self.authors = tuple(one for one in self.authors if one is not use)
+
+    def remove(self, use: Use) -> None:
+        """Record that the code of `use` has ended."""
+        if self.last is use:
+            self.last = None
+        if self.holders is not None:
+            self.holders.pop(use, None)
+            self.holders = self.holders or None
+
+
+def watch_of(memory: ValueInMemory[Any]) -> Watch:
+    if memory.watch is None:
+        memory.watch = Watch()
+    return memory.watch
