@@ -16,10 +16,10 @@ from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
 from dbgrains.state.commit.change_authors import compare, differs
+from dbgrains.state.commit.held_parts import find_held_by_grain, keep_parts_of_tasks, parts_of, tasks_of
 from dbgrains.state.commit.object_graph import find_reachable, is_mutable
-from dbgrains.state.commit.separation import find_held_by_grain, keep_parts_of_tasks, separate, tasks_of
+from dbgrains.state.commit.separation import separate
 from dbgrains.state.commit.value_in_memory import ValueInMemory
-from dbgrains.state.commit.value_uses import parts_of
 from dbgrains.state.commit.value_watch import NO_OBJECT, UNKNOWN, Before, Other, Use, Uses, Watch
 from dbgrains.state.commit.writer_state import Ended
 

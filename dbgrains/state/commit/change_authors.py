@@ -16,8 +16,10 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.state.commit.held_parts import find_held_by_grain, parts_of
 from dbgrains.state.commit.object_graph import is_mutable
 from dbgrains.state.commit.value_watch import (
+    SUBMESSAGES,
     UNKNOWN,
     Other,
     Use,
@@ -41,6 +43,8 @@ def compare(memory: ValueInMemory[Any], known_author: Use | Other | None = None)
     if before is UNKNOWN or not differs(memory, before, watch.snapshot):
         return
     author = known_author or _likely_author(watch, was_read=was_read)
+    if author is Other.READER and known_author is None and (given := _parts_given_away(memory, watch)):
+        author, watch.kept = Other.TASK, given
     if author is not Other.READER:
         if known_author is None and isinstance(author, Use):
             author.rivals = tuple(one for one in _users(watch) if one is not author)
@@ -81,6 +85,14 @@ def _likely_author(watch: Watch, *, was_read: bool) -> Use | Other:
     if running := [one for one in users if not one.turn.is_over]:
         return max(running, key=_rank)
     return Other.READER if was_read and not users else Other.TASK
+
+
+def _parts_given_away(memory: ValueInMemory[Any], watch: Watch) -> frozenset[int]:
+    """The held parts, if a reader has put one into an attribute or a task. Their holder may be about to save."""
+    held = frozenset(parts_of(memory).held)
+    has_other_holders = watch.readers > 0 or memory.session.lock is not None  # a write refers to its object
+    is_given = (held - {SUBMESSAGES} and not has_other_holders) or (held and find_held_by_grain(memory, held) != set())
+    return held if is_given else frozenset()
 
 
 def _users(watch: Watch) -> list[Use]:

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 
 from dbgrains.core.activation.turns.turn import method_turn
 from dbgrains.errors import StateError
+from dbgrains.state.commit.held_parts import parts_of
 from dbgrains.state.commit.object_graph import find_reachable, is_mutable
-from dbgrains.state.commit.value_uses import parts_of
 from dbgrains.state.commit.value_watch import (
     SUBMESSAGES,
     Uses,

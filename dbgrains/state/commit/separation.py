@@ -9,28 +9,20 @@ It leaves a value alone if the application still holds a part, whose later mutat
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from dbgrains.actor.cells.queries import waiting_callbacks
-from dbgrains.core.activation.hosted_grain import grain_in
-from dbgrains.core.activation.turns.task_marker import TASK_MARKER
 from dbgrains.state.commit.change_authors import compare
+from dbgrains.state.commit.held_parts import find_held_by_grain, keep_parts_of_tasks, parts_of
 from dbgrains.state.commit.object_graph import (
-    find_reachable,
     has_messages,
-    has_submessages,
     is_mutable,
     is_opaque,
     messages_in,
     referenced_parts,
-    referents_of,
-    scheduled_with,
 )
 from dbgrains.state.commit.part_copies import replace_parts
-from dbgrains.state.commit.value_uses import parts_of
 from dbgrains.state.commit.value_watch import NO_OBJECT, SUBMESSAGES, Other, Uses, watch_of
 
 if TYPE_CHECKING:
@@ -75,14 +67,6 @@ def separate_draft(draft: Draft[Any], uses: Uses) -> None:
         draft.replace_by_equal(stable[0])
 
 
-def keep_parts_of_tasks(memory: ValueInMemory[Any], uses: Uses, held: Collection[int] | None = None) -> None:
-    """Record it if a task or a callback of a call holds a part. Once that call has ended, nothing could find them."""
-    watch = watch_of(memory)
-    held = parts_of(memory, None, uses.errors).held.keys() if held is None else held
-    if held and (watch.kept.intersection(held) or _find(memory, held, tasks_of(uses)) != set()):
-        watch.kept = frozenset(held)
-
-
 def _is_kept(memory: ValueInMemory[Any], held: Collection[int], uses: Uses) -> bool:
     """True if the grain holds one of these parts. Otherwise a constant, a message or another grain does.
 
@@ -94,24 +78,6 @@ def _is_kept(memory: ValueInMemory[Any], held: Collection[int], uses: Uses) -> b
     is_kept = is_given_away or not watch.kept.isdisjoint(held) or find_held_by_grain(memory, held) != set()
     watch.kept = frozenset(held if is_kept else ())
     return is_kept
-
-
-def find_held_by_grain(
-    memory: ValueInMemory[Any], ids: Collection[int], tasks: Iterable[object] = ()
-) -> set[int] | None:
-    """Search the grain's attributes and callbacks, and `tasks`. None if that is inconclusive."""
-    context = memory.session.context
-    return _find(memory, ids, [*referents_of(grain_in(context)), *waiting_callbacks(context), *tasks])
-
-
-def _find(memory: ValueInMemory[Any], ids: Collection[int], roots: Iterable[object]) -> set[int] | None:
-    return find_reachable(roots, ids, or_protobuf=has_submessages(memory.spec.codec.node))
-
-
-def tasks_of(uses: Uses) -> list[object]:
-    """The unfinished tasks that a call has started, and its callbacks that the event loop has yet to run."""
-    markers = [marker for reference in uses.markers if (marker := reference()) is not None]
-    return [one for one in scheduled_with(TASK_MARKER, markers) if one is not asyncio.current_task()] if markers else []
 
 
 def _stable_copy(

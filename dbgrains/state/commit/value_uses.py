@@ -1,4 +1,4 @@
-"""Tracks which code uses a state value outside a transaction, and which of its parts that code still holds.
+"""Tracks which code uses a state value outside a transaction, and hands the value from one user to the next.
 
 A mutation shows only in a *snapshot*, the value's encoded form. So the value is compared with its last snapshot at each
 *handover*: when other code than its last user gets it, and when a call ends. A grain that runs one call at a time pays
@@ -8,7 +8,7 @@ one encoding per call. A `@readonly` method only sets a flag, and leaves the com
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import Context
 from typing import TYPE_CHECKING, Any
@@ -17,10 +17,10 @@ from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, method_turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
 from dbgrains.state.commit.change_authors import compare
-from dbgrains.state.commit.object_graph import Parts, has_submessages, is_mutable, referenced_parts
+from dbgrains.state.commit.held_parts import parts_of
+from dbgrains.state.commit.object_graph import is_mutable
 from dbgrains.state.commit.value_watch import (
     NO_IDS,
-    SUBMESSAGES,
     UNKNOWN,
     Handed,
     Other,
@@ -201,21 +201,6 @@ def keeping_holders(memory: ValueInMemory[Any]) -> Iterator[None]:
     earlier = watch.kept, watch.holders
     yield
     watch.kept, watch.holders = earlier
-
-
-def parts_of(
-    memory: ValueInMemory[Any], references: list[object] | None = None, errors: Iterable[BaseException] = ()
-) -> Parts:
-    """Examine the current object, or the first of an open transaction's `references`."""
-    watch = memory.watch or watch_of(memory)
-    handed, to_task = watch.handed, watch.handed_to_task
-    if references is None and to_task is None and handed is not None and handed.value is memory.current:
-        references = [memory.current] * 2
-    else:
-        references = [*(references or ()), memory.current, *(one.value for one in {handed, to_task} if one)]
-        references[:] = [one for one in references if one is references[0]]
-    parts = referenced_parts(node := memory.spec.codec.node, references, errors)
-    return parts._replace(held={**parts.held, SUBMESSAGES: None}) if has_submessages(node) else parts
 
 
 # --- transactions -----------------------------------------------------------------------------------------

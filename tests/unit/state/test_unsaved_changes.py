@@ -619,6 +619,36 @@ async def test_reader_that_has_mutated_is_undone_before_the_next_read(cart):
         assert len((await cart.view())[0]) == 3
 
 
+class Lending(Cart):
+    @readonly
+    async def lend(self, number: int) -> None:
+        BODIES[number](self, self.items.value)
+
+
+@pytest.mark.parametrize("holder", ["attribute", "task"])
+async def test_change_through_an_object_that_a_reader_has_given_away_is_saved(holder):
+    gate, tasks = Gate(), []
+
+    async def add(self, items):
+        await gate.wait()
+        items.append("milk")
+        await self.items.save()
+
+    def lend(self, items):
+        if holder == "task":
+            tasks.append(asyncio.create_task(add(self, items)))
+        else:
+            self.kept = items
+
+    async with open_cart(Lending) as (_, cart):
+        for number in [body(lambda *_: None)] * 30 + [body(lend)]:
+            await cart.lend(number)
+        gate.opened.set()
+        await (tasks[0] if tasks else cart.plain(body(lambda self: add(self, self.kept))))
+
+        assert await stored(cart) == (["tea", "milk"], 0)
+
+
 async def test_reader_does_not_fail_a_long_poll(cart):
     gate = Gate()
 

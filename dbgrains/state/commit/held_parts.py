@@ -1,0 +1,64 @@
+"""Finds the parts of a state value that the application holds, and whether the grain or one of its tasks does."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable
+from typing import TYPE_CHECKING, Any
+
+from dbgrains.actor.cells.queries import waiting_callbacks
+from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.core.activation.turns.task_marker import TASK_MARKER
+from dbgrains.state.commit.object_graph import (
+    Parts,
+    find_reachable,
+    has_submessages,
+    referenced_parts,
+    referents_of,
+    scheduled_with,
+)
+from dbgrains.state.commit.value_watch import SUBMESSAGES, Uses, watch_of
+
+if TYPE_CHECKING:
+    from dbgrains.state.commit.value_in_memory import ValueInMemory
+
+
+def parts_of(
+    memory: ValueInMemory[Any], references: list[object] | None = None, errors: Iterable[BaseException] = ()
+) -> Parts:
+    """Examine the current object, or the first of an open transaction's `references`."""
+    watch = memory.watch or watch_of(memory)
+    handed, to_task = watch.handed, watch.handed_to_task
+    if references is None and to_task is None and handed is not None and handed.value is memory.current:
+        references = [memory.current] * 2
+    else:
+        references = [*(references or ()), memory.current, *(one.value for one in {handed, to_task} if one)]
+        references[:] = [one for one in references if one is references[0]]
+    parts = referenced_parts(node := memory.spec.codec.node, references, errors)
+    return parts._replace(held={**parts.held, SUBMESSAGES: None}) if has_submessages(node) else parts
+
+
+def keep_parts_of_tasks(memory: ValueInMemory[Any], uses: Uses, held: Collection[int] | None = None) -> None:
+    """Record it if a task or a callback of a call holds a part. Once that call has ended, nothing could find them."""
+    watch = watch_of(memory)
+    held = parts_of(memory, None, uses.errors).held.keys() if held is None else held
+    if held and (watch.kept.intersection(held) or _find(memory, held, tasks_of(uses)) != set()):
+        watch.kept = frozenset(held)
+
+
+def find_held_by_grain(
+    memory: ValueInMemory[Any], ids: Collection[int], tasks: Iterable[object] = ()
+) -> set[int] | None:
+    """Search the grain's attributes and callbacks, and `tasks`. None if that is inconclusive."""
+    context = memory.session.context
+    return _find(memory, ids, [*referents_of(grain_in(context)), *waiting_callbacks(context), *tasks])
+
+
+def _find(memory: ValueInMemory[Any], ids: Collection[int], roots: Iterable[object]) -> set[int] | None:
+    return find_reachable(roots, ids, or_protobuf=has_submessages(memory.spec.codec.node))
+
+
+def tasks_of(uses: Uses) -> list[object]:
+    """The unfinished tasks that a call has started, and its callbacks that the event loop has yet to run."""
+    markers = [marker for reference in uses.markers if (marker := reference()) is not None]
+    return [one for one in scheduled_with(TASK_MARKER, markers) if one is not asyncio.current_task()] if markers else []
