@@ -8,7 +8,7 @@ shared lock, and `open` needs an exclusive lock to raise it. So no write commits
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -376,14 +376,14 @@ class PostgresMessageLog:
                 self._remember(topic, _Measured(first, measured.last, measured.size_bytes - deleted_bytes))
         return TRIM_BATCH in (deleted_rows, deleted_keys) or (summary is not None and measured.last < summary.last)
 
-    async def unused(self) -> AsyncIterator[UnusedLog]:
+    async def unused(self, among: Collection[str] | None) -> AsyncIterator[UnusedLog]:
         cluster = self._store._cluster
         after = ""
         while True:
             async with self._store.pool.connection() as connection:
                 rows = await connection.fetch(_UNUSED, cluster, after)
             for topic, epoch, oldest_ms in rows:
-                if oldest_ms is not None:
+                if oldest_ms is not None and (among is None or topic in among):
                     yield UnusedLog(topic, epoch, oldest_ms)
             if len(rows) < READ_BATCH:
                 return

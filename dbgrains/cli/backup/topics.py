@@ -10,11 +10,12 @@ opened the topic, and accepts a rerun, whose writes are idempotent. Later epochs
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import chain, groupby
+from math import inf
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from dbgrains.backends.topic_database import TopicDatabase, started
 from dbgrains.cli.backup.file_format import MB, ExportedBatch, ExportedTopic, ExportWriter, read_topics
@@ -24,9 +25,6 @@ from dbgrains.pubsub.engine.cursors import FAILED_PREFIX, NEW_PREFIX
 from dbgrains.pubsub.engine.publish_keys import keys_to_index
 from dbgrains.pubsub.message_log import KEY_KEEP_S, Changed, LogSummary, MessageLog, StoredBatch
 from dbgrains.pubsub.rules import Position
-
-UNKNOWN_RETENTION_S: Final = 365 * 86_400.0
-"""The TTL of an imported log in Redis if the application's `keep` is unknown. The next publish corrects it."""
 
 T = TypeVar("T")
 
@@ -89,30 +87,28 @@ class ImportedTopics:
     """Topics that already exist in the database."""
 
 
-async def import_topics(
-    database: TopicDatabase, path: Path, *, retention_s: Callable[[str], float | None]
-) -> ImportedTopics:
-    """Import the topics of a file that `check_export` has accepted. `retention_s` returns a topic's, if it is known."""
+async def import_topics(database: TopicDatabase, path: Path) -> ImportedTopics:
+    """Import the topics of a file that `check_export` has accepted. The members apply their retention later."""
     imported = ImportedTopics()
     async with started(database.store, database.cluster):
         for name, parts in groupby(read_topics(path), key=lambda part: part.topic):
-            if await _try_import(database, parts, retention_s(name) or UNKNOWN_RETENTION_S):
+            if await _try_import(database, parts):
                 imported.count += 1
             else:
                 imported.skipped.append(name)
     return imported
 
 
-async def _try_import(database: TopicDatabase, parts: Iterator[ExportedTopic], keep_s: float) -> bool:
+async def _try_import(database: TopicDatabase, parts: Iterator[ExportedTopic]) -> bool:
     """Write one topic. False if the store has fenced the import."""
     store, first = database.store, next(parts)
     name, epoch = first.topic, first.epoch
     if await store.restore(name, epoch, first.subscriptions()) is not Changed.DONE:
         return False
-    if await store.log.move(name, epoch, first.positions, keep_s) is not Changed.DONE:
+    if await store.log.move(name, epoch, first.positions, keep_s=inf) is not Changed.DONE:
         return False
     for part in chain([first], parts):
-        if not await throttled(_try_append(store.log, part, keep_s)):
+        if not await throttled(_try_append(store.log, part)):
             return False
     if first.active:
         await store.log.note_active(name, is_active=True)
@@ -120,12 +116,11 @@ async def _try_import(database: TopicDatabase, parts: Iterator[ExportedTopic], k
     return True
 
 
-async def _try_append(log: MessageLog, part: ExportedTopic, keep_s: float) -> bool:
+async def _try_append(log: MessageLog, part: ExportedTopic) -> bool:
     keys_since_ms = part.epoch - KEY_KEEP_S * 1000  # the epoch is the time of the export
     for one in part.batches:
         keys = read_stored_keys(one.data) if one.at_ms > keys_since_ms else ()
         batch = StoredBatch(one.last, one.count, one.at_ms, one.data, (), keys_to_index(key.digest for key in keys))
-        # The end of an expired log expires immediately, and leaves only its position.
-        if await log.append(part.topic, part.epoch, batch, keep_s if one.count else 0.0) is not Changed.DONE:
+        if await log.append(part.topic, part.epoch, batch, keep_s=inf) is not Changed.DONE:
             return False
     return True

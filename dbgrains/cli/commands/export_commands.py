@@ -182,18 +182,17 @@ async def _import(
         record.add_imported(Record(end.schemas), head.kind)
         await record.save(schemas_in(backend))
         grains = await import_grains(backend, path, on_progress=progress_reporter(f"of {end.grains:,} imported"))
-        topics = await _import_topics(backend.topics, path, address.program) if end.topics else ImportedTopics()
+        topics = await _import_topics(backend.topics, path) if end.topics else ImportedTopics()
         return grains, topics, end.left_out
     finally:
         await backend.close()
 
 
-async def _import_topics(database: TopicDatabase | None, path: Path, program: Cluster | None) -> ImportedTopics:
+async def _import_topics(database: TopicDatabase | None, path: Path) -> ImportedTopics:
     if database is None:
         say("No topics were imported: --program stores them neither in Redis nor in PostgreSQL.", stderr=True)
         return ImportedTopics()
-    extension = Topics() if program is None else _topics_extension(program)
-    return await import_topics(database, path, retention_s=extension._retention.keep_s)
+    return await import_topics(database, path)
 
 
 def backend_for(address: Address, postgres: str) -> ExportBackend:

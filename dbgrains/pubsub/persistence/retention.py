@@ -25,6 +25,9 @@ if TYPE_CHECKING:
 
 KEEP_LABEL: Final = "dbgrains:keep"
 
+DEAD_LETTERS_KEEP_S: Final = 7 * 86_400.0
+"""The shortest default retention of dead letters. It outlasts a long weekend."""
+
 LABEL_BYTES_MAX: Final = 2048
 """Heartbeats and cluster providers have little space for labels."""
 
@@ -61,17 +64,25 @@ class Retention:
     def keep_s(self, topic: str) -> float | None:
         """The retention in `own`, or else the longest of any member. None for a non-persistent topic."""
         advertised = filter(None, (self._lookup(keep, topic) for keep in self.others))
-        return self._lookup(self.own, topic) or max(advertised, default=None)
+        default = DEAD_LETTERS_KEEP_S if topic in (self._dead_letter_topic, REDELIVERED_TOPIC) else None
+        return self._lookup(self.own, topic) or max(advertised, default=default)
+
+    def names(self) -> list[str] | None:
+        """All persistent topics, or None if `keep` has a prefix."""
+        listed = set(self.own).union(*self.others)
+        if any(name.endswith("*") for name in listed):
+            return None
+        return sorted({*listed, self._dead_letter_topic, REDELIVERED_TOPIC})
 
     def _lookup(self, keep: Mapping[str, float], topic: str) -> float | None:
-        """By default dead letters are retained as long as the messages of any topic."""
+        """By default dead letters are retained at least as long as the messages of any topic."""
         if topic == REDELIVERED_TOPIC:
             topic = self._dead_letter_topic
         matching = [name for name in keep if name == topic or (name[-1:] == "*" and topic.startswith(name[:-1]))]
         if matching:
             most_specific = max(matching, key=lambda name: (name == topic, len(name)))  # exact, then the longest prefix
             return keep[most_specific]
-        return max(keep.values(), default=None) if topic == self._dead_letter_topic else None
+        return max(DEAD_LETTERS_KEEP_S, *keep.values()) if keep and topic == self._dead_letter_topic else None
 
 
 def _checked(keep: object) -> dict[str, float]:

@@ -9,7 +9,6 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
-from redis.asyncio import Redis
 from structlog.testing import capture_logs
 
 from dbgrains import (
@@ -461,12 +460,11 @@ async def test_expiry_reports_lagging_subscriber(redis_url: str, is_killed: bool
     try:
         epoch = (await store.open("kept")).epoch
         await store.change("kept", epoch, [ada], [])
-        await store.log.move("kept", epoch, {ada.key: Position(epoch, 2)}, 0.001)
-        await store.log.append("kept", epoch, StoredBatch(Position(epoch, 7), 7, 1, b"seven"), 0.001)
+        await store.log.move("kept", epoch, {ada.key: Position(epoch, 2)}, 60)
+        await store.log.append("kept", epoch, StoredBatch(Position(epoch, 7), 7, 1, b"seven"), 60)
         if not is_killed:
             await store.close("kept", epoch, 7)
-        while await store.log.read("kept", Position(0, 0), 1):
-            await asyncio.sleep(0)
+        await store.log.expire("kept", epoch, before_ms=2)
     finally:
         await store.stop()
     topics = Topics(RedisSubscriberStore(redis_url), QUICK, keep=KEEP)
@@ -488,33 +486,15 @@ async def test_expired_unused_log_leaves_nothing(redis_url: str):
     await store.start("expired")
     try:
         epoch = (await store.open("kept")).epoch
-        await store.log.move("kept", epoch, {"grain:user/ada": Position(epoch, 0)}, 0.001)
-        await store.log.append("kept", epoch, StoredBatch(Position(epoch, 1), 1, 1, b"one"), 0.001)
+        await store.log.move("kept", epoch, {"grain:user/ada": Position(epoch, 0)}, 60)
+        await store.log.append("kept", epoch, StoredBatch(Position(epoch, 1), 1, 1, b"one"), 60)
 
-        await store.log.move("kept", epoch, {"grain:user/ada": None}, 0.001)
+        await store.log.expire("kept", epoch, before_ms=2)
+        await store.log.move("kept", epoch, {"grain:user/ada": None}, 60)
 
-        async with asyncio.timeout(10):
-            while await store.log.look("kept") is not None:
-                await asyncio.sleep(0)
+        assert await store.log.look("kept") is None
     finally:
         await store.stop()
-
-
-@pytest.mark.parametrize(("earlier", "later"), [(1, 3), (3, 1)])
-async def test_longer_retention_applies_without_publish(redis_url: str, earlier: int, later: int):
-    def keeping(hours: int) -> Cluster:
-        topics = Topics(RedisSubscriberStore(redis_url), keep={"kept": timedelta(hours=hours)})
-        remote = RemoteConfig.bind_to_localhost()
-        return Cluster("longer", lookup=SingleNodeIdentityLookup(), remote=remote, extensions=[topics])
-
-    async with keeping(earlier) as cluster:
-        await cluster.publisher().publish("kept", 1, idempotency_key="one")
-    async with keeping(later) as cluster:
-        await anext(cluster.messages("kept", start="first"))
-
-    async with Redis.from_url(redis_url) as client:
-        for key in ("{dg:longer:T:kept}:M", "{dg:longer:T:kept}:P", "{dg:longer:T:kept}:K"):
-            assert 2 * 3600 < await client.ttl(key) <= 3 * 3600
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
@@ -523,11 +503,10 @@ async def test_expired_start_position_is_reported(redis_url: str, is_killed: boo
     await store.start(name)
     try:
         epoch = (await store.open("kept")).epoch
-        await store.log.append("kept", epoch, StoredBatch(Position(epoch, 7), 7, 1, b"seven"), 0.001)
+        await store.log.append("kept", epoch, StoredBatch(Position(epoch, 7), 7, 1, b"seven"), 60)
         if not is_killed:
             await store.close("kept", epoch, 7)
-        while await store.log.read("kept", Position(0, 0), 1):
-            await asyncio.sleep(0)
+        await store.log.expire("kept", epoch, before_ms=2)
     finally:
         await store.stop()
 

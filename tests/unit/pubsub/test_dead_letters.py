@@ -75,10 +75,31 @@ async def test_only_stuck_message_is_dead_lettered():
 
 
 @pytest.mark.parametrize(
-    ("keep", "days"), [({}, None), (KEEP, 7), ({**KEEP, "dead-letters": timedelta(days=30)}, 30)], ids=str
+    ("keep", "days"),
+    [
+        ({}, 7),
+        ({"a": 60}, 7),
+        ({"a": timedelta(days=9)}, 9),
+        ({"dead-letters": timedelta(days=1)}, 1),
+        ({**KEEP, "dead-letters": timedelta(days=30)}, 30),
+    ],
+    ids=str,
 )
-def test_default_retention_is_longest(keep, days):
-    assert Topics(keep=keep)._retention.keep_s("dead-letters") == (days and days * 86_400)
+def test_default_retention_is_a_week_or_the_longest(keep, days):
+    assert Topics(keep=keep)._retention.keep_s("dead-letters") == days * 86_400
+
+
+async def test_dead_letters_are_stored_without_keep():
+    async def fail(context) -> None:
+        raise ConnectionError("the printer is down")
+
+    async with Cluster("shop", extensions=[Topics(config=IMPATIENT)]) as cluster:
+        await cluster.subscribe("orders", fail, guarantee="at_least_once")
+        await cluster.publisher().publish("orders", "tea", wait_for="delivered")
+
+        letter = (await anext(cluster.messages("dead-letters", start="first"))).value
+
+        assert (letter.topic, letter.message) == ("orders", "tea")
 
 
 async def test_redelivery_targets_failed_subscriber():

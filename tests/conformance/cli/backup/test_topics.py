@@ -67,7 +67,7 @@ async def export(database, path):
 
 
 async def import_(database, path):
-    return await import_topics(database, path, retention_s=lambda _: None)
+    return await import_topics(database, path)
 
 
 @pytest.mark.parametrize("batches", [BATCHES, []], ids=["with messages", "without"])
@@ -127,8 +127,7 @@ async def test_expired_log_keeps_its_end(databases, path):
     await fill(source, [])
     async with source.reading():
         await source.store.log.append(TOPIC, EPOCH, BATCHES[-1], 0.001)
-        if isinstance(source, PostgresTopics):
-            await source.store.log.expire(TOPIC, EPOCH, before_ms=100)
+        await source.store.log.expire(TOPIC, EPOCH, before_ms=100)
         await until_expired(source.store.log)
 
     await export(source, path)
@@ -158,7 +157,7 @@ async def test_postgres_snapshot_includes_topics(path, postgres, monkeypatch):
 
 
 @pytest.mark.timeout(200)
-async def test_application_supplies_stores_and_retention(path, valkey, postgres):
+async def test_application_supplies_stores(path, valkey, postgres):
     name, program = uuid.uuid4().hex, path.with_suffix(".py")
     program.write_text(
         "from datetime import timedelta\n"
@@ -174,7 +173,7 @@ async def test_application_supplies_stores_and_retention(path, valkey, postgres)
     async with Redis.from_url(valkey.url) as redis:
         [log] = await redis.keys(f"{{dg:{name}:T:*}}:M")
         assert await redis.xlen(log) == len(BATCHES)
-        assert 3000 < await redis.ttl(log) <= 3600
+        assert await redis.ttl(log) == -1
 
 
 async def test_export_reads_a_database_that_has_only_the_topics_of_0_10_0(path):

@@ -236,13 +236,13 @@ async def test_evicting_server_is_rejected_by_default(policy: str):
         assert [(log["log_level"], log["policy"]) for log in logs] == [("warning", policy)]
 
 
-async def test_volatile_eviction_warns():
+async def test_volatile_eviction_is_accepted():
     async with EmbeddedRedis(options={"maxmemory-policy": "volatile-lru"}) as server:
         with capture_logs() as logs:
             async with storage_on(server):
                 pass
 
-        assert [(log["log_level"], log["policy"]) for log in logs] == [("warning", "volatile-lru")]
+        assert logs == []
 
 
 async def test_healthy_server_logs_nothing(server: RedisServer):
