@@ -91,7 +91,9 @@ async def _measure(subscribers: int) -> dict[str, float]:
         began = time.perf_counter()
         for start in range(0, subscribers, AT_ONCE):
             users = (ClusterIdentity(QUICK, f"user-{n}") for n in range(start, min(start + AT_ONCE, subscribers)))
-            await asyncio.gather(*(cluster.subscribe("news", user, timeout=TIMEOUT_S) for user in users))
+            await asyncio.gather(
+                *(cluster.subscribe("news", user, timeout=TIMEOUT_S, guarantee="at_most_once") for user in users)
+            )
         subscribed = subscribers / (time.perf_counter() - began)
         probe.take()  # `gather` makes its tasks in one step, whatever they do
         first, later = await publish(1), await publish(MESSAGES)

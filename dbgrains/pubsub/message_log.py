@@ -132,6 +132,10 @@ class KeepsMessages(Protocol):
     def log(self) -> MessageLog: ...
 
 
+def optional_log_of(store: object) -> MessageLog | None:
+    return store.log if isinstance(store, KeepsMessages) else None
+
+
 def log_of(store: object) -> MessageLog:
     """The log of a store that `Topics` has checked."""
     assert isinstance(store, KeepsMessages)

@@ -1,4 +1,4 @@
-"""Recognizes the errors after which a job, a reminder or a step makes no further attempt."""
+"""Recognizes the errors after which a job, a reminder, a step or a topic makes no further attempt."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ class Counter(CounterBase):
         self._count = 0
 
     async def on_started(self) -> None:
-        await self.context.cluster.subscribe(TOPIC, self)
+        await self.context.cluster.subscribe(TOPIC, self, guarantee="at_most_once")
 
     async def on_receive(self, _: Click) -> None:
         await self.increment()

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from dbgrains import PID, Cluster, ClusterKind, Props, SingleNodeIdentityLookup
+from dbgrains import PID, Cluster, ClusterKind, ConfigError, Props, SingleNodeIdentityLookup
 from dbgrains.config import ClusterConfig, TopicsConfig
 from dbgrains.pubsub.messages import TopicMessage
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
@@ -91,6 +91,15 @@ async def several(
         count, kinds=kinds, client=client, messages=messages, extensions=lambda: [Topics(shared, config)]
     ) as cluster:
         yield cluster
+
+
+async def subscribe_as_stored(cluster: Any, topic: str, subscriber: Any, *, guarantee: Any, **options: Any) -> Any:
+    """Subscribe with any guarantee. On a non-persistent topic, a grain is at-least-once only by a renewal."""
+    try:
+        return await cluster.subscribe(topic, subscriber, guarantee=guarantee, **options)
+    except ConfigError:
+        await cluster.subscribe(topic, subscriber, guarantee="at_most_once", **options)
+        return await cluster.subscribe(topic, subscriber, guarantee=guarantee, **options)
 
 
 class Collector:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -15,6 +15,7 @@ from dbgrains.actor.callback import Callback
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.pid import PID
 from dbgrains.core.grains.idempotency_key import with_key
+from dbgrains.core.membership.releases import all_run
 from dbgrains.core.messaging.grain_client import GrainRequests
 from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError, RequestTimeoutError
 from dbgrains.model.headers import FORMER_HEADER
@@ -31,7 +32,7 @@ from dbgrains.pubsub.subscriber.subscriptions import (
     subscriber_of,
     wait_for_host,
 )
-from dbgrains.pubsub.subscription import Guarantee, TopicHandler, TopicSubscription
+from dbgrains.pubsub.subscription import AT_LEAST_ONCE, AT_MOST_ONCE, Choice, Guarantee, TopicHandler, TopicSubscription
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
@@ -50,7 +51,7 @@ LEAVE_TIMEOUT_S: Final = 1.0
 LEAVE_CONCURRENCY: Final = 1_000
 
 STORE_WAIT_S: Final = 0.5
-"""Timeout of the query whether a starting grain is already subscribed."""
+"""Timeout of the query whether a grain is already subscribed."""
 
 STORE_BACKOFF_S: Final = 1.0
 """After that query has failed, it is skipped for this long. A grain with many topics would time out once for each."""
@@ -94,7 +95,7 @@ class SubscriptionClient:
         requests: Requests,
         topic: str,
         subscriber: Any,
-        guarantee: Guarantee,
+        guarantee: Guarantee | None,
         start: str,
         on_gap: Callable[[TopicGap], object] | None,
         timeout_s: float,
@@ -111,26 +112,49 @@ class SubscriptionClient:
                 raise ConfigError(
                     f"on_gap: {who} is not an actor of this process; listen to TopicGap on its own event stream"
                 )
-            await self._subscribe_other(requests, topic, TopicSubscription(who, guarantee), start, timeout_s)
+            await self._subscribe_other(requests, topic, who, guarantee, start, timeout_s)
             return who
         with self._ticket(topic, subscriber, timeout_s) as ticket:
             await ticket.wait_until_first()
             pid = who if isinstance(who, PID) else await self._actor_of(requests, topic, subscriber, ticket)
-            return await self._subscribe_own(requests, topic, pid.id, guarantee, start, on_gap, ticket)
+            return await self._subscribe_own(requests, topic, pid.id, guarantee or AT_MOST_ONCE, start, on_gap, ticket)
 
     async def _subscribe_other(
-        self, requests: Requests, topic: str, subscription: TopicSubscription, start: str, timeout_s: float
+        self,
+        requests: Requests,
+        topic: str,
+        who: PID | ClusterIdentity,
+        guarantee: Guarantee | None,
+        start: str,
+        timeout_s: float,
     ) -> None:
         """Subscribe a grain, or an actor of another process."""
-        who, change = subscription.subscriber, _subscribing(subscription, start)
         ticket = self._ticket(topic, who, timeout_s)
+
+        async def send() -> None:
+            change = await self._change_for(topic, who, guarantee, start, ticket)
+            await self.send(requests, topic, change, ticket.left_s)
+
         if _is_starting(requests, who):  # that request may outlive this call, so it takes the ticket along
-            await self._subscribe_starting(requests, topic, change, ticket)
+            await self._subscribe_starting(topic, who, guarantee, send, ticket)
             return
         with ticket:
             await ticket.wait_until_first()
             await wait_for_host(who, self._cluster, ticket.left_s)
-            await self.send(requests, topic, change, ticket.left_s)
+            await send()
+
+    async def _change_for(
+        self, topic: str, who: PID | ClusterIdentity, guarantee: Guarantee | None, start: str, ticket: Ticket
+    ) -> ChangeSubscription:
+        """The topic decides a grain's guarantee. A topic on 0.10.0 cannot, so the request also has one for that."""
+        if isinstance(who, PID):
+            return _subscribing(TopicSubscription(who, guarantee or AT_MOST_ONCE), start)
+        if guarantee is not None:
+            return _subscribing(TopicSubscription(who, guarantee), start, Choice.EXPLICIT)
+        if not all_run(self._cluster.members, (0, 11)):
+            guarantee = await self._stored_guarantee(topic, who, ticket)
+        default = AT_MOST_ONCE if self._runtime.keep_s(topic) is None else AT_LEAST_ONCE
+        return _subscribing(TopicSubscription(who, guarantee or default), start, Choice.DEFAULT)
 
     async def _actor_of(self, requests: Requests, topic: str, handler: TopicHandler, ticket: Ticket) -> PID:
         """The actor of a handler. If it is stopping or muted, it is unsubscribed and replaced."""
@@ -200,7 +224,12 @@ class SubscriptionClient:
             self._runtime.failovers.add(topic, wanted.local_id, changed.epoch)
 
     async def _subscribe_starting(
-        self, requests: Requests, topic: str, change: ChangeSubscription, ticket: Ticket
+        self,
+        topic: str,
+        who: PID | ClusterIdentity,
+        guarantee: Guarantee | None,
+        send: Callable[[], Awaitable[None]],
+        ticket: Ticket,
     ) -> None:
         """Subscribe a grain during its activation. If it is already subscribed, wait only briefly for the topic.
 
@@ -216,24 +245,27 @@ class SubscriptionClient:
             with ticket:
                 # Query before sending. A later query could find the write of this very request, and let the grain
                 # continue before the topic delivers to it.
-                is_subscribed = await self._is_stored(topic, change.subscription, min(STORE_WAIT_S, ticket.left_s / 2))
-                if is_subscribed:
+                stored = await self._stored_guarantee(topic, who, ticket)
+                if stored is not None and guarantee in (None, stored):
                     asyncio.get_running_loop().call_later(TOPIC_WAIT_S, stop_waiting.set)
                 await ticket.wait_until_first()
-                await self.send(requests, topic, change, ticket.left_s)
+                await send()
 
         await self._shielded(change_in_order(), topic, "subscriptions not renewed", stop_waiting)
 
-    async def _is_stored(self, topic: str, subscription: TopicSubscription, timeout_s: float) -> bool:
+    async def _stored_guarantee(self, topic: str, who: PID | ClusterIdentity, ticket: Ticket) -> Guarantee | None:
+        """None if the subscriber is not subscribed, or the store does not respond soon."""
         now = self._runtime.system.now
         if now() < self._queries_store_at:
-            return False
+            return None
+        either = [TopicSubscription(who, guarantee) for guarantee in (AT_MOST_ONCE, AT_LEAST_ONCE)]
         try:
-            async with asyncio.timeout(timeout_s):
-                return not await self._find_missing(topic, [subscription])
+            async with asyncio.timeout(min(STORE_WAIT_S, ticket.left_s / 2)):
+                missing = await self._find_missing(topic, either)
         except (DbgrainsError, TimeoutError):
             self._queries_store_at = now() + STORE_BACKOFF_S
-            return False
+            return None
+        return next((one.guarantee for one in either if one not in missing), None)
 
     # --- unsubscribe ---
 
@@ -455,8 +487,10 @@ def _is_starting(requests: Requests, subscriber: PID | ClusterIdentity) -> bool:
     return cell is not None and cell.cluster_identity == subscriber and cell.hosted.is_activating(cell.identity)
 
 
-def _subscribing(subscription: TopicSubscription, start: str) -> ChangeSubscription:
-    return SubscribeFrom(subscription, start=start) if start else ChangeSubscription(subscription)
+def _subscribing(subscription: TopicSubscription, start: str, choice: Choice = Choice.UNCHECKED) -> ChangeSubscription:
+    if start:
+        return SubscribeFrom(subscription, choice=choice, start=start)
+    return ChangeSubscription(subscription, choice=choice)
 
 
 class ChangeOrder:

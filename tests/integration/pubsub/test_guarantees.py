@@ -28,6 +28,7 @@ from tests.support.topics import (
     ThrowingCollector,
     several,
     spawn_inbox,
+    subscribe_as_stored,
     user_kind,
 )
 from tests.support.waiting import until
@@ -117,7 +118,7 @@ async def test_at_least_once_grain_survives_crash(guarantee: Guarantee, wait_for
         await publisher.publish("news", Number(-1))
         topics_member = cluster.owner_of("news", TOPIC_KIND)
         name, dying = await _grain_elsewhere(cluster, topics_member)
-        await cluster.client.subscribe("news", ClusterIdentity("user", name), guarantee=guarantee)
+        await subscribe_as_stored(cluster.client, "news", ClusterIdentity("user", name), guarantee=guarantee)
 
         for number in range(10):
             await publisher.publish("news", Number(number), wait_for="delivered")
@@ -156,7 +157,7 @@ async def test_crash_uses_up_no_attempts():
         publisher = cluster.client.publisher()
         await publisher.publish("news", Number(-1))
         name, dying = await _grain_elsewhere(cluster, cluster.owner_of("news", TOPIC_KIND))
-        await cluster.client.subscribe("news", ClusterIdentity("user", name), guarantee="at_least_once")
+        await subscribe_as_stored(cluster.client, "news", ClusterIdentity("user", name), guarantee="at_least_once")
         await publisher.publish("news", Number(0), wait_for="delivered")
         for number in range(1, 21):  # each message is sent separately
             await publisher.publish("news", Number(number))
@@ -310,7 +311,7 @@ async def test_total_loss_drops_only_silent_grains(
     async with several(2, kinds=(user_kind(inbox),), client=True, store=store, config=config) as cluster:
         collector = Collector()
         await cluster.client.subscribe("news", collector, guarantee=guarantee)
-        await cluster.client.subscribe("news", ClusterIdentity("user", "silent"), guarantee=guarantee)
+        await subscribe_as_stored(cluster.client, "news", ClusterIdentity("user", "silent"), guarantee=guarantee)
         publisher = cluster.client.publisher()
         await publisher.publish("news", Number(0), wait_for="delivered")
 
@@ -325,7 +326,7 @@ async def test_total_loss_drops_only_silent_grains(
         await until(lambda: collector.messages[-1] == Number(2))
         assert [message for message, _ in inbox["silent"]] == [Number(0)]
 
-        await cluster.client.subscribe("news", ClusterIdentity("user", "silent"), guarantee=guarantee)
+        await subscribe_as_stored(cluster.client, "news", ClusterIdentity("user", "silent"), guarantee=guarantee)
         await publisher.publish("news", Number(3), wait_for="delivered", timeout=15.0)
         assert [message for message, _ in inbox["silent"]] == [Number(0), Number(3)]
 

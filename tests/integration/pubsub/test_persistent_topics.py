@@ -33,7 +33,7 @@ from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, TopicSubscription
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.support.clusters import give_up
-from tests.support.topics import MESSAGES, QUICK, Collector, Number, user_kind
+from tests.support.topics import MESSAGES, QUICK, Collector, Number, subscribe_as_stored, user_kind
 from tests.support.waiting import until
 
 KEEP = {"kept": timedelta(hours=1)}
@@ -253,7 +253,7 @@ class Splitter(Grain, kind="splitter"):
 async def test_derived_messages_are_all_applied():
     async with cluster_of(1, kinds=[Ledger, Splitter], messages=MESSAGES, topics=True) as cluster:
         member = cluster.members[0]
-        await member.subscribe("news", member.grain(Splitter, "s"), guarantee="at_least_once")
+        await subscribe_as_stored(member, "news", member.grain(Splitter, "s"), guarantee="at_least_once")
 
         await member.publisher().publish("news", Number(1), wait_for="delivered")
 

@@ -38,6 +38,7 @@ from tests.support.topics import (
     SlowCollector,
     several,
     spawn_inbox,
+    subscribe_as_stored,
     user_kind,
 )
 from tests.support.waiting import until
@@ -67,7 +68,7 @@ async def test_all_members_receive_in_order():
         for number, collector in enumerate(collectors):
             await [*cluster.members, cluster.client][number % 4].subscribe("news", collector)
         for number in range(8):
-            await cluster.client.subscribe("news", ClusterIdentity("user", str(number)))
+            await cluster.client.subscribe("news", ClusterIdentity("user", str(number)), guarantee="at_most_once")
         publisher = cluster.client.publisher()
 
         for number in range(99):
@@ -153,7 +154,7 @@ async def test_first_large_message_is_sent_once_per_member(
     async with several(3, kinds=(user_kind(inbox),)) as cluster:
         await cluster.agreed()
         for number in range(90):
-            await cluster.members[0].subscribe("news", ClusterIdentity("user", str(number)))
+            await cluster.members[0].subscribe("news", ClusterIdentity("user", str(number)), guarantee="at_most_once")
         wire = Wire(monkeypatch)
 
         await cluster.members[0].publisher().publish("news", Chat("x" * 1_000_000), wait_for="delivered")
@@ -180,7 +181,7 @@ async def test_subscriber_location_is_cached(monkeypatch: pytest.MonkeyPatch):
     inbox: dict[str, list[Any]] = {}
     async with several(3, kinds=(user_kind(inbox),)) as cluster:
         for number in range(20):
-            await cluster.members[0].subscribe("news", ClusterIdentity("user", str(number)))
+            await cluster.members[0].subscribe("news", ClusterIdentity("user", str(number)), guarantee="at_most_once")
         publisher = cluster.members[0].publisher()
         await publisher.publish("news", Chat("first"), wait_for="delivered")
         assert looked["by the topic"] == 20
@@ -258,7 +259,7 @@ async def test_subscriptions_survive_topic_crash():
         await survivor.subscribe("news", local)
         await cluster.client.subscribe("news", remote)
         await dying.subscribe("news", doomed)
-        await cluster.client.subscribe("news", ClusterIdentity("user", "1"))
+        await cluster.client.subscribe("news", ClusterIdentity("user", "1"), guarantee="at_most_once")
         await cluster.client.publisher().publish("news", Chat("before"), wait_for="delivered")
 
         await cluster.kill(dying)
@@ -284,7 +285,7 @@ async def test_moved_subscriber_still_receives():
         publisher = cluster.client.publisher()
         names = [str(number) for number in range(12)]
         for name in names:
-            await cluster.client.subscribe("news", ClusterIdentity("user", name), guarantee="at_least_once")
+            await subscribe_as_stored(cluster.client, "news", ClusterIdentity("user", name), guarantee="at_least_once")
         await publisher.publish("news", Number(0), wait_for="delivered")
         topics_member = cluster.owner_of("news", TOPIC_KIND)
         leaving = next(
@@ -369,7 +370,7 @@ async def test_lifecycle_hooks_can_manage_subscription():
         async def receive(self, context: Any) -> object:
             match context.message:
                 case Started():
-                    await context.cluster.subscribe("news", context.cluster_identity)
+                    await context.cluster.subscribe("news", context.cluster_identity, guarantee="at_most_once")
                 case Stopping():
                     await context.cluster.unsubscribe("news", context.cluster_identity)
                 case Chat():
@@ -462,7 +463,7 @@ async def test_topic_restores_flushed_subscriptions(guarantee: Guarantee):
     config = TopicsConfig(refresh_interval_s=0.2, subscriber_timeout_s=2.0)
     inbox: dict[str, list[Any]] = {}
     async with several(2, kinds=(user_kind(inbox),), store=store, config=config, client=True) as cluster:
-        await cluster.client.subscribe("news", ClusterIdentity("user", "1"), guarantee=guarantee)
+        await subscribe_as_stored(cluster.client, "news", ClusterIdentity("user", "1"), guarantee=guarantee)
 
         store.forget("news")
 
@@ -591,7 +592,7 @@ async def test_resubscribe_during_probe_is_preserved(monkeypatch: pytest.MonkeyP
         monkeypatch.setattr(TopicRuntime, "reaches", reaches)
         dispatcher._liveness.unreachable(subscriber)
         await asked.wait()
-        await cluster.client.subscribe("news", who)
+        await cluster.client.subscribe("news", who, guarantee="at_most_once")
         lost.set()
         await runtime._tasks.idle()
 
@@ -627,11 +628,11 @@ async def test_resubscribe_works_in_store_outage():
     async with several(1, store=store) as cluster:
         (member,) = cluster.members
         actor = await member.subscribe("news", Collector())
-        await member.subscribe("news", ClusterIdentity("user", "1"))
+        await member.subscribe("news", ClusterIdentity("user", "1"), guarantee="at_most_once")
 
         store.is_away = True
 
-        await member.subscribe("news", ClusterIdentity("user", "1"))
+        await member.subscribe("news", ClusterIdentity("user", "1"), guarantee="at_most_once")
         await member.subscribe("news", actor)
 
 
@@ -768,7 +769,7 @@ async def test_message_during_shutdown_is_handled_once(guarantee: Guarantee):
         while not name or cluster.owner_of(name, "slow") is topic:
             name += "n"
             await topic.get(name, "slow")
-        await topic.subscribe("news", ClusterIdentity("slow", name), guarantee=guarantee)
+        await subscribe_as_stored(topic, "news", ClusterIdentity("slow", name), guarantee=guarantee)
 
         publishing = asyncio.create_task(topic.publisher().publish("news", Number(1), wait_for="delivered"))
         await until(lambda: got)

@@ -19,6 +19,7 @@ from dbgrains import (
     Topics,
     transaction,
 )
+from tests.support.topics import subscribe_as_stored
 from tests.support.waiting import until
 
 
@@ -115,7 +116,7 @@ async def test_transactional_callback_survives_interleaved_topic():
     async with Cluster("shop", kinds=[Till], extensions=[Topics(keep={"*": timedelta(days=1)})]) as cluster:
         till, publish = cluster.grain(Till, "one"), partial(cluster.publisher().publish, wait_for="delivered")
         for topic in ("north", "south"):
-            await cluster.subscribe(topic, till, guarantee="at_least_once")
+            await subscribe_as_stored(cluster, topic, till, guarantee="at_least_once")
 
         await asyncio.gather(publish("north", "tea"), publish("south", "milk"))
 
@@ -156,7 +157,7 @@ async def test_retried_block_in_callback_is_applied_once():
     async with Cluster("shop", kinds=[PatientBook], extensions=[Topics(keep={"*": timedelta(days=1)})]) as cluster:
         book, publish = cluster.grain(PatientBook, "one"), partial(cluster.publisher().publish, wait_for="delivered")
         for topic in ("north", "south"):
-            await cluster.subscribe(topic, book, guarantee="at_least_once")
+            await subscribe_as_stored(cluster, topic, book, guarantee="at_least_once")
 
         ordering = asyncio.create_task(publish("north", "order"))
         await until(lambda: "order" not in fails)

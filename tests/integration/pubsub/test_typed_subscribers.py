@@ -12,7 +12,7 @@ import pytest
 from dbgrains import CallCycleError, ClusterIdentity, Grain
 from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.messages import TopicDeadLetter, TopicMessage
-from tests.support.topics import QUICK, Chat, Collector, Number, several
+from tests.support.topics import QUICK, Chat, Collector, Number, several, subscribe_as_stored
 from tests.support.waiting import until
 
 Inbox = dict[str, list[tuple[Any, int]]]
@@ -51,7 +51,7 @@ class Joiner(Reader):
     """Subscribes itself, and leaves when it is told to."""
 
     async def on_started(self) -> None:
-        await self.context.cluster.subscribe("news", self)
+        await self.context.cluster.subscribe("news", self, guarantee="at_most_once")
 
     async def hello(self) -> str:
         return self.cluster_identity.identity
@@ -66,7 +66,7 @@ async def test_reference_subscribes_and_unsubscribes():
         client = cluster.client
         reader = client.grain(Reader, "1")
 
-        assert await client.subscribe("news", reader) == ClusterIdentity("reader", "1")
+        assert await client.subscribe("news", reader, guarantee="at_most_once") == ClusterIdentity("reader", "1")
         result = await client.publisher().publish_batch("news", [Number(n) for n in range(200)], wait_for="delivered")
         assert await client.unsubscribe("news", reader) is True
         after = await client.publisher().publish("news", Chat("nobody"), wait_for="delivered")
@@ -81,7 +81,9 @@ async def test_awaiting_handlers_receive_in_order():
     inbox: Inbox = {}
     async with several(3, kinds=(kind_of(SlowReader, inbox),), client=True) as cluster:
         for number in range(6):
-            await cluster.client.subscribe("news", cluster.client.grain(SlowReader, str(number)))
+            await cluster.client.subscribe(
+                "news", cluster.client.grain(SlowReader, str(number)), guarantee="at_most_once"
+            )
 
         for start in range(0, 300, 100):
             result = await cluster.client.publisher().publish_batch(
@@ -99,8 +101,8 @@ async def test_handler_error_follows_guarantee():
         client = cluster.client
         dead = Collector()
         await client.subscribe(QUICK.dead_letter_topic, dead)
-        await client.subscribe("news", client.grain(Reader, "once"))
-        await client.subscribe("news", client.grain(Reader, "sure"), guarantee="at_least_once")
+        await client.subscribe("news", client.grain(Reader, "once"), guarantee="at_most_once")
+        await subscribe_as_stored(client, "news", client.grain(Reader, "sure"), guarantee="at_least_once")
 
         result = await client.publisher().publish_batch(
             "news", [Chat("a"), Chat("bad"), Chat("c")], wait_for="delivered", timeout=30.0
@@ -148,7 +150,7 @@ class Guest(Grain):
         self._inbox = inbox
 
     async def on_started(self) -> None:
-        await self.context.cluster.subscribe("room", self)
+        await self.context.cluster.subscribe("room", self, guarantee="at_most_once")
 
     async def say(self, number: int) -> tuple[int, list[str]]:
         publisher = self.context.cluster.publisher()
@@ -202,7 +204,7 @@ async def test_calling_waiting_publisher_is_cycle():
 
     async with several(2, kinds=(Speaker.kind(), Listener.kind())) as cluster:
         caller = cluster.members[0]
-        await caller.subscribe("room", caller.grain(Listener, "1"))
+        await caller.subscribe("room", caller.grain(Listener, "1"), guarantee="at_most_once")
 
         async with asyncio.timeout(1.5):  # less than any time limit
             assert await caller.grain(Speaker, "1").say() == 1

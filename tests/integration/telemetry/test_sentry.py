@@ -161,7 +161,7 @@ async def provoke(cluster, place):
             case "step" | "body" | "compensated":
                 await getattr(shop, place).start()
             case "subscriber" | "handler":
-                await cluster.subscribe(place, shop if place == "subscriber" else handler)
+                await cluster.subscribe(place, shop if place == "subscriber" else handler, guarantee="at_most_once")
                 await cluster.publisher().publish(place, "sold")
             case _:
                 await getattr(shop, place)()

@@ -100,7 +100,9 @@ async def test_new_dead_letters_are_a_problem():
         async def on_receive(self, message: str) -> None:
             raise KeyError(message)
 
-    cluster = Cluster("shop", kinds=[Broken], extensions=[Topics(config=TopicsConfig(deliveries_max=1))])
+    cluster = Cluster(
+        "shop", kinds=[Broken], extensions=[Topics(config=TopicsConfig(deliveries_max=1), keep={"sales": 3600})]
+    )
     async with served({}, cluster=cluster) as url, browser_page() as page:
         await cluster.subscribe("sales", cluster.grain(Broken, "a"), guarantee="at_least_once")
         await page.goto(url)

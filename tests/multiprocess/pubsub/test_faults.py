@@ -21,7 +21,7 @@ from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.pubsub.topic_member import LISTENER, Got, Numbered, WhatDidYouGet, topic_cluster
-from tests.support.topics import Collector
+from tests.support.topics import Collector, subscribe_as_stored
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(150)]
@@ -105,7 +105,7 @@ async def test_topic_crash_loses_nothing_delivered():
         hosts = {}
         for number in range(6):
             hosts[str(number)] = await site.host_of(str(number), LISTENER)
-            await client.subscribe("news", ClusterIdentity(LISTENER, str(number)), guarantee="at_least_once")
+            await subscribe_as_stored(client, "news", ClusterIdentity(LISTENER, str(number)), guarantee="at_least_once")
         topics_member = await site.host_of("news", TOPIC_KIND)
         surviving = [name for name, host in hosts.items() if host != topics_member]
 

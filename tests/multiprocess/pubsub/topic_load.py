@@ -95,6 +95,8 @@ class Load:
                 raise ConnectionError("once")
             self.received["flaky"].append(context.message)
 
+        # On a non-persistent topic, a grain is at-least-once only by a renewal.
+        await self.client.subscribe(self.topic, self.archive, guarantee="at_most_once", timeout=60)
         for subscriber, guarantee in (
             (picky, "at_most_once"), (slow, "at_most_once"), (flaky, "at_least_once"), (self.archive, "at_least_once"),
         ):  # fmt: skip

@@ -83,7 +83,7 @@ def main() -> int:
 
     async def until(cluster: Cluster) -> None:
         if not options.web:
-            await cluster.subscribe("orders", cluster.grain(Statistics, "all"))
+            await cluster.subscribe("orders", cluster.grain(Statistics, "all"), guarantee="at_most_once")
             announce(member_id=cluster.member_id)
             await parent_gone()
             return

@@ -34,6 +34,7 @@ from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.props import Props
 from dbgrains.actor.router import Broadcast, ConsistentHash, pool
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.topics import subscribe_as_stored
 
 BACKLOG = 10
 
@@ -157,7 +158,7 @@ async def publish(cluster: Any, topic: str, publisher: str, random: Random) -> N
 async def subscribe(cluster: Any, subscriber: Subscriber, user: type[Grain]) -> None:
     who = subscriber.make(cluster)
     for topic, guarantee in subscriber.guarantees.items():
-        await cluster.subscribe(topic, who, guarantee=guarantee)
+        await subscribe_as_stored(cluster, topic, who, guarantee=guarantee)
     if subscriber.sort != "function":
         for _ in range(subscriber.calls):
             if subscriber.sort == "grain":

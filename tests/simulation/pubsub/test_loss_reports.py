@@ -36,7 +36,7 @@ def missing_and_counted(end, *, turn_s):
         async def publish(numbers, wait_for):
             await cluster.publisher().publish_batch("orders", numbers, wait_for=wait_for)
 
-        await run(cluster.subscribe("orders", cluster.grain(Worker, "1")))
+        await run(cluster.subscribe("orders", cluster.grain(Worker, "1"), guarantee="at_most_once"))
         await run(cluster.subscribe("orders", slow, guarantee="at_least_once"))
         await run(publish([-1], "delivered"))
         second = await sim.add_member("b", offset_s=0)

@@ -8,6 +8,7 @@ import pytest
 
 from dbgrains import ClusterConfig, Grain, Topics
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.topics import subscribe_as_stored
 
 SUBSCRIBERS = 700
 """More than a process searches for at a time."""
@@ -32,7 +33,7 @@ def burst(count, *, guarantee="at_most_once", keeps=False, members=1, turn_s=0.0
         member, *_ = [await sim.add_member(f"m{number}") for number in range(members)]
         cluster, run = member.cluster, member.process.run
         for number in range(SUBSCRIBERS):
-            await run(cluster.subscribe("news", cluster.grain(User, str(number)), guarantee=guarantee))
+            await run(subscribe_as_stored(cluster, "news", cluster.grain(User, str(number)), guarantee=guarantee))
         began = sim.now
         for number in range(count):
             await run(cluster.publisher().publish("news", number))

@@ -33,6 +33,7 @@ from dbgrains.testing.simulation.storm import quiet
 from dbgrains.testing.virtual_clock import EPOCH_S
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_members
+from tests.support.topics import subscribe_as_stored
 
 pytestmark = pytest.mark.slow
 
@@ -156,7 +157,7 @@ class History:
             numbers.append(origin.sequence)
             await self.handle(function, context.message)
 
-        await home.cluster.subscribe("news", ClusterIdentity("user", grain), guarantee=guarantee)
+        await subscribe_as_stored(home.cluster, "news", ClusterIdentity("user", grain), guarantee=guarantee)
         pid = await home.cluster.subscribe("news", handler, guarantee=guarantee, on_gap=gaps.append)
         self.subscribers[grain] = f"user/{grain}", guarantee, None
         self.subscribers[function] = pid.id, guarantee, home
@@ -223,7 +224,7 @@ class History:
         readers = [client.spawn(self.read_dead_letters(cluster))]
         if self.is_kept:
             counter = ClusterIdentity("counter", "one")
-            await client.process.run(cluster.subscribe("news", counter, guarantee="at_least_once"))
+            await client.process.run(subscribe_as_stored(cluster, "news", counter, guarantee="at_least_once"))
             readers.append(client.spawn(self.read_news(cluster)))
         publishers = [client.spawn(self.publish(cluster, *one)) for one in enumerate(["accepted", "delivered"])]
         for number in range(4):
@@ -400,7 +401,7 @@ def test_frozen_member_does_not_reorder(seed: int):
             await run(cluster.grain(Reader, name).wake())
             if (reader := sim.owner(name, "reader")) is not (topic := sim.owner("news", TOPIC_KIND)):
                 break
-        await run(cluster.subscribe("news", ClusterIdentity("reader", name)))
+        await run(cluster.subscribe("news", ClusterIdentity("reader", name), guarantee="at_most_once"))
         await run(publish("news", 1, wait_for="delivered"))
         reader.pause(4)
         await run(publish("news", 2))

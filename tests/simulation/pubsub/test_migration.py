@@ -18,6 +18,7 @@ from dbgrains.pubsub.subscription import Guarantee
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_members, start_with_client
+from tests.support.topics import subscribe_as_stored
 
 COUNT = 500
 
@@ -55,7 +56,7 @@ class MovingTopic:
                 if (self.user_home is self.home) == is_together:
                     break
             self.user = ClusterIdentity("user", name)
-            await client.process.run(client.cluster.subscribe("news", self.user, guarantee=self._guarantee))
+            await client.process.run(subscribe_as_stored(client.cluster, "news", self.user, guarantee=self._guarantee))
             result = await scenario(sim)
             await sim.sleep(30)
             self.failed = sum(member.cluster.pubsub.statistics().failed for member in members)
@@ -243,7 +244,7 @@ def test_resubscribing_grain_gets_messages(seed: int, guarantee: Guarantee, unsu
     class User(Grain):
         async def on_started(self) -> None:
             await asyncio.sleep(1.2)  # the topic is in its last turn by then
-            await self.context.cluster.subscribe("news", self, guarantee=guarantee)
+            await subscribe_as_stored(self.context.cluster, "news", self, guarantee=guarantee)
 
         async def on_receive(self, number: int) -> None:
             got.append(number)
@@ -253,7 +254,7 @@ def test_resubscribing_grain_gets_messages(seed: int, guarantee: Guarantee, unsu
     async def scenario(sim: Simulation) -> None:
         client = await start_with_client(sim, "abcd")
         run, cluster = client.process.run, client.cluster
-        await run(cluster.subscribe("news", cluster.grain(User, "x"), guarantee=guarantee))
+        await run(subscribe_as_stored(cluster, "news", cluster.grain(User, "x"), guarantee=guarantee))
         await run(cluster.publisher().publish_batch("news", [1, 2, 3]))
         home: Any = sim.owner("news", TOPIC_KIND)
         await home.leave()
@@ -293,7 +294,9 @@ def test_late_subscribe_preserves_later_changes(
     async def scenario(sim: Simulation) -> None:
         await sim.open_database()
         member = await sim.add_member("a")
-        await member.process.run(member.cluster.subscribe("news", ClusterIdentity("user", "ada")))
+        await member.process.run(
+            member.cluster.subscribe("news", ClusterIdentity("user", "ada"), guarantee="at_most_once")
+        )
         await member.process.run(member.cluster.get("ada", "user"))
         await sim.sleep(5)
         note_guarantees(member.cluster)

@@ -19,6 +19,7 @@ from dbgrains.pubsub.subscription import Guarantee
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_members
+from tests.support.topics import subscribe_as_stored
 
 pytestmark = pytest.mark.slow
 
@@ -73,8 +74,8 @@ def test_no_silent_loss_or_reordering(seed: int, is_kept: bool):
         async def handler(context: Any) -> None:
             await handle(guarantee, context.message)
 
-        await cluster.subscribe("news", user, guarantee=guarantee)
-        pid = await cluster.subscribe("news", handler, guarantee=guarantee)
+        await subscribe_as_stored(cluster, "news", user, guarantee=guarantee)
+        pid = await subscribe_as_stored(cluster, "news", handler, guarantee=guarantee)
         subscribers.update({user.identity: (user.identity, guarantee), guarantee: (pid.id, guarantee)})
 
     async def publish_all(cluster: Cluster) -> None:
@@ -134,7 +135,7 @@ def test_at_least_once_waits_for_network(seed: int):
         await sim.sleep(1)
         for prefix in "abcdefghijkl":
             user = await user_on(sim, other, prefix)
-            await home.process.run(home.cluster.subscribe("news", user, guarantee="at_least_once"))
+            await home.process.run(subscribe_as_stored(home.cluster, "news", user, guarantee="at_least_once"))
         publish = home.cluster.publisher().publish
         await home.process.run(publish("news", 0, wait_for="delivered"))
         sim.network.reject(home.name, other.name)
@@ -163,7 +164,9 @@ def test_at_most_once_drops_overtaken_messages(seed: int):
     async def scenario(sim: Simulation) -> list[Any]:
         home, other = await two_members(sim)
         publish = home.cluster.publisher().publish
-        await home.process.run(home.cluster.subscribe("news", await user_on(sim, other, "ada")))
+        await home.process.run(
+            home.cluster.subscribe("news", await user_on(sim, other, "ada"), guarantee="at_most_once")
+        )
         publishes = [home.spawn(publish("news", 0, wait_for="delivered"))]
         await sim.sleep(0.5)
         sim.network.block(home.name, other.name)

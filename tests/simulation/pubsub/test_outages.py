@@ -30,6 +30,7 @@ from dbgrains.testing.simulation.storm import quiet
 from tests.simulation.support.scenarios import LEASE
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import start_with_client
+from tests.support.topics import subscribe_as_stored
 
 TOPICS = 20
 USERS = 50
@@ -91,7 +92,7 @@ def test_busy_member_recovers_quickly(away_s: float, seed: int):
             for topic in range(TOPICS):
                 for user in range(USERS):
                     who = ClusterIdentity("user", str(user))
-                    await cluster.subscribe(f"t{topic}", who, guarantee="at_least_once")
+                    await subscribe_as_stored(cluster, f"t{topic}", who, guarantee="at_least_once")
 
         await member.process.run(subscribe())
         accepted = await member.process.run(publish("before"))
@@ -140,7 +141,7 @@ def test_stored_subscription_reaches_topic(is_stored: bool):
 
     class Listener(Grain):
         async def on_started(self) -> None:
-            await self.context.cluster.subscribe("news", self)
+            await self.context.cluster.subscribe("news", self, guarantee="at_most_once")
 
         async def on_receive(self, number: int) -> None:
             got.append(number)
@@ -242,7 +243,7 @@ def test_failed_activations_get_messages_later(database: str, away_s: int):
         client = await start_with_client(sim, "ab")
         run, cluster = client.process.run, client.cluster
         for guarantee in ("at_most_once", "at_least_once"):
-            await run(cluster.subscribe("news", cluster.grain(Sleeper, guarantee), guarantee=guarantee))
+            await run(subscribe_as_stored(cluster, "news", cluster.grain(Sleeper, guarantee), guarantee=guarantee))
         store.is_away = True
         if database == "of the cluster":
             sim.primary.stall()
@@ -299,7 +300,7 @@ def test_timed_out_activations_get_messages_later(members: str, fails_after_s: f
         client = await start_with_client(sim, members)
         run, cluster = client.process.run, client.cluster
         for guarantee in ("at_most_once", "at_least_once"):
-            await run(cluster.subscribe("news", cluster.grain(Sleeper, guarantee), guarantee=guarantee))
+            await run(subscribe_as_stored(cluster, "news", cluster.grain(Sleeper, guarantee), guarantee=guarantee))
             if is_called:
                 client.spawn(keep_calling(cluster, guarantee))
         await sim.sleep(0.5)
@@ -341,7 +342,7 @@ def test_outage_uses_up_no_attempts(topic: str, saver: str):
         await sim.open_database()
         member = await sim.add_member("a")
         run, cluster = member.process.run, member.cluster
-        await run(cluster.subscribe(topic, cluster.grain(Saver, "ada"), guarantee="at_least_once"))
+        await run(subscribe_as_stored(cluster, topic, cluster.grain(Saver, "ada"), guarantee="at_least_once"))
         store.is_away = True
         await run(cluster.publisher().publish_batch(topic, range(10)))
         await sim.sleep(60)
@@ -373,7 +374,7 @@ def test_long_restart_handles_or_dead_letters_all(topic: str):
         member = await sim.add_member("a")
         run, cluster = member.process.run, member.cluster
         await run(cluster.subscribe("dead-letters", collect))
-        await run(cluster.subscribe(topic, cluster.grain(Slow, "ada"), guarantee="at_least_once"))
+        await run(subscribe_as_stored(cluster, topic, cluster.grain(Slow, "ada"), guarantee="at_least_once"))
         await run(cluster.publisher().publish_batch(topic, range(100)))
         await sim.until(lambda: got)
         sim.primary.stall()

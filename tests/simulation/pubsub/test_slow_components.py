@@ -21,6 +21,7 @@ from dbgrains.pubsub.runtime import TopicRuntime
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import run_on_member, topic_stage
+from tests.support.topics import subscribe_as_stored
 
 
 def position_in(context: Any) -> str:
@@ -75,7 +76,7 @@ def test_resuming_grain_needs_no_notice(monkeypatch: pytest.MonkeyPatch):
                 await self.context.cluster.subscribe("kept", self, start=position_in(self.context))
 
     async def work(cluster: Cluster) -> None:
-        await cluster.subscribe("kept", cluster.grain(Resuming, "x"))
+        await cluster.subscribe("kept", cluster.grain(Resuming, "x"), guarantee="at_most_once")
         await cluster.publisher().publish_batch("kept", range(10))
 
     run_on_member(work, topic_stage(Resuming), members="abc", settle_s=20)
@@ -92,7 +93,7 @@ def test_activation_waits_for_silent_store_once():
     class Listener(Grain):
         async def on_started(self) -> None:
             for number in range(10):
-                await self.context.cluster.subscribe(f"news{number}", self)
+                await self.context.cluster.subscribe(f"news{number}", self, guarantee="at_most_once")
 
         async def on_receive(self, number: int) -> None: ...
 
@@ -147,7 +148,7 @@ def test_messages_do_not_overtake_waiting_call():
             return await ada.count()
 
         async def publish() -> None:
-            await cluster.subscribe("news", ada, guarantee="at_least_once")
+            await subscribe_as_stored(cluster, "news", ada, guarantee="at_least_once")
             for number in range(COUNT):
                 await cluster.publisher().publish("news", number)
 
@@ -177,7 +178,7 @@ def test_slow_activation_is_not_stuck(keep: dict[str, timedelta]):
         await simulation.open_database()
         member = await simulation.add_member("a")
         cluster, run = member.cluster, member.process.run
-        await run(cluster.subscribe("news", cluster.grain(User, "ada")))
+        await run(cluster.subscribe("news", cluster.grain(User, "ada"), guarantee="at_most_once"))
         member.spawn(cluster.get("ada", "user"))
         await simulation.sleep(0.1)
         await run(cluster.publisher().publish("news", 1, wait_for="delivered", timeout=20))

@@ -31,6 +31,7 @@ from dbgrains.pubsub.topic import TopicActor
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import run_on_member, start_members, topic_stage
+from tests.support.topics import subscribe_as_stored
 
 SMALL = TopicsConfig(backlog_count_max=100, batch_count_max=100, subscriber_timeout_s=3600.0)
 
@@ -218,7 +219,7 @@ def test_backlog_reaches_next_activation(seed: int, topic: str):
                 raise ValueError("no")
 
     async def work(cluster: Any) -> None:
-        await cluster.subscribe(topic, cluster.grain(User, "ada"))
+        await cluster.subscribe(topic, cluster.grain(User, "ada"), guarantee="at_most_once")
         result = await cluster.publisher().publish_batch(topic, range(200), wait_for="delivered")
         assert [(one.sequence, one.count, one.error_type) for one in result.failures] == [(51, 1, "ValueError")]
 
@@ -268,7 +269,7 @@ def test_backpressure_precedes_loss_at_equal_pace(seed: int, guarantee: str, bat
 
     async def work(cluster: Any) -> None:
         for name in got:
-            await cluster.subscribe("news", cluster.grain(User, name), guarantee=guarantee)
+            await subscribe_as_stored(cluster, "news", cluster.grain(User, name), guarantee=guarantee)
         for _ in range(count):
             await cluster.publisher().publish_batch("news", batch)
 
@@ -340,7 +341,7 @@ def test_timeout_excludes_activation_time(seed: int):
             got.append(number)
 
     async def work(cluster: Any) -> None:
-        await cluster.subscribe("news", cluster.grain(User, "ada"))
+        await cluster.subscribe("news", cluster.grain(User, "ada"), guarantee="at_most_once")
         for number in range(100):
             await cluster.publisher().publish("news", number)
 
@@ -361,7 +362,7 @@ def test_progress_on_other_topic_is_not_stuck(seed: int, topic: str):
 
     async def work(cluster: Any) -> None:
         for name, numbers in (("other", range(100)), (topic, range(100, 200))):
-            await cluster.subscribe(name, cluster.grain(User, "ada"))
+            await cluster.subscribe(name, cluster.grain(User, "ada"), guarantee="at_most_once")
             await cluster.publisher().publish_batch(name, numbers)
 
     run_on_member(work, topic_stage(User), seed=seed, settle_s=600)
@@ -400,7 +401,7 @@ def test_woken_grain_keeps_messages_in_topic_shutdown(seed: int):
 
     async def work(cluster: Any) -> None:
         for name in got:
-            await cluster.subscribe("news", cluster.grain(User, name))
+            await cluster.subscribe("news", cluster.grain(User, name), guarantee="at_most_once")
         await asyncio.gather(*(cluster.publisher().publish("news", number) for number in range(150)))
 
     async def scenario(simulation: Simulation) -> None:
@@ -495,8 +496,8 @@ def test_grain_draining_old_backlog_is_not_stuck(seed: int, topic: str, guarante
                 self.context.deactivate()
 
     async def work(cluster: Any) -> None:
-        await cluster.subscribe("other", cluster.grain(User, "ada"))
-        await cluster.subscribe(topic, cluster.grain(User, "ada"), guarantee=guarantee)
+        await cluster.subscribe("other", cluster.grain(User, "ada"), guarantee="at_most_once")
+        await subscribe_as_stored(cluster, topic, cluster.grain(User, "ada"), guarantee=guarantee)
         await cluster.publisher().publish_batch("other", range(60))
         await asyncio.sleep(0.1)
         result = await cluster.publisher().publish_batch(topic, range(60, 100), wait_for="delivered", timeout=60)
@@ -547,7 +548,7 @@ def test_earlier_deactivations_cause_no_dead_letter(seed: int, topic: str):
 
     async def work(cluster: Any) -> None:
         for name in got:
-            await cluster.subscribe(topic, cluster.grain(User, name), guarantee="at_least_once")
+            await subscribe_as_stored(cluster, topic, cluster.grain(User, name), guarantee="at_least_once")
         await cluster.publisher().publish(topic, "first", wait_for="delivered")
         await asyncio.gather(*(cluster.grain(User, name).work() for name in got for _ in range(15)))
         await cluster.publisher().publish(topic, "news")
@@ -632,7 +633,9 @@ def test_slow_starting_full_topic_loses_no_publish(seed: int, monkeypatch: pytes
     async def scenario(simulation: Simulation) -> None:
         await simulation.open_database()
         first = await simulation.add_member("a")
-        await first.process.run(first.cluster.subscribe("news", first.cluster.grain(User, "ada")))
+        await first.process.run(
+            first.cluster.subscribe("news", first.cluster.grain(User, "ada"), guarantee="at_most_once")
+        )
         await first.leave()
         monkeypatch.setattr(TopicActor, "_start", start_slowly)
         member, *_ = [await simulation.add_member(name) for name in "bcd"]
@@ -728,7 +731,7 @@ def test_producer_outlives_creating_call():
 def test_awaiting_own_producer_is_cycle():
     class Echo(Grain):
         async def say(self) -> str:
-            await self.context.cluster.subscribe("news", self, guarantee="at_least_once")
+            await subscribe_as_stored(self.context.cluster, "news", self, guarantee="at_least_once")
             try:
                 await self.context.cluster.batching_producer("news", DELIVERED).produce(1)
             except DbgrainsError as error:

@@ -90,7 +90,7 @@ def test_long_call_loses_no_message(seed: int, topic: str):
             got.append(number)
 
     async def work(cluster: Any) -> None:
-        await cluster.subscribe(topic, agent := cluster.grain(Agent, "1"))
+        await cluster.subscribe(topic, agent := cluster.grain(Agent, "1"), guarantee="at_most_once")
         await asyncio.gather(agent.think(), publish_hundreds(cluster, topic, 3), return_exceptions=True)
 
     counts = delivery_counts(seed, work, Agent)
@@ -199,7 +199,7 @@ def test_deactivation_losses_are_counted(seed: int, topic: str):
                 self.context.deactivate()
 
     async def work(cluster: Any) -> None:
-        await cluster.subscribe(topic, cluster.grain(Agent, "1"))
+        await cluster.subscribe(topic, cluster.grain(Agent, "1"), guarantee="at_most_once")
         await publish_hundreds(cluster, topic, 4)
 
     delivered, failed, _ = delivery_counts(seed, work, Agent)

@@ -87,7 +87,7 @@ def test_moved_grain_gets_rest_of_batch(seed: int, topic: str):
             home: Any = simulation.owner(name, "user")
             if home is not simulation.owner(topic, TOPIC_KIND):
                 break
-        await run(cluster.subscribe(topic, cluster.grain(User, name)))
+        await run(cluster.subscribe(topic, cluster.grain(User, name), guarantee="at_most_once"))
         await run(cluster.publisher().publish_batch(topic, [n if n % 10 else NewOrder("free") for n in range(600)]))
         await simulation.until(lambda: got)
         await home.leave()

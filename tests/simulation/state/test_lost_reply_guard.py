@@ -118,7 +118,7 @@ def test_unacknowledged_put_spares_next_message():
                 await self.counts.put(text, 1)
 
     async def work(cluster):
-        await cluster.subscribe("news", cluster.grain(Puts, "x"))
+        await cluster.subscribe("news", cluster.grain(Puts, "x"), guarantee="at_most_once")
         await cluster.grain(Puts, "x").fail_writes(1, arrives=True)
         for text in ("first", "all"):
             await cluster.publisher().publish("news", text)

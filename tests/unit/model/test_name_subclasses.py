@@ -80,8 +80,10 @@ USES = {
     "key of a job": lambda cluster: cluster.outbox.options(key=Region.EU),
     "publish": lambda cluster: cluster.publisher().publish(Region.EU, 1),
     "outbox.publish": lambda cluster: cluster.outbox.publish(Region.EU, 1),
-    "subscribe": lambda cluster: cluster.subscribe(Region.EU, cluster.grain(Sales, "eu")),
-    "subscriber": lambda cluster: cluster.subscribe("eu", ClusterIdentity("sales", Region.EU)),
+    "subscribe": lambda cluster: cluster.subscribe(Region.EU, cluster.grain(Sales, "eu"), guarantee="at_most_once"),
+    "subscriber": lambda cluster: cluster.subscribe(
+        "eu", ClusterIdentity("sales", Region.EU), guarantee="at_most_once"
+    ),
     "messages": lambda cluster: cluster.messages(Region.EU),
     "state": lambda _: State(int, default=0, name=Region.EU),
     "map": lambda _: StateMap(str, int, name=Region.EU),

@@ -212,7 +212,7 @@ async def test_activation_limit_is_reported():
     config = ClusterConfig(activations_max=1)  # the topic itself takes the only slot
     lookup = SingleNodeIdentityLookup()
     async with Cluster("full", lookup=lookup, kinds=[user_kind({})], extensions=[topics], config=config) as cluster:
-        await cluster.subscribe("news", ClusterIdentity("user", "1"))
+        await cluster.subscribe("news", ClusterIdentity("user", "1"), guarantee="at_most_once")
 
         result = await cluster.publisher().publish("news", Number(1), wait_for="delivered")
 

@@ -156,7 +156,8 @@ async def test_transaction_applies_letter_once():
 
 
 @pytest.mark.gate
-async def test_transaction_applies_letter_older_than_dedup():
+async def test_transaction_applies_letter_older_than_dedup(monkeypatch):
+    monkeypatch.setattr("dbgrains.pubsub.receiver.inbox.Inbox._runs_without_timeout", False)  # as on 0.10.0
     broken, hanging = set(range(3, 50, 2)), {1}
 
     class Ledger(Grain, transactional=False):

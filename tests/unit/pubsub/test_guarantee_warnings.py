@@ -1,40 +1,25 @@
 """A subscription that is at-most-once by accident is reported, as is a function that expects the bare message."""
 
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Cluster, Context, Grain, Topics
+from dbgrains import Cluster, Context
 
-DEFAULT, WEAK, STRONG = {}, {"guarantee": "at_most_once"}, {"guarantee": "at_least_once"}
-NOT_CHOSEN = "a grain subscribes to a persistent topic without choosing a guarantee"
 WEAKENED = "subscribing again has weakened a subscription to at-most-once"
 
 
-class Revenue(Grain):
-    async def on_receive(self, cents: int) -> None: ...
+async def test_function_that_subscribes_again_without_its_guarantee_warns():
+    async def receive(context) -> None: ...
 
-
-@pytest.mark.parametrize(
-    ("topic", "calls", "expected"),
-    [
-        ("orders", [DEFAULT, DEFAULT], [NOT_CHOSEN]),
-        ("orders", [WEAK, WEAK, STRONG, STRONG], []),
-        ("orders", [STRONG, WEAK], [WEAKENED]),
-        ("clicks", [DEFAULT, DEFAULT], []),
-        ("clicks", [STRONG, DEFAULT], [WEAKENED]),
-    ],
-)
-async def test_warnings(topic, calls, expected):
-    async with Cluster("shop", kinds=[Revenue], extensions=[Topics(keep={"orders": timedelta(days=7)})]) as cluster:
+    async with Cluster("shop") as cluster:
+        await cluster.subscribe("orders", receive, guarantee="at_least_once")
         with capture_logs() as lines:
-            for options in calls:
-                await cluster.subscribe(topic, cluster.grain(Revenue, "all"), **options)
+            await cluster.subscribe("orders", receive)
 
-    assert [one["event"] for one in lines if one["event"] in (NOT_CHOSEN, WEAKENED)] == expected
+    assert WEAKENED in [one["event"] for one in lines]
 
 
 @dataclass

@@ -49,7 +49,7 @@ async def test_annotated_classes_cross_members():
     async with cluster_of(2, kinds=[Warehouse, Till], topics=True) as fixture:
         one, two = fixture.members
         warehouse = one.grain(Warehouse, "berlin")
-        await one.subscribe("orders", warehouse)
+        await one.subscribe("orders", warehouse, guarantee="at_most_once")
 
         await one.publisher().publish("orders", Placed("tea"), wait_for="delivered")
         await two.publisher().publish("orders", Cancelled("tea"), wait_for="delivered")
@@ -96,7 +96,7 @@ async def test_message_that_stops_validating_arrives_as_published():
     async with cluster_of(1, kinds=[Buyer], topics=True) as fixture:
         (member,) = fixture.members
         member.remote.serializers.register(Offer)
-        await member.subscribe("offers", member.grain(Buyer, "ada"))
+        await member.subscribe("offers", member.grain(Buyer, "ada"), guarantee="at_most_once")
         offer = Offer(["tea"])
 
         publishing = member.publisher().publish("offers", offer, wait_for="delivered")

@@ -29,6 +29,7 @@ from tests.support.topics import (
     Number,
     SlowCollector,
     ThrowingCollector,
+    subscribe_as_stored,
 )
 from tests.support.waiting import until
 from tests.unit.pubsub.persistent import KEEP, keeping, numbers
@@ -216,7 +217,7 @@ async def test_failure_is_reported_despite_deactivation(topic: str):
                 self.context.deactivate()
 
     async with keeping(kinds=[Ending]) as cluster:
-        await cluster.subscribe(topic, cluster.grain(Ending, "ada"))
+        await cluster.subscribe(topic, cluster.grain(Ending, "ada"), guarantee="at_most_once")
 
         result = await cluster.publisher().publish_batch(topic, range(200), wait_for="delivered")
 
@@ -313,7 +314,7 @@ def test_poison_crashes_do_not_grow_with_batch(topic: str, batch_size: int):
         await sim.open_database()
         host = await sim.add_member("host")
         run, cluster = host.process.run, host.cluster
-        await run(cluster.subscribe(topic, cluster.grain(Fragile, "ada"), guarantee="at_least_once"))
+        await run(subscribe_as_stored(cluster, topic, cluster.grain(Fragile, "ada"), guarantee="at_least_once"))
         for first in range(0, 22, batch_size):
             await run(cluster.publisher().publish_batch(topic, range(first, first + batch_size)))
         kinds.append(Fragile)
@@ -348,7 +349,7 @@ def test_crash_during_activation_redelivers(topic: str, guarantee: Any):
         await sim.open_database()
         host = await sim.add_member("host")
         run, cluster = host.process.run, host.cluster
-        await run(cluster.subscribe(topic, cluster.grain(User, "ada"), guarantee=guarantee))
+        await run(subscribe_as_stored(cluster, topic, cluster.grain(User, "ada"), guarantee=guarantee))
         kinds.append(User)
         killed = await sim.add_member("killed")
         await run(cluster.publisher().publish_batch(topic, [1, 2]))
@@ -381,7 +382,7 @@ def test_repeated_activation_crash_abandons_batch(guarantee: Any, crashes: int):
         await sim.open_database()
         host = await sim.add_member("host")
         run, cluster = host.process.run, host.cluster
-        await run(cluster.subscribe("plain", cluster.grain(Fragile, "ada"), guarantee=guarantee))
+        await run(subscribe_as_stored(cluster, "plain", cluster.grain(Fragile, "ada"), guarantee=guarantee))
         kinds.append(Fragile)
         await run(cluster.publisher().publish_batch("plain", range(10)))
         for number in range(crashes):

@@ -11,7 +11,7 @@ import pytest
 from dbgrains import ClusterIdentity, ClusterKind, Props
 from dbgrains.config import TopicsConfig
 from dbgrains.errors import TopicOverloadedError
-from tests.support.topics import Collector, Number, alone
+from tests.support.topics import Collector, Number, alone, subscribe_as_stored
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -61,7 +61,7 @@ async def test_at_least_once_delivers_all_in_order(number: int, seed: int):
     async with alone(CONFIG, kinds=(kind,)) as cluster:
         names = []
         for index in range(3):
-            await cluster.subscribe("news", ClusterIdentity("moody", f"g{index}"), guarantee="at_least_once")
+            await subscribe_as_stored(cluster, "news", ClusterIdentity("moody", f"g{index}"), guarantee="at_least_once")
             await cluster.subscribe("news", moody(f"f{index}"), guarantee="at_least_once")
             names += [f"g{index}", f"f{index}"]
         await cluster.subscribe("news", moody("once"))

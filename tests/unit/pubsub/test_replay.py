@@ -109,7 +109,7 @@ async def test_future_reader_gets_position_first():
 async def test_reader_waits_after_all_expired(monkeypatch: pytest.MonkeyPatch):
     store, ada = MemorySubscriberStore(), ClusterIdentity("user", "ada")
     async with keeping(store, kinds=[user_kind({})]) as cluster:
-        await cluster.subscribe("kept", ada)
+        await cluster.subscribe("kept", ada, guarantee="at_most_once")
         await cluster.publisher().publish("kept", Number(0), wait_for="delivered")
     store.log.forget("kept")  # as Redis does
     async with keeping(store, kinds=[user_kind({})]) as cluster:
@@ -120,7 +120,7 @@ async def test_reader_waits_after_all_expired(monkeypatch: pytest.MonkeyPatch):
             return await read(*where)
 
         monkeypatch.setattr(store.log, "read", counting)
-        await cluster.subscribe("kept", ada)
+        await cluster.subscribe("kept", ada, guarantee="at_most_once")
         before_all = f"{cluster.pubsub._runtime.dispatchers['kept'].log.epoch}-0"
         reading = asyncio.create_task(numbers(cluster, "kept", 1, after=before_all))
         await until(lambda: reads)
@@ -172,7 +172,7 @@ def test_reader_reports_expired_messages(monkeypatch: pytest.MonkeyPatch):
 
     async def scenario(sim: Simulation) -> None:
         await sim.open_database()
-        member = await sim.add_member("a")
+        member = await sim.add_member("a", offset_s=0)
         await member.process.run(read_late(member.cluster))
 
     with logged() as events:

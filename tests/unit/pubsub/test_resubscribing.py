@@ -25,7 +25,7 @@ from tests.unit.pubsub.persistent import KEEP, end_topic, keeping
 async def test_replay_spans_topic_activations():
     inbox, ada = dict[str, list[Any]](), ClusterIdentity("user", "ada")
     async with keeping(kinds=[user_kind(inbox)]) as cluster:
-        await cluster.subscribe("kept", ada)
+        await cluster.subscribe("kept", ada, guarantee="at_most_once")
         await cluster.publisher().publish_batch("kept", [Number(0), Number(1)], wait_for="delivered")
         await end_topic(cluster)
         await cluster.unsubscribe("kept", ada)
@@ -41,7 +41,7 @@ async def test_replay_survives_topic_deactivation(
 ):
     inbox, ada = dict[str, list[Any]](), ClusterIdentity("user", "ada")
     async with keeping(kinds=[user_kind(inbox)]) as cluster:
-        await cluster.subscribe("kept", ada)
+        await cluster.subscribe("kept", ada, guarantee="at_most_once")
         await cluster.publisher().publish_batch("kept", [Number(0), Number(1)], wait_for="delivered")
         await end_topic(cluster)
         await cluster.unsubscribe("kept", ada)
@@ -65,7 +65,7 @@ def test_replay_survives_full_send_queue(seed: int):
     users = [ClusterIdentity("user", str(number)) for number in range(60)]
 
     async def subscribe_twice(cluster: Cluster) -> None:
-        await asyncio.gather(*(cluster.subscribe("kept", user) for user in users))
+        await asyncio.gather(*(cluster.subscribe("kept", user, guarantee="at_most_once") for user in users))
         await cluster.publisher().publish("kept", Number(0), wait_for="delivered")
         await asyncio.gather(*(cluster.unsubscribe("kept", user) for user in users))
         await asyncio.gather(*(cluster.subscribe("kept", user, start="first") for user in users))
@@ -120,7 +120,7 @@ async def test_grain_replay_survives_pending_delivery():
         await cluster.subscribe("kept", slow, guarantee="at_least_once")
         await cluster.publisher().publish("kept", 0, wait_for="delivered")
         await cluster.publisher().publish("kept", 1)
-        await until(lambda: delivery.lag == 2)  # the message timed out and was redelivered
+        await until(lambda: delivery.lag == 1)
         await cluster.unsubscribe("kept", slow)
         await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
         await until(lambda: new_subscription_waits(cluster))
@@ -175,7 +175,7 @@ async def test_replay_survives_full_mailbox():
         await cluster.subscribe("kept", slow, guarantee="at_least_once")
         await cluster.publisher().publish("kept", 0, wait_for="delivered")
         await cluster.publisher().publish("kept", 1)
-        await until(lambda: delivery.lag == 2)  # the message timed out and was redelivered
+        await until(lambda: delivery.lag == 1)
         await cluster.unsubscribe("kept", slow)
         await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
         await until(lambda: new_subscription_waits(cluster))

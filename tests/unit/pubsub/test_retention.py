@@ -27,6 +27,7 @@ from tests.support.topics import (
     Collector,
     Number,
     SlowCollector,
+    subscribe_as_stored,
     user_kind,
 )
 from tests.support.waiting import until
@@ -85,7 +86,7 @@ async def test_volatile_at_least_once_warns_once(prefix, subscriber, options, re
         with capture_logs() as logs:
             for name in "ab":
                 who = cluster.grain(Mailer, name) if subscriber is Mailer else subscriber
-                await cluster.subscribe(f"{prefix}/{name}", who, **{"guarantee": "at_least_once", **options})
+                await subscribe_as_stored(cluster, f"{prefix}/{name}", who, **{"guarantee": "at_least_once", **options})
 
     remedies = [line["help"] for line in logs if "at-least-once" in line["event"]]
     assert [remedy in text for text in remedies] == ([True] if remedy else [])

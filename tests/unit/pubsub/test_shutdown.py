@@ -34,6 +34,7 @@ from tests.support.topics import (
     Number,
     alone,
     several,
+    subscribe_as_stored,
     user_kind,
 )
 from tests.support.waiting import until
@@ -43,7 +44,7 @@ from tests.unit.pubsub.persistent import KEEP, keeping
 async def test_sole_process_drains_memory_log():
     inbox: dict[str, list[Any]] = {}
     async with Cluster("kept", kinds=[user_kind(inbox)], extensions=[Topics(keep=KEEP)]) as cluster:
-        await cluster.subscribe("kept", ClusterIdentity("user", "ada"))
+        await cluster.subscribe("kept", ClusterIdentity("user", "ada"), guarantee="at_most_once")
         await cluster.publisher().publish("kept", Number(1))
 
     assert [message for message, _ in inbox.get("ada", ())] == [Number(1)]
@@ -154,8 +155,8 @@ async def test_last_member_drains_before_leaving(guarantee: Guarantee):
             received.append(number)
 
     async with Cluster("alone", kinds=[Editor, Reader], extensions=[Topics()]) as cluster:
-        await cluster.subscribe("news", cluster.grain(Editor, "eve"), guarantee=guarantee)
-        await cluster.subscribe("edited", cluster.grain(Reader, "ada"), guarantee=guarantee)
+        await subscribe_as_stored(cluster, "news", cluster.grain(Editor, "eve"), guarantee=guarantee)
+        await subscribe_as_stored(cluster, "edited", cluster.grain(Reader, "ada"), guarantee=guarantee)
         await cluster.publisher().publish_batch("news", range(100))
 
     assert received == list(range(100))
@@ -179,7 +180,7 @@ def test_full_shutdown_drains_messages(guarantee: Guarantee):
             members = list(cluster.members)
             names = [f"r{number}" for number in range(6)]
             for name in names:
-                await members[0].subscribe("news", ClusterIdentity("reader", name), guarantee=guarantee)
+                await subscribe_as_stored(members[0], "news", ClusterIdentity("reader", name), guarantee=guarantee)
             await members[0].publisher().publish_batch("news", numbers)
 
             await asyncio.gather(*(member.shutdown() for member in members))

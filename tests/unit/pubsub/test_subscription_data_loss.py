@@ -17,7 +17,7 @@ from dbgrains import (
     Topics,
 )
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
-from tests.support.topics import QUICK, Number, user_kind
+from tests.support.topics import QUICK, Number, subscribe_as_stored, user_kind
 from tests.support.waiting import until
 
 STAYS, JOINS, LEAVES = (ClusterIdentity("user", name) for name in ("stays", "joins", "leaves"))
@@ -41,11 +41,11 @@ def member(store, inbox, *, is_kept, refresh_interval_s=60.0):
 
 
 async def lose_changes(cluster, store):
-    await cluster.subscribe("news", STAYS)
-    await cluster.subscribe("news", LEAVES)
+    await cluster.subscribe("news", STAYS, guarantee="at_most_once")
+    await cluster.subscribe("news", LEAVES, guarantee="at_most_once")
     await cluster.publisher().publish("news", Number(1), wait_for="delivered")
     store.replicate()
-    await cluster.subscribe("news", JOINS, guarantee="at_least_once")
+    await subscribe_as_stored(cluster, "news", JOINS, guarantee="at_least_once")
     await cluster.subscribe("news", LEAVES, guarantee="at_least_once")
     await cluster.unsubscribe("news", LEAVES)
     store.fail_over()
@@ -80,8 +80,8 @@ async def test_active_topic_rewrites_and_warns(is_kept):
 async def test_stored_changes_are_not_rewritten():
     with capture_logs() as lines:
         async with member(MemorySubscriberStore(), {}, is_kept=False) as cluster:
-            await cluster.subscribe("news", JOINS)
-            await cluster.subscribe("news", LEAVES)
+            await cluster.subscribe("news", JOINS, guarantee="at_most_once")
+            await cluster.subscribe("news", LEAVES, guarantee="at_most_once")
             await cluster.unsubscribe("news", LEAVES)
 
     assert [line for line in lines if line["event"] == WARNING] == []
@@ -100,7 +100,7 @@ async def test_unconfirmed_unsubscribe_may_have_run():
 
     async with Cluster("news", kinds=[Reader], extensions=[Topics(LosesAnswer())]) as cluster:
         reader = cluster.grain(Reader, "a")
-        await cluster.subscribe("news", reader)
+        await cluster.subscribe("news", reader, guarantee="at_most_once")
 
         with pytest.raises(DbgrainsError) as caught:
             await cluster.unsubscribe("news", reader, timeout=0.3)

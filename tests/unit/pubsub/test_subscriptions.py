@@ -8,6 +8,7 @@ import gc
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 from unittest.mock import AsyncMock
 
@@ -447,19 +448,21 @@ async def test_unsubscribe_ignores_unknown_member():
         assert await cluster.unsubscribe("news", nobody) is False
 
         with pytest.raises(ConfigError, match="no member of cluster 'alone' has that address"):
-            await cluster.subscribe("news", nobody)
+            await cluster.subscribe("news", nobody, guarantee="at_most_once")
 
 
 async def test_unhosted_kind_is_rejected_when_alone():
     async with alone(kinds=(user_kind({}),)) as cluster:
-        assert await cluster.subscribe("news", ClusterIdentity("user", "42")) == ClusterIdentity("user", "42")
+        assert await cluster.subscribe(
+            "news", ClusterIdentity("user", "42"), guarantee="at_most_once"
+        ) == ClusterIdentity("user", "42")
 
         with pytest.raises(
             NoMemberForKindError, match=r"hosts the kind '42' .*; did you mean ClusterIdentity\(kind='user', ident"
         ):
-            await cluster.subscribe("news", ClusterIdentity("42", "user"))
+            await cluster.subscribe("news", ClusterIdentity("42", "user"), guarantee="at_most_once")
         with pytest.raises(NoMemberForKindError, match=r"hosts the kind 'users' .*host: .*; did you mean 'user'\?"):
-            await cluster.subscribe("news", ClusterIdentity("users", "42"))
+            await cluster.subscribe("news", ClusterIdentity("users", "42"), guarantee="at_most_once")
 
         assert (await cluster.publisher().publish("news", "hello")).subscribers == 1
 
@@ -479,9 +482,13 @@ async def test_subscriber_host_may_be_starting():
     other = ClusterKind("shop", Props.from_producer(Reader))
     async with several(1, kinds=(other,), client=True) as cluster:
         with pytest.raises(NoMemberForKindError, match="no member hosts the kind 'user'"):
-            await cluster.client.subscribe("news", ClusterIdentity("user", "42"), timeout=0.01)
+            await cluster.client.subscribe(
+                "news", ClusterIdentity("user", "42"), timeout=0.01, guarantee="at_most_once"
+            )
 
-        subscribing = asyncio.create_task(cluster.client.subscribe("news", ClusterIdentity("user", "42")))
+        subscribing = asyncio.create_task(
+            cluster.client.subscribe("news", ClusterIdentity("user", "42"), guarantee="at_most_once")
+        )
         await cluster.add_member([user_kind(inbox)])
 
         assert await subscribing == ClusterIdentity("user", "42")
@@ -499,7 +506,9 @@ async def test_single_process_needs_no_store():
 
 async def test_any_kind_is_accepted_before_first_host():
     async with alone() as cluster:
-        assert await cluster.subscribe("news", ClusterIdentity("user", "42")) == ClusterIdentity("user", "42")
+        assert await cluster.subscribe(
+            "news", ClusterIdentity("user", "42"), guarantee="at_most_once"
+        ) == ClusterIdentity("user", "42")
 
 
 async def test_unsubscribe_outlives_caller():
@@ -556,7 +565,8 @@ async def test_change_after_lost_reply_is_stored(monkeypatch: pytest.MonkeyPatch
         raise StorageUnavailableError("no answer")
 
     async with Cluster("chat", kinds=[user_kind({})], extensions=[Topics(store)]) as cluster:
-        failing, last = (cluster.unsubscribe, cluster.subscribe) if stays else (cluster.subscribe, cluster.unsubscribe)
+        subscribe = partial(cluster.subscribe, guarantee="at_most_once")
+        failing, last = (cluster.unsubscribe, subscribe) if stays else (subscribe, cluster.unsubscribe)
         await last("news", ada)
         with monkeypatch.context() as patch:
             patch.setattr(store, "change", change_without_answer)
@@ -572,12 +582,12 @@ async def test_change_after_lost_reply_is_stored(monkeypatch: pytest.MonkeyPatch
 async def test_cancelled_unsubscribe_spares_resubscribe(*, is_grain: bool):
     async with alone(kinds=(user_kind({}),)) as cluster:
         subscriber = ClusterIdentity("user", "ada") if is_grain else Collector()
-        await cluster.subscribe("news", subscriber)
+        await cluster.subscribe("news", subscriber, guarantee="at_most_once")
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0):
                 await cluster.unsubscribe("news", subscriber)
 
-        await cluster.subscribe("news", subscriber)
+        await cluster.subscribe("news", subscriber, guarantee="at_most_once")
 
         await cluster.pubsub._runtime._tasks.idle()
         assert (await cluster.publisher().publish("news", "open", wait_for="delivered")).subscribers == 1
@@ -599,13 +609,13 @@ async def test_retried_unsubscribe_spares_resubscribe(
     async with several(1, kinds=(user_kind({}),), store=store) as fixture:
         (cluster,) = fixture.members
         runtime = cluster.pubsub._runtime
-        await cluster.subscribe("news", ada)
+        await cluster.subscribe("news", ada, guarantee="at_most_once")
         monkeypatch.setattr(store, "change", fail_once)
         unsubscribing = asyncio.create_task(cluster.unsubscribe("news", ada))
         await asked.wait()
         unsubscribing.cancel()
 
-        subscribing = asyncio.create_task(cluster.subscribe("news", ada))
+        subscribing = asyncio.create_task(cluster.subscribe("news", ada, guarantee="at_most_once"))
         await asyncio.wait((unsubscribing,))
         fails.set()
         await subscribing
@@ -651,7 +661,8 @@ async def test_pattern_like_name_is_reported(caplog, topic: str, *, warns: bool)
 async def test_concurrent_changes_apply_in_call_order(count: int, *, is_grain: bool):
     async with alone(kinds=(user_kind({}),)) as cluster:
         subscriber = ClusterIdentity("user", "ada") if is_grain else Collector()
-        changes = [cluster.unsubscribe if number % 2 else cluster.subscribe for number in range(count)]
+        subscribe = partial(cluster.subscribe, guarantee="at_most_once")
+        changes = [cluster.unsubscribe if number % 2 else subscribe for number in range(count)]
 
         results = await asyncio.gather(*(change("news", subscriber) for change in changes))
 

@@ -54,7 +54,10 @@ async def test_topics_yield_to_event_loop(topics: int, subscribers: int):
     async with alone(kinds=(user_kind(inbox),)) as cluster:
         publisher = cluster.publisher()
         for topic in range(topics):
-            some = (cluster.subscribe(f"t{topic}", ClusterIdentity("user", str(n))) for n in range(subscribers))
+            some = (
+                cluster.subscribe(f"t{topic}", ClusterIdentity("user", str(n)), guarantee="at_most_once")
+                for n in range(subscribers)
+            )
             await asyncio.gather(*some)
 
         for round_number in range(2):  # first to inactive grains, then to active ones
@@ -78,7 +81,12 @@ async def test_delivery_does_not_await_all_lookups():
 
     kind = ClusterKind("user", Props.from_producer(User))
     async with alone(kinds=(kind,)) as cluster:
-        await asyncio.gather(*(cluster.subscribe("news", ClusterIdentity("user", str(n))) for n in range(3_000)))
+        await asyncio.gather(
+            *(
+                cluster.subscribe("news", ClusterIdentity("user", str(n)), guarantee="at_most_once")
+                for n in range(3_000)
+            )
+        )
 
         await cluster.publisher().publish("news", Number(1), wait_for="delivered")
 

@@ -332,7 +332,7 @@ async def test_on_receive_is_checked(reported):
             await mutate_entry(self)
 
     async with Cluster("bank", kinds=[Subscriber]) as cluster:
-        await cluster.subscribe("sales", cluster.grain(Subscriber, "a"))
+        await cluster.subscribe("sales", cluster.grain(Subscriber, "a"), guarantee="at_most_once")
         await cluster.publisher().publish("sales", 1, wait_for="delivered")
 
     assert reported() == [("Subscriber.on_receive", mistakes.MAP_ENTRY.event)]
@@ -398,7 +398,7 @@ async def test_a_rollback_in_a_hook_or_handler_names_it(reported):
             await self.on_started()
 
     async with Cluster("bank", kinds=[Wallet, Listener]) as cluster:
-        await cluster.subscribe("news", cluster.grain(Listener, "a"))
+        await cluster.subscribe("news", cluster.grain(Listener, "a"), guarantee="at_most_once")
         await cluster.publisher().publish("news", "a", wait_for="delivered")
 
     assert [method for method, _ in reported()] == ["Listener.on_started", "Listener.on_receive"]

@@ -146,7 +146,7 @@ def test_map_shares_its_codecs():
 
 def test_message_leaves_only_its_record():
     async def use(cluster, identity):
-        await cluster.subscribe(identity, cluster.grain(Meter, identity))
+        await cluster.subscribe(identity, cluster.grain(Meter, identity), guarantee="at_most_once")
         await cluster.publisher().publish(identity, "hello")
 
     record = ["HandledMessages", "HandledRanges", "CallNumbers", "_CallsOfDelivery"]

@@ -44,7 +44,7 @@ class Document(Grain, transactional=False):
         raise GrainError("read-only")
 
     async def subscribe(self) -> None:
-        await self.context.cluster.subscribe("edits", self.cluster_identity)
+        await self.context.cluster.subscribe("edits", self.cluster_identity, guarantee="at_most_once")
 
     @transaction
     async def on_receive(self, line: str) -> None:

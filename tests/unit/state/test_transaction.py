@@ -32,6 +32,7 @@ from dbgrains import (
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
+from tests.support.topics import subscribe_as_stored
 
 BODIES = []
 KEYS = itertools.count(1)
@@ -343,7 +344,7 @@ async def test_shared_list_items_are_no_conflict(bank, reader):
     async def check(self):
         assert self.shelf.value == [Book(4 if reader == "topic handler" else 3)]
 
-    await bank.cluster.subscribe("books", bank.wallet)
+    await bank.cluster.subscribe("books", bank.wallet, guarantee="at_most_once")
     publish = functools.partial(bank.cluster.publisher().publish, "books", body(add_one), wait_for="delivered")
     first = asyncio.ensure_future(publish()) if reader == "topic handler" else bank.start(read_then_add_one)
     await asyncio.sleep(1)
@@ -628,7 +629,7 @@ async def test_redelivery_is_applied_once(bank, delivery, is_applied):
             body(lambda self: self.outbox.call(self.context.grain(Wallet, "ada").decorated, body(credit)))
         )
     else:
-        await bank.cluster.subscribe("credits", bank.wallet, guarantee="at_least_once")
+        await subscribe_as_stored(bank.cluster, "credits", bank.wallet, guarantee="at_least_once")
         await bank.cluster.publisher().publish("credits", body(credit))
     await asyncio.sleep(60)
 
@@ -681,7 +682,7 @@ async def test_late_noop_delivery_creates_no_record(bank, delivery):
     if delivery == "outbox":
         await bank.cluster.outbox.call(bank.wallet.decorated, body(ignore))
     else:
-        await bank.cluster.subscribe("credits", bank.wallet, guarantee="at_least_once")
+        await subscribe_as_stored(bank.cluster, "credits", bank.wallet, guarantee="at_least_once")
         await bank.cluster.publisher().publish("credits", body(ignore))
     await asyncio.sleep(60)
 

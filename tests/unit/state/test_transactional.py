@@ -107,7 +107,7 @@ async def test_methods_and_messages_commit_or_roll_back():
         for _ in range(2):
             await cluster.grain(Shop, "main", idempotency_key="a").add(100)
             await shop.leave()
-        await cluster.subscribe("sales", shop)
+        await cluster.subscribe("sales", shop, guarantee="at_most_once")
         await cluster.publisher().publish("sales", 20, wait_for="delivered")
 
         assert (await stored(shop))[0] == 125

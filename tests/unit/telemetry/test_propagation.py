@@ -80,7 +80,7 @@ async def test_subscriber_gets_publisher_context(clusters: ClusterFixture):
     caller = clusters.client
     for kind in ("ledger", "quick", "plain"):
         await caller.get("1", kind)
-        await caller.subscribe("news", ClusterIdentity(kind, "1"))
+        await caller.subscribe("news", ClusterIdentity(kind, "1"), guarantee="at_most_once")
     await clusters.members[0].subscribe("news", handler)
     assert SEEN == ["start: ledger.on_started ", "quick start: quick.on_started "]
     SEEN.clear()
@@ -104,7 +104,7 @@ async def test_subscriber_gets_publisher_context(clusters: ClusterFixture):
 
 
 async def test_producer_keeps_context_per_message(clusters: ClusterFixture):
-    await clusters.client.subscribe("news", clusters.client.grain(Ledger, "1"))
+    await clusters.client.subscribe("news", clusters.client.grain(Ledger, "1"), guarantee="at_most_once")
     with request_values(tenant="of the producer"):
         producer = clusters.client.batching_producer("news")
     async with producer:
@@ -160,7 +160,7 @@ async def test_trace_covers_topics_state_and_starts(monkeypatch: pytest.MonkeyPa
     provider = TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     async with Cluster("shop", kinds=[Ledger, Quick], extensions=[Tracing(provider)]) as cluster:
-        await cluster.subscribe("news", cluster.grain(Quick, "q"))
+        await cluster.subscribe("news", cluster.grain(Quick, "q"), guarantee="at_most_once")
         await cluster.publisher().publish("news", "untraced", wait_for="delivered")
         exporter.clear()
         with provider.get_tracer("web").start_as_current_span("POST"):

@@ -78,7 +78,7 @@ async def schedule(cluster):
 
 
 async def subscribe(cluster):
-    await cluster.subscribe("news", ada(cluster))
+    await cluster.subscribe("news", ada(cluster), guarantee="at_most_once")
 
 
 async def rejection(**options):

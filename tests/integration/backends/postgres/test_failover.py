@@ -177,7 +177,7 @@ async def test_export_only_reads(pair, tmp_path):
 
     async with Cluster("shop", kinds=[Till], postgres=pair.url) as cluster:
         await cluster.grain(Till, "front", timeout=60).pay()
-        await cluster.subscribe("news", cluster.grain(Till, "front"))
+        await cluster.subscribe("news", cluster.grain(Till, "front"), guarantee="at_most_once")
         await asyncio.to_thread(pair.pause_replication)
         await cluster.grain(Till, "back", timeout=60).pay()
     pair.primary.sql("CREATE ROLE analyst LOGIN; GRANT SELECT ON ALL TABLES IN SCHEMA public TO analyst")

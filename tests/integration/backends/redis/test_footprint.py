@@ -33,7 +33,10 @@ async def test_member_uses_and_closes_five_connections():
         async with Cluster("shop", kinds=[Counter], redis=server.url, extensions=[Reminders()]) as cluster:
             await asyncio.gather(
                 *(cluster.grain(Counter, str(number)).add() for number in range(100)),
-                *(cluster.subscribe(f"topic-{number}", cluster.grain(Counter, "0")) for number in range(10)),
+                *(
+                    cluster.subscribe(f"topic-{number}", cluster.grain(Counter, "0"), guarantee="at_most_once")
+                    for number in range(10)
+                ),
             )
 
             assert connections(server) <= 5, "the sixth is for writes that wait for a replica"

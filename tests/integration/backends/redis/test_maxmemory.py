@@ -150,7 +150,7 @@ async def test_rejected_writes_block_no_deletion(server):
     async with member(server) as cluster:
         old, new = cluster.grain(Shop, "old"), cluster.grain(Shop, "new")
         await old.sell()
-        await cluster.subscribe("news", old)
+        await cluster.subscribe("news", old, guarantee="at_most_once")
         run = await old.nap.start(0)
         await run.result()
         limit_memory(server, 1)

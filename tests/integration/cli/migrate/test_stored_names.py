@@ -109,7 +109,7 @@ async def test_old_and_new_members_work_together(site, names):
     async with site.running(host.Till) as hosting:
         hosted = hosting.grain(host.Till, "a", timeout=30)
         await hosted.stored()  # activates it while this is the only member
-        await hosting.subscribe("receipts", hosted)
+        await hosting.subscribe("receipts", hosted, guarantee="at_most_once")
         caller = release(site, names[1])
         with capture_logs() as logs:
             async with site.running(caller.Till) as cluster:

@@ -32,6 +32,7 @@ from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from dbgrains.actor.router import RoundRobin, pool
 from dbgrains.testing.cluster_fixture import cluster_of
+from tests.support.topics import subscribe_as_stored
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
@@ -267,7 +268,7 @@ async def test_traffic_is_intact_during_shutdown(seed: int, monkeypatch: pytest.
         book.clerks = [spawn(plain), spawn(plain.with_mailbox(batching(5))), spawn(pool(roomy, 3, RoundRobin()))]
         in_batches = spawn(Props.from_function(collector).with_mailbox(batching(5)))
         for subscriber in (first.grain(Desk, "subscriber 1"), first.grain(Desk, "subscriber 2"), in_batches):
-            await first.subscribe("news", subscriber, guarantee="at_least_once")
+            await subscribe_as_stored(first, "news", subscriber, guarantee="at_least_once")
         for begin in range(0, CALLS, AT_ONCE):
             numbers = range(begin, begin + AT_ONCE)
             calls = [draw.choice(KINDS)(draw.choice(cluster.members[:2]), draw, number) for number in numbers]

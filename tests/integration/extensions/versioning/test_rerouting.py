@@ -36,6 +36,7 @@ from dbgrains.reminders.rules import after_loss
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.simulation import start_with_client
+from tests.support.topics import subscribe_as_stored
 from tests.support.waiting import until
 
 
@@ -406,7 +407,7 @@ async def test_new_message_type_moves_reliable_subscriber():
     async with cluster_of(2, kinds=[Reader], client=True, topics=True) as cluster:
         client, ada = cluster.client, ClusterIdentity("reader", "ada")
         client.remote.serializers.register(Wave)
-        await client.subscribe("news", ada, guarantee="at_least_once")
+        await subscribe_as_stored(client, "news", ada, guarantee="at_least_once")
         await client.publisher().publish("news", "hello", wait_for="delivered")
 
         newer = await cluster.add_member()

@@ -31,6 +31,13 @@ class Webhook(Grain):
         return await deliver(self.context.cluster, key, order)
 
 
+class Listener(Grain):
+    """Subscribes with the release of its member."""
+
+    async def follow(self, topic: str) -> None:
+        await self.context.cluster.subscribe(topic, self, guarantee="at_least_once")
+
+
 async def deliver(cluster, key, order):
     """Returns the event's numbers in the topic and in the ledger."""
     message = event(order)
@@ -43,7 +50,7 @@ async def deliver(cluster, key, order):
 def events(database, url, *, client=False):
     return Cluster(
         "events",
-        kinds=[] if client else [Ledger.kind(keep_keys=3600), Webhook],
+        kinds=[] if client else [Ledger.kind(keep_keys=3600), Webhook, Listener],
         config=ClusterConfig(request_timeout_s=60, idempotency_ttl_s=600),
         extensions=[Topics(keep={"events": timedelta(days=7)})],
         client=client,

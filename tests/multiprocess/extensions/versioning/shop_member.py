@@ -20,6 +20,7 @@ import dbgrains
 from dbgrains import (
     Cluster,
     ClusterConfig,
+    ConfigError,
     DbIdentityLookup,
     Grain,
     RedisIdentityStorage,
@@ -70,7 +71,11 @@ class Ledger(Grain, transactional=False):
     last = State(dict[str, int], default={})
 
     async def on_started(self) -> None:
-        await self.context.cluster.subscribe(SALES, self, guarantee="at_least_once")
+        try:
+            await self.context.cluster.subscribe(SALES, self, guarantee="at_least_once")
+        except ConfigError:  # on a non-persistent topic, a grain is at-least-once only by a renewal
+            await self.context.cluster.subscribe(SALES, self, guarantee="at_most_once")
+            await self.context.cluster.subscribe(SALES, self, guarantee="at_least_once")
 
     async def open(self) -> None:
         """Be subscribed."""

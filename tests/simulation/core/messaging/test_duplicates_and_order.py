@@ -186,7 +186,7 @@ def as_client(seed, program, *, members="a", desk=Desk):
 )
 def test_partial_keyed_call_is_not_rerun(seed, call):
     async def program(shop, simulation):
-        await shop.subscribe("payments", shop.grain(Account, "a"))
+        await shop.subscribe("payments", shop.grain(Account, "a"), guarantee="at_most_once")
         for _attempt in range(2):
             with pytest.raises(ActorFailedError) as raised:
                 await call(shop)

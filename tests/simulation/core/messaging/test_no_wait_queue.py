@@ -92,7 +92,7 @@ def test_topic_messages_wait_at_next_activation():
         member = await sim.add_member("only")
         cluster, run = member.cluster, member.process.run
         for name in "abcdef":
-            await run(cluster.subscribe("news", cluster.grain(stock, name)))
+            await run(cluster.subscribe("news", cluster.grain(stock, name), guarantee="at_most_once"))
         await run(cluster.publisher().publish_batch("news", range(100)))
 
     assert simulate(scenario, turn_s=0.1, max_active=2) == {name: list(range(100)) for name in "abcdef"}

@@ -35,7 +35,7 @@ async def test_only_reentrant_calls_interleave(source):
 
     async with Cluster("shop", kinds=[Quote]) as cluster:
         quote = cluster.grain(Quote, "tea")
-        await cluster.subscribe("prices", quote)
+        await cluster.subscribe("prices", quote, guarantee="at_most_once")
         sent = asyncio.ensure_future(
             quote.refresh() if source == "timer" else cluster.publisher().publish("prices", "refresh")
         )

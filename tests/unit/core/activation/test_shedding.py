@@ -257,7 +257,7 @@ async def test_accepted_work_is_not_shed(way):
                 case "job":
                     await member.outbox.call(till.add, name)
                 case "topic":
-                    await member.subscribe(name, till)
+                    await member.subscribe(name, till, guarantee="at_most_once")
                     await member.publisher().publish(name, name)
                 case "nested call":
                     await other.add_through(name)

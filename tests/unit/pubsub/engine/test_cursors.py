@@ -21,6 +21,7 @@ from tests.support.topics import (
     QUICK,
     Collector,
     Number,
+    subscribe_as_stored,
     user_kind,
 )
 from tests.support.waiting import until
@@ -45,7 +46,7 @@ async def test_enabling_keep_replays_nothing_older(guarantee):
     async with keeping(store) as cluster:
         await cluster.publisher().publish("kept", Number(0))
     async with Cluster("kept", kinds=[user_kind(inbox)], extensions=[Topics(store, QUICK)]) as cluster:
-        await cluster.subscribe("kept", ClusterIdentity("user", "ada"), guarantee=guarantee)
+        await subscribe_as_stored(cluster, "kept", ClusterIdentity("user", "ada"), guarantee=guarantee)
     async with keeping(store) as cluster:  # no member hosts the subscriber
         await numbers(cluster, "kept", 1, start="first")
         assert "grain:user/ada" in await store.log.positions("kept")
@@ -70,10 +71,10 @@ async def test_restored_subscribers_regain_positions():
 async def test_quick_resubscribe_has_no_duplicates():
     inbox, ada = dict[str, list[Any]](), ClusterIdentity("user", "ada")
     async with keeping(kinds=[user_kind(inbox)]) as cluster:
-        await cluster.subscribe("kept", ada)
+        await cluster.subscribe("kept", ada, guarantee="at_most_once")
         await cluster.publisher().publish_batch("kept", [Number(0), Number(1)], wait_for="delivered")
 
-        await asyncio.gather(cluster.unsubscribe("kept", ada), cluster.subscribe("kept", ada))
+        await asyncio.gather(cluster.unsubscribe("kept", ada), cluster.subscribe("kept", ada, guarantee="at_most_once"))
         await cluster.publisher().publish("kept", Number(2), wait_for="delivered")
 
         assert [message for message, _ in inbox["ada"]] == [Number(0), Number(1), Number(2)]
@@ -82,7 +83,7 @@ async def test_quick_resubscribe_has_no_duplicates():
 async def test_unsubscribe_does_not_await_other_positions(monkeypatch: pytest.MonkeyPatch):
     store = MemorySubscriberStore()
     async with keeping(store) as cluster:
-        await cluster.subscribe("kept", ClusterIdentity("user", "ada"))
+        await cluster.subscribe("kept", ClusterIdentity("user", "ada"), guarantee="at_most_once")
         dispatcher, move, saving = cluster.pubsub._runtime.dispatchers["kept"], store.log.move, asyncio.Event()
 
         async def moving_on(*positions: Any) -> Changed:
@@ -229,10 +230,12 @@ async def test_start_survives_concurrent_change(was_subscribed: bool):
     async with keeping(kinds=[user_kind(inbox)]) as cluster:
         await cluster.publisher().publish("kept", Number(1))
         if was_subscribed:
-            await cluster.subscribe("kept", ada)
+            await cluster.subscribe("kept", ada, guarantee="at_most_once")
             await asyncio.gather(cluster.unsubscribe("kept", ada), cluster.subscribe("kept", ada, start="first"))
         else:
-            await asyncio.gather(cluster.subscribe("kept", ada, start="first"), cluster.subscribe("kept", ada))
+            await asyncio.gather(
+                cluster.subscribe("kept", ada, start="first"), cluster.subscribe("kept", ada, guarantee="at_most_once")
+            )
 
         await cluster.publisher().publish("kept", Number(2), wait_for="delivered")
 

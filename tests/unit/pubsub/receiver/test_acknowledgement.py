@@ -18,7 +18,7 @@ from dbgrains.config import TopicsConfig
 from dbgrains.errors import GrainError, Outcome
 from dbgrains.pubsub.subscription import Guarantee
 from dbgrains.testing.redis_server import RedisServer
-from tests.support.topics import Collector, alone, several, spawn_inbox
+from tests.support.topics import Collector, alone, several, spawn_inbox, subscribe_as_stored
 from tests.support.waiting import until
 
 GUARANTEES = pytest.mark.parametrize("guarantee", ["at_most_once", "at_least_once"])
@@ -182,7 +182,7 @@ async def test_reading_sender_never_redelivers(way, waits):
             subscriber = spawn(Props.from_function(lambda context: context.forward(looking)))
         elif way == "broadcast":
             subscriber = spawn(group([looking, spawn(Props.from_function(slow))], Broadcast()))
-        await cluster.subscribe("news", subscriber, guarantee="at_least_once")
+        await subscribe_as_stored(cluster, "news", subscriber, guarantee="at_least_once")
 
         result = await cluster.publisher().publish_batch("news", [1, 2, 3], wait_for="delivered")
 
@@ -249,7 +249,7 @@ async def test_reading_sender_then_deactivating_acks():
             self.context.deactivate()
 
     async with alone(kinds=(Once,)) as cluster:
-        await cluster.subscribe("news", cluster.grain(Once, "a"), guarantee="at_least_once")
+        await subscribe_as_stored(cluster, "news", cluster.grain(Once, "a"), guarantee="at_least_once")
 
         await cluster.publisher().publish_batch("news", [1, 2, 3], wait_for="delivered")
 
@@ -316,7 +316,7 @@ async def test_routee_failure_after_forward_redelivers():
     with RedisServer() as redis:  # provides a lease, which the pool checks for each response
         async with Cluster("shop", kinds=[Front], redis=redis.url, extensions=[Topics()]) as cluster:
             audit, audited = spawn_inbox(cluster)
-            await cluster.subscribe("orders", cluster.grain(Front, "a"), guarantee="at_least_once")
+            await subscribe_as_stored(cluster, "orders", cluster.grain(Front, "a"), guarantee="at_least_once")
 
             await cluster.publisher().publish("orders", "a", wait_for="delivered")
 
@@ -372,7 +372,7 @@ async def test_failure_after_capture_redelivers():
 
     async with alone(kinds=(Releasing,)) as cluster:
         grain = cluster.grain(Releasing, "a")
-        await cluster.subscribe("news", grain, guarantee="at_least_once")
+        await subscribe_as_stored(cluster, "news", grain, guarantee="at_least_once")
         cluster.system.root.send(await cluster.get("a", grain.cluster_identity.kind), 0)
         await until(lambda: stash)
 
@@ -404,7 +404,7 @@ async def test_oneway_failure_redelivers_capture(method):
 
     async with alone(kinds=(Releasing,)) as cluster:
         grain = cluster.grain(Releasing, "a")
-        await cluster.subscribe("news", grain, guarantee="at_least_once")
+        await subscribe_as_stored(cluster, "news", grain, guarantee="at_least_once")
         published = asyncio.create_task(cluster.publisher().publish("news", 1, wait_for="delivered"))
         await until(lambda: stash)
 

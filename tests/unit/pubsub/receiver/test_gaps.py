@@ -81,7 +81,7 @@ async def test_resubscribing_causes_no_gap(subscriber: str):
         publisher = cluster.publisher()
 
         for _ in range(2):
-            await cluster.subscribe("news", who)
+            await cluster.subscribe("news", who, guarantee="at_most_once")
             await publisher.publish("news", Chat("for it"), wait_for="delivered")
             await cluster.unsubscribe("news", who)
             await publisher.publish("news", Chat("for others"), wait_for="delivered")
@@ -94,7 +94,7 @@ async def test_position_lasts_for_activation(monkeypatch: pytest.MonkeyPatch):
     inbox: dict[str, list[Any]] = {}
     async with alone(kinds=(user_kind(inbox),)) as cluster:
         grain = ClusterIdentity("user", "1")
-        await cluster.subscribe("news", grain)
+        await cluster.subscribe("news", grain, guarantee="at_most_once")
         await cluster.publisher().publish("news", Chat("first"), wait_for="delivered")
         pid = await cluster.get("1", "user")
         deliverer = cluster.pubsub._runtime.delivery

@@ -47,7 +47,7 @@ def during_backlog(durations, call, *, topics=1, **options):
             messages = [list(one) for one in enumerate(durations)]
             async with asyncio.TaskGroup() as group:
                 for topic in map(str, range(topics)):
-                    await cluster.subscribe(topic, index)
+                    await cluster.subscribe(topic, index, guarantee="at_most_once")
                     group.create_task(publisher.publish_batch(topic, messages, wait_for="delivered", timeout=600))
                 await asyncio.sleep(0.1)
                 result = await call(cluster)
