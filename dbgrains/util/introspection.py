@@ -135,3 +135,12 @@ def code_of(defined: object) -> CodeType | None:
 def items_in(containers: Iterable[object]) -> list[object]:
     """The items, values and keys of built-in containers, collected in C. String keys may be missing."""
     return gc.get_referents(*containers)
+
+
+def attribute_count(instance: object, known: str) -> int:
+    """The number of attributes, in slots too, of an object that has one named `known`.
+
+    `vars` would give the object a `__dict__`, which takes 250 bytes for good.
+    """
+    values = [one for one in gc.get_referents(instance) if one is not type(instance)]
+    return sum(len(one) if type(one) is dict and known in one else 1 for one in values)

@@ -16,7 +16,7 @@ USER = "demo"  # take it from your authentication
 
 
 def new_cluster() -> Cluster:
-    kinds = [Conversation.kind(idle_timeout_s=300), Wallet.kind(idle_timeout_s=300)]
+    kinds = [Conversation.kind(idle_timeout_s=300), Wallet]
     return Cluster(
         "agent",
         kinds=kinds,

@@ -160,8 +160,8 @@ def held_max() -> int | None:
 def new_cluster() -> Cluster:
     return Cluster(
         "booking",
-        # Untrusted clients choose the identities, so idle grains must be deactivated.
-        kinds=[Concert.kind(can_spawn=is_planned, idle_timeout_s=600, max_active=50_000)],
+        # Untrusted clients choose the identities, so the active grains need a limit.
+        kinds=[Concert.kind(can_spawn=is_planned, max_active=50_000)],
         messages=[SeatChanged],
         postgres=os.environ.get("DBGRAINS_POSTGRES"),
         redis=os.environ.get("DBGRAINS_REDIS"),

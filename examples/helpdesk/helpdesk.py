@@ -60,8 +60,9 @@ class TicketPage(BaseModel):
 
 def make_cluster() -> Cluster:
     """Create this process's member."""
-    kinds = [Ticket.kind(idle_timeout_s=600)]
-    return Cluster("helpdesk", kinds=kinds, redis=os.getenv("DBGRAINS_REDIS"), postgres=os.getenv("DBGRAINS_POSTGRES"))
+    return Cluster(
+        "helpdesk", kinds=[Ticket], redis=os.getenv("DBGRAINS_REDIS"), postgres=os.getenv("DBGRAINS_POSTGRES")
+    )
 
 
 app = FastAPI(lifespan=cluster_lifespan(make_cluster))

@@ -161,7 +161,7 @@ def new_cluster() -> Cluster:
     port = int(os.environ.get("ORDERS_PORT", "50051"))
     return Cluster(
         "orders",
-        kinds=[OrderActor.kind(Order, idle_timeout_s=600), Stock, Payment.kind(idle_timeout_s=600)],
+        kinds=[OrderActor.kind(Order, idle_timeout_s=600), Stock, Payment],
         postgres=os.environ.get("DBGRAINS_POSTGRES") or os.environ.get("ORDERS_POSTGRES"),
         redis=os.environ.get("DBGRAINS_REDIS") or os.environ.get("ORDERS_REDIS"),
         extensions=[GrpcServer([Order], GrpcServerConfig(port=port))],

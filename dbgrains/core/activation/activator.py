@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.fence import FencedHeaders
@@ -129,6 +129,8 @@ class Activator:
         self.around_job: AroundJob | None = None
         self.before_reminder: BeforeReminder | None = None
         self.migration: MigrationHooks | None = None
+        self.pinned: Sequence[Callable[[str], bool]] = ()
+        """Predicates on the local ID of an activation. True if something depends on its PID."""
         self.write_behind: PendingSaves | None = None
         """The member's `state.write_behind.WriteBehind`, once a grain has called `save_later`."""
 
@@ -147,7 +149,8 @@ class Activator:
         for hosted in self.kinds.values():
             idle_timeout_s = hosted.kind.idle_timeout_s
             if idle_timeout_s is not None:
-                self.run_until_closed(collect_idle(self, hosted, idle_timeout_s), f"dbgrains idle {hosted.name}")
+                collect = collect_idle(self, hosted, idle_timeout_s, only_harmless=hosted.kind.has_default_idle_timeout)
+                self.run_until_closed(collect, f"dbgrains idle {hosted.name}")
 
     def run_until_closed(self, loop: Coroutine[Any, Any, None], name: str) -> None:
         """Run a background loop, such as one that deactivates or migrates grains, until `close`."""

@@ -104,6 +104,7 @@ class Node:
         self.cache = LocationCache(config.pid_cache_max, config.pid_cache_ttl_s, system.now)
         outbound = GrainMessaging(system, config, cluster, cluster._grain_client)
         self.activator = Activator(system, config, self.kinds.values(), cluster.lookup, outbound)
+        self.activator.pinned = cluster._internals.hooks.pinned
         jobs = JOB_TRACKER.get(cluster)
         self.activator.around_job = None if jobs is None else jobs.run_attempt
         self.activator.before_reminder = None if jobs is None else jobs.check_reminder

@@ -15,6 +15,7 @@ from typing import (
     Annotated,
     Any,
     ClassVar,
+    Final,
     Literal,
     NoReturn,
     Protocol,
@@ -62,6 +63,13 @@ SpawnPredicate: TypeAlias = Callable[[str], bool | Awaitable[bool]]
 log = get_logger(__name__)
 
 
+class _Default(float):
+    """A default that can be told from the same number as an argument."""
+
+
+IDLE_TIMEOUT_S: Final = _Default(900.0)
+
+
 class ActivationOptions(TypedDict, total=False):
     """The keyword arguments of `ClusterKind`."""
 
@@ -98,8 +106,9 @@ class ClusterKind:
     * `member_strategy` chooses the member for a new activation. The default is rendezvous hashing of the identity.
     * `local_affinity` activates a grain on the member that first calls it, if that member hosts the kind.
     * `idle_timeout_s` deactivates a grain that has received no message from others for that long. Topic messages and
-      messages from its children reset the time; its own timers do not. By default, an idle grain stays active
-      unless its member is full and evicts it.
+      messages from its children reset the time; its own timers do not. The default of 15 minutes applies only to a
+      grain that can lose nothing: it has no timer, task or `on_stopping`, and no attribute besides its declared state.
+      None keeps an idle grain active, unless its member is full and evicts it.
     * `max_active` limits the activations per member. Beyond it, the least recently used grain is evicted.
     * `mailbox_count_max` limits the queued messages of one activation. None uses the cluster's setting.
     * `guarantee` applies while the database is unreachable and the lease cannot be confirmed. `"strict"` (default)
@@ -152,7 +161,7 @@ class ClusterKind:
         *,
         can_spawn: SpawnPredicate | None = None,
         member_strategy: MemberStrategy | None = None,
-        idle_timeout_s: float | timedelta | None = None,
+        idle_timeout_s: float | timedelta | None = IDLE_TIMEOUT_S,
         max_active: int | None = None,
         local_affinity: bool = False,
         mailbox_count_max: int | None = None,
@@ -187,6 +196,9 @@ class ClusterKind:
         """An ordered set."""
         strategy = member_strategy or (LeastActivationsStrategy() if self.always else RendezvousStrategy())
         self.member_strategy: MemberStrategy = LocalAffinityStrategy(strategy) if local_affinity else strategy
+        self.has_default_idle_timeout = idle_timeout_s is IDLE_TIMEOUT_S
+        if self.has_default_idle_timeout and (stays or not isinstance(self, GrainKind)):
+            idle_timeout_s = None  # a plain actor may hold anything
         self.idle_timeout_s = (
             None if idle_timeout_s is None else check_seconds(f"kind {name!r}: idle_timeout_s", idle_timeout_s)
         )
@@ -287,7 +299,7 @@ class GrainKind(ClusterKind):
             log.warning(
                 "forget_after deletes only inactive grains, and this kind has no idle timeout",
                 kind=self.name,
-                help="also register the kind with idle_timeout_s=600",
+                help="register the kind with idle_timeout_s=600",
             )
 
     def may_move(self, grain: object) -> bool:

@@ -71,7 +71,8 @@ class Notices:
 
 
 def _remedy(hosted: HostedKind) -> str:
-    if hosted.kind.idle_timeout_s is not None or hosted.has_max_active:
+    has_idle_timeout = hosted.kind.idle_timeout_s is not None and not hosted.kind.has_default_idle_timeout
+    if has_idle_timeout or hosted.has_max_active:
         return "Lower the kind's idle_timeout_s or max_active, or add members"
     grain = next(map(grain_in, hosted.active.values()), None)
     if isinstance(grain, GrainBase):

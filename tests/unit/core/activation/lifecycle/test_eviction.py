@@ -31,7 +31,10 @@ async def test_queued_calls_run_before_eviction(max_active, grains, calls_each):
     assert len(activations) == grains
 
 
-@pytest.mark.parametrize(("limits", "expected"), [({}, [6]), ({"max_active": 50}, []), ({"idle_timeout_s": 600}, [])])
+@pytest.mark.parametrize(
+    ("limits", "expected"),
+    [({"idle_timeout_s": None}, [6]), ({"idle_timeout_s": None, "max_active": 50}, []), ({}, [])],
+)
 async def test_unlimited_kind_warns_once_of_many_activations(limits, expected, monkeypatch):
     for module in ("hosted_kind", "lifecycle.activate"):
         monkeypatch.setattr(f"dbgrains.core.activation.{module}.ACTIVE_WARNED", 5)
