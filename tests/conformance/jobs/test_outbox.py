@@ -62,6 +62,25 @@ class OutboxSuite:
 
         assert await bob.noted() == list(range(60))
 
+    @pytest.mark.parametrize("has_handler", [False, True])
+    async def test_failed_job_gives_its_key_to_the_next_and_stays(self, cluster: Cluster, has_handler: bool) -> None:
+        ada = cluster.grain(Account, "ada")
+        outbox = cluster.outbox.options(key="nightly", attempts=1, on_failure=ada.has if has_handler else None)
+        jobs = []
+
+        async def has_failed() -> bool:
+            return await cluster.outbox.status(jobs[-1]) == "failed"
+
+        for _ in range(2):
+            jobs.append(await outbox.call(ada.bounce))
+            await until(has_failed, 30)
+        later = {await job for job in [asyncio.ensure_future(outbox.call_later(600, ada.bounce)) for _ in range(3)]}
+
+        assert len({*jobs, *later}) == 3
+        assert [await cluster.outbox.status(job) for job in (*jobs, *later)] == ["failed", "failed", "pending"]
+        assert await cluster.outbox.cancel(jobs[0])
+        assert [await cluster.outbox.status(job) for job in (*jobs, *later)] == [None, "failed", "pending"]
+
     async def test_failed_jobs_leave_room_for_pending_ones(self, cluster: Cluster, monkeypatch) -> None:
         monkeypatch.setattr("dbgrains.reminders.capacity.PENDING_MAX", 3)
         monkeypatch.setattr("dbgrains.reminders.capacity.JOBS_PER_COUNT", 1)

@@ -13,7 +13,6 @@ import pytest
 from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
-from structlog.testing import capture_logs
 
 from dbgrains import (
     Cluster,
@@ -179,21 +178,20 @@ async def test_key_deduplicates(url):
 
 
 @pytest.mark.slow
-async def test_failed_job_with_same_key_is_reported(url):
+async def test_failed_job_with_same_key_gives_way(url):
     async with member(url) as cluster:
         outbox = cluster.outbox.options(key="entry", attempts=1, timeout=timedelta(milliseconds=10))
         job = await outbox.call(ada(cluster).hang)
         await lines_after_jobs(cluster)
 
-        with capture_logs() as lines:
-            execute(
-                url,
-                outbox.sql(ada(cluster).add, "lost"),
-                cluster.outbox.options(key="free").sql(ada(cluster).add, "new"),
-            )
-            assert await lines_after_jobs(cluster) == ["new"]
+        execute(
+            url,
+            cluster.outbox.options(key="entry").sql(ada(cluster).add, "same"),
+            cluster.outbox.options(key="free").sql(ada(cluster).add, "new"),
+        )
 
-    assert [one["job"] for one in lines if "failed job has its key" in one["event"]] == [job]
+        assert sorted(await lines_after_jobs(cluster)) == ["new", "same"]
+        assert await cluster.outbox.status(job) == "failed"
 
 
 @pytest.mark.slow

@@ -190,7 +190,7 @@ async def test_held_job_is_reported_and_removed_like_a_failed_one(member):
 
         with capture_logs() as logs:
             assert await cluster.outbox.options(key="order").call(fulfil, 7) == job
-        assert [one["job"] for one in logs if "a failed job has its key" in one["event"]] == [job]
+        assert [one["job"] for one in logs if "a job with steps has its key" in one["event"]] == [job]
         assert (await read_job_problems(cluster))[0].counts[JobProblem.FAILED] == 1
 
         rows = await read_reminders(cluster, "", 0, failed=True)

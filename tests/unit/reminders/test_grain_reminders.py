@@ -185,7 +185,7 @@ async def test_retry_keeps_due_time(reminders: Reminders):
 async def test_exhausted_reminder_stays_failed(reminders: Reminders):
     Booking.failures = 3
     grain = booking(reminders)
-    options = {"method": "self.fail", "attempts": "3"}
+    options = {"method": "self.fail", "attempts": "3", "times": "1"}
     await grain.remind("r", every_s=3600, options=options)
 
     await reminders.pass_time(10 * DAY)
@@ -201,7 +201,7 @@ async def test_exhausted_reminder_stays_failed(reminders: Reminders):
 
 async def test_operator_lists_and_retries_failed(reminders: Reminders):
     Booking.failures = 1
-    options = {"method": "self.fail", "attempts": "1"}
+    options = {"method": "self.fail", "attempts": "1", "times": "1"}
     await booking(reminders).remind("r", every_s=3600, options=options)
     await booking(reminders).remind("well", every_s=3600)
     service, ask = ReminderService(reminders._runtime), reminders._runtime.cluster.system.root.request_async

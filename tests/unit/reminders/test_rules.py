@@ -129,7 +129,7 @@ def test_skipped_due_time_is_not_counted(times: int, now_s: float, following_s: 
 def test_failure_backs_off_until_exhausted(has_run: bool, failures: int, pauses: int, pause_s: float | None):
     progress = Progress(done=5, late=2, failures=failures, pauses=pauses, headers=HEADERS)
 
-    step = after_failure(plan(attempts=3), progress, moment(0), moment(9), "away", has_run=has_run, random=0)
+    step = after_failure(plan(attempts=3, times=6), progress, moment(0), moment(9), "away", has_run=has_run, random=0)
 
     following = Progress(
         done=5, late=2, failures=failures + has_run, pauses=pauses + 1, error="away", failed=pause_s is None,
