@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from dbgrains.core.cluster.slots import JOB_TRACKER
 from dbgrains.jobs.attempts import check_reminder, record_attempt
 from dbgrains.jobs.grain_outbox import GrainOutbox
 from dbgrains.jobs.outbox import Outbox
-from dbgrains.reminders.calls import parse_job_header
+from dbgrains.reminders.calls import job_of, parse_job_header
 from dbgrains.reminders.job_entries import ended_jobs
 from dbgrains.reminders.runtime import ReminderRuntime
+from dbgrains.reminders.slot import REMINDERS
 from dbgrains.reminders.store import database_time_us
 from dbgrains.state.receipts.job_journal import has_stored_steps
 
@@ -48,7 +50,11 @@ class _JobTracker:
         self._cluster, self._store = cluster, store
 
     def run_attempt(self, grain: GrainBase, turn: Turn, attempt: Callable[[], Awaitable[object]]) -> Awaitable[object]:
-        return record_attempt(self._store, grain, turn, attempt)
+        kind = turn.cell.hosted.kind
+        if kind.jobs_max is None or (job := job_of(turn.headers)) is None:
+            return record_attempt(self._store, grain, turn, attempt)
+        recorded = partial(record_attempt, self._store, grain, turn, attempt)
+        return REMINDERS.require(self._cluster).job_slots.run_here(job, kind.name, recorded, kind.jobs_max)
 
     def check_reminder(self, turn: Turn) -> Awaitable[None]:
         return check_reminder(self._store, turn)

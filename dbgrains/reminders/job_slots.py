@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context
 from weakref import WeakValueDictionary
 
+from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import Outcome, RequestCancelledError
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.reminders.calls import CallId
@@ -28,6 +29,7 @@ class JobSlots:
         self._grain_locks = WeakValueDictionary[ClusterIdentity, asyncio.Lock]()
         self._jobs: dict[CallId, asyncio.Task[None]] = {}
         """The jobs that have or wait for a slot. The queues limit their number."""
+        self._with_slot: set[CallId] = set()
 
     async def run(
         self,
@@ -51,6 +53,20 @@ class JobSlots:
             raise RequestCancelledError(f"job {job}: its member is stopping", outcome=Outcome.MAY_HAVE_RUN)
         task.result()
 
+    async def run_here(self, job: CallId, kind: str, attempt: Callable[[], Awaitable[object]], jobs_max: int) -> object:
+        """Run a job in its turn. It may have followed its grain from a member that leaves, and so have no slot here.
+
+        Waiting for one in the turn could deadlock, so without a free slot the job goes back to its queue.
+        """
+        if job in self._with_slot:
+            return await attempt()
+        slots = self._slots.setdefault(kind, asyncio.Semaphore(jobs_max))
+        if slots.locked():
+            text = f"job {job} has followed its grain to a member that runs jobs_max jobs"
+            raise InvalidValue(RequestCancelledError(text, outcome=Outcome.NOT_STARTED))
+        async with slots:
+            return await attempt()
+
     async def _run(
         self, grain_lock: asyncio.Lock, slots: asyncio.Semaphore, job: CallId, call: Callable[[], Awaitable[object]]
     ) -> None:
@@ -62,6 +78,7 @@ class JobSlots:
         try:
             has_waited = grain_lock.locked() or slots.locked()
             async with grain_lock, slots:
+                self._with_slot.add(job)
                 while True:
                     if has_waited and await status_of(self._store, job) != "pending":
                         raise RequestCancelledError(f"job {job} is no longer pending")
@@ -75,6 +92,7 @@ class JobSlots:
                         return
         finally:
             del self._jobs[job]
+            self._with_slot.discard(job)
 
     async def close(self) -> None:
         tasks = list(self._jobs.values())

@@ -73,3 +73,29 @@ def test_jobs_max_is_per_member_and_kind():
     assert list(peak.values()) == [3, 3]
     assert len(done) == len(set(done)) == 151
     assert done.index("mail") < 40
+
+
+def test_jobs_max_holds_while_a_member_leaves():
+    running, peak, done = Counter(), Counter(), set()
+
+    class Render(Grain):
+        async def render(self) -> None:
+            member = self.context.system.id
+            running[member] += 1
+            peak[member] = max(peak[member], running[member])
+            try:
+                await asyncio.sleep(0.5)
+            finally:
+                running[member] -= 1
+            done.add(self.context.identity)
+
+    async def scenario(sim, client):
+        for number in range(100):
+            await client.process.run(client.cluster.outbox.call(client.cluster.grain(Render, str(number)).render))
+        await sim.until(lambda: len(done) >= 20, timeout_s=60)
+        await sim.members[0].leave()
+        await sim.until(lambda: not entries(sim), timeout_s=200)
+
+    simulate(scenario, [Render.kind(jobs_max=3)], members=2)
+
+    assert (list(peak.values()), len(done)) == ([3, 3], 100)

@@ -35,6 +35,7 @@ from dbgrains.core.activation.lifecycle.pending_work import (
     has_follow_ups,
     has_interleaved_methods,
     has_oneway_calls,
+    has_stopping_hook,
     has_unsaved_state,
     is_draining_methods,
 )
@@ -97,6 +98,8 @@ class ActivationStopper:
         """Until when the grains of a leaving member still run their messages to themselves."""
         self.last_ticks_until = inf
         """Until when the grains of a leaving member still run the ticks that were due."""
+        self.hooks_until = -inf
+        """Until when the `on_stopping` hooks of a leaving member run, whatever their usual timeout."""
         self._last_ticks: dict[GrainCell, LastTicks] = {}
         """The activations that have postponed their stop for such ticks."""
         self.count = 0
@@ -408,6 +411,9 @@ class ActivationStopper:
         if cell.actor is None:
             return  # the cell was cut off, and has finished its cleanup
         self.restart_stop_timeout(cell)
+        is_in_hook = isinstance(cell.message, Stopping) and has_stopping_hook(cell)
+        if is_in_hook and self._system.clock.now() < self.hooks_until:
+            return  # the drain cancels it
         self._warn("grain does not stop, its turn is cancelled", cell)
         if isinstance(cell.message, Stopping):
             self.lost_work.record_hook(cell)

@@ -1,8 +1,8 @@
 """Deactivation of all grains of a member: `drain` for a graceful shutdown, `fence_all` and `drop` once it is blocked.
 
-A drain activates nothing new. It stops grains in the order of `DrainQueue`: those that need a turn `STOPPING_MAX` at a
-time, and then the idle ones in bulk. Queued callers get an error that says that their call did not start, and which
-member to try. `Schedule` divides the time.
+A drain activates nothing new. It stops grains in the order of `DrainQueue`: those that need a turn in batches of
+`STOPPING_MAX`, and then the idle ones in bulk. Queued callers get an error that says that their call did not start, and
+which member to try. `Schedule` divides the time.
 
 On the last member of a cluster, a stopping grain may call a grain that has already stopped. That grain is reactivated
 (`Activator.starts_during_drain`) and stopped again in a later round, after its caller.
@@ -31,6 +31,12 @@ if TYPE_CHECKING:
 STOPPING_MAX: Final = 256
 """Concurrent deactivations, to spread out their last writes and releases. After `FOLLOW_UPS_S`, busy grains are exempt.
 """
+
+SLOT_S: Final = 0.05
+"""The time after which stopping grains give up their slots, unless the database is what they wait for."""
+
+ROUND_WAIT_S: Final = 1.0
+"""The longest that a round waits for buffered calls. A stuck one must leave time for the hooks of that round."""
 
 FOLLOW_UPS_S: Final = 1.0
 """The time for which grains still run their messages to themselves, which cannot be redirected. Short, because topics
@@ -100,6 +106,7 @@ async def drain(
     activator.starts_during_drain = True  # except those that the stopping grains call
     schedule = Schedule.between(now(), until)
     activator.stopping.last_ticks_until = schedule.replies_until
+    activator.stopping.hooks_until = schedule.cancel_hooks_at
     await _Drain(activator, reason, schedule).run()
     await activator.cancel_tasks()
     # Idle grains were stopped without releasing their identities. Those that are not released in time are freed when
@@ -125,8 +132,10 @@ class _Drain:
         self._now = activator.system.clock.now
         self._queue = DrainQueue()
         self._stopping_max = STOPPING_MAX
+        self._slots_end_at = self._now() + SLOT_S
         self._rescan_at = self._stopping.follow_ups_until
         self._rounds = 0
+        self._round_starts_by: float | None = None
         self._discarded: list[GrainCell] = []
         """Idle grains for which no time was left. They are fenced, and no longer among the activations."""
 
@@ -142,7 +151,6 @@ class _Drain:
         stuck = self._pending_cells()
         await self._stop_grains(schedule.cancel_methods_at)
         self._cancel_turns(cell for cell in self._pending_cells() if _is_cancelled_early(cell, is_stuck=cell in stuck))
-        self._stopping_max += self._stopping.working_count  # slow hooks must not keep the other grains from stopping
 
         # 3. Cancel stuck hooks too. Built-in kinds that drain themselves are cancelled only in stage 2.
         stuck = self._pending_cells()
@@ -164,6 +172,8 @@ class _Drain:
             elif now() >= self._rescan_at:  # queued grains still serve calls, so an idle one may have become urgent
                 await self._scan(self._active_cells())
 
+            if now() >= self._slots_end_at:
+                self._renew_slots()
             for cell in queue.take(min(self._free_slots, TURNS_PER_STEP)):
                 self._passivate(cell)
             # Idle grains leave the CPU to the urgent ones, but not for so long that their own callers would suffer.
@@ -180,13 +190,20 @@ class _Drain:
         """Wait until a grain has started or stopped, the queue is due for a scan, or the time is `until`."""
         activator = self._activator
         if self._queue:
-            wake_at = min(until, self._rescan_at)
+            wake_at = min(until, self._rescan_at, self._slots_end_at)
         elif self._stopping.count:
             wake_at = until
         else:  # buffered one-way calls report no progress, so poll them
             wake_at = self._now()
         if not activator.is_empty or activator.has_calls_left:
             await activator.tasks.progress(max(wake_at - self._now(), WAIT_MIN_S))
+
+    def _renew_slots(self) -> None:
+        """Keep slow hooks from delaying the other grains. A backlog of writes would only grow, until they time out."""
+        self._slots_end_at = self._now() + SLOT_S
+        is_database_busy = self._activator.system._load.store_pending >= max(STOPPING_MAX, 1)
+        if not is_database_busy:
+            self._stopping_max = self._stopping.working_count + STOPPING_MAX
 
     @property
     def _free_slots(self) -> int:
@@ -211,7 +228,7 @@ class _Drain:
         activator = self._activator
         cells = self._active_cells()
         if not cells and any(hosted.active for hosted in activator.kinds.values()) and self._may_start_round():
-            self._rounds += 1
+            self._rounds, self._round_starts_by = self._rounds + 1, None
             activator.starts_during_drain = self._rounds < ROUNDS_MAX
             activator.reactivated.clear()
             cells = self._active_cells()
@@ -223,8 +240,11 @@ class _Drain:
         Buffered calls are retried at different times. With a round for each, the last ones would find no round left.
         They do not delay the first round, whose hooks may be slow, or use the time that is reserved for hooks.
         """
-        waits_for_calls = self._rounds > 0 and self._now() < self._schedule.cancel_methods_at
-        return not self._stopping.count and not (waits_for_calls and self._activator.has_calls_left)
+        if self._stopping.count:
+            return False
+        if self._round_starts_by is None:
+            self._round_starts_by = min(self._now() + ROUND_WAIT_S, self._schedule.cancel_methods_at)
+        return not (self._rounds and self._activator.has_calls_left and self._now() < self._round_starts_by)
 
     async def _scan(self, cells: list[GrainCell]) -> None:
         """Sort `cells` into the queue. After `FOLLOW_UPS_S`, also stop the busy ones regardless of `STOPPING_MAX`.

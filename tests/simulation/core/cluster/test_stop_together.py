@@ -6,6 +6,8 @@ from collections import Counter
 import pytest
 
 from dbgrains import (
+    ActorSystem,
+    Cluster,
     ClusterConfig,
     ConsistentHashIdentityLookup,
     Grain,
@@ -14,6 +16,7 @@ from dbgrains import (
     RemoteConfig,
     oneway,
 )
+from dbgrains.testing import virtual_clock
 from dbgrains.testing.simulation.ordered_membership import OrderedRegistry
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.parameters import thorough_after_first
@@ -143,7 +146,8 @@ def test_last_member_delivers_the_calls_that_it_buffered_for_a_crashed_one(seed,
     assert received == {"noted": SESSIONS, "archived": SESSIONS}
 
 
-def test_stuck_buffered_call_leaves_time_for_the_hooks_of_reactivated_grains(seed):
+@pytest.mark.parametrize("sleeps_s", [[0, 4.5, 1], [0, 0, 4], [0, 0, 10]])
+def test_stuck_buffered_call_leaves_time_for_the_hooks_of_reactivated_grains(seed, sleeps_s):
     stopped = []
 
     class Stuck(Grain):
@@ -160,7 +164,7 @@ def test_stuck_buffered_call_leaves_time_for_the_hooks_of_reactivated_grains(see
             number = int(self.context.identity)
             if number == 0:
                 await self.context.grain(Stuck, "only").note()
-            await asyncio.sleep([0, 4.5, 1][number])
+            await asyncio.sleep(sleeps_s[number])
             if number < 2:
                 await self.context.grain(Link, number + 1).open()
             stopped.append(number)
@@ -174,6 +178,26 @@ def test_stuck_buffered_call_leaves_time_for_the_hooks_of_reactivated_grains(see
     Simulation(local_stage(Link, Stuck), seed=seed).run(scenario)
 
     assert stopped == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("count", "longest_s"), [(1_000, 13), (3_000, 3)])
+def test_hooks_that_wait_together_all_finish(count, longest_s):
+    finished = []
+
+    class Upload(Grain):
+        async def open(self) -> None: ...
+
+        async def on_stopping(self) -> None:
+            await asyncio.sleep(longest_s * (int(self.context.identity) % 100 + 1) / 100)
+            finished.append(self.context.identity)
+
+    async def scenario():
+        async with Cluster("site", kinds=[Upload], system=ActorSystem(clock=virtual_clock.VirtualClock())) as cluster:
+            await asyncio.gather(*(cluster.grain(Upload, number).open() for number in range(count)))
+
+    virtual_clock.run(scenario())
+
+    assert len(finished) == count
 
 
 def test_hooks_that_call_each_other_do_not_use_up_the_shutdown_timeout(seed):
