@@ -26,7 +26,7 @@ from dbgrains.extensions.rebalancing.always_running import AlwaysRunning
 from dbgrains.extensions.rebalancing.balancer import Balancer
 from dbgrains.extensions.versioning.plugin import Versioning
 from dbgrains.interfaces.capabilities import capabilities_of, capability, storage_of
-from dbgrains.interfaces.plugins import ClusterProvider, ExtensionOf, IdentityLookup
+from dbgrains.interfaces.plugins import ClusterProvider, ExtensionOf, IdentityLookup, OrderedProvider
 from dbgrains.jobs.extension import Reminders
 from dbgrains.logger import get_logger
 from dbgrains.management.member.databases import install_database_health
@@ -90,7 +90,7 @@ def store_in_postgres(postgres: PostgresStores, extensions: Sequence[ExtensionOf
 
 
 def coordinate_in_postgres(
-    postgres: PostgresStores, lookup: IdentityLookup | None, provider: ClusterProvider | None
+    postgres: PostgresStores, lookup: IdentityLookup | None, provider: ClusterProvider | None, *, is_client: bool
 ) -> tuple[IdentityLookup, ClusterProvider | None]:
     """Return the lookup and the provider of a cluster without Redis."""
     from dbgrains.backends.postgres.membership import PostgresProvider
@@ -98,6 +98,12 @@ def coordinate_in_postgres(
     from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 
     if lookup is None:
+        if not (provider is None or is_client or isinstance(provider, OrderedProvider)):
+            raise ConfigError(
+                f"{type(provider).__name__} does not order its member lists, and postgres= alone gives no leases, so "
+                "a network partition could run one grain twice. Omit provider=, or add redis=. To accept that, pass "
+                "lookup=PartitionIdentityLookup()"
+            )
         lookup = partition = PartitionIdentityLookup()
         partition._allows_rebalancing = True
     if provider is None and not isinstance(lookup, SingleNodeIdentityLookup):

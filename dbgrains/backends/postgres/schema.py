@@ -105,7 +105,7 @@ class Schema:
             raise StorageConfigError(f"postgres: {self._store}: {damage}. To repair them, {RESTORE_ADVICE}")
         if missing := {name: tables[name] for (name,) in await connection.fetch(_MISSING, list(tables))}:
             if "dbgrains_grains" in missing:
-                await self._warn_of_second_set(connection)
+                await self._check_no_other_set(connection)
             await self._create(connection, missing)
         await self._check_permissions(connection, _table_names(tables))
         if not self._has_guard_failed and await unguarded_tables(connection, tables):
@@ -129,20 +129,25 @@ class Schema:
             help=f"to keep these tables, remove search_path from the URL; to use others, {PATH_ADVICE}",
         )
 
-    async def _warn_of_second_set(self, connection: Connection) -> None:
-        """Warn if tables outside the search path have rows of this cluster, or if this role cannot tell."""
-        schemas = set()
+    async def _check_no_other_set(self, connection: Connection) -> None:
+        """Reject new tables if others, outside the search path, have rows of this cluster. Warn if that is unknown."""
+        unreadable = set()
         for schema, table, is_readable in await connection.fetch(_OFF_PATH):
-            query = f"SELECT FROM {table} WHERE cluster = $1 LIMIT 1"
-            if not is_readable or await connection.fetch(query, self.cluster):
-                schemas.add(schema)
-        if schemas:
+            if not is_readable:
+                unreadable.add(schema)
+            elif await connection.fetch(f"SELECT FROM {table} WHERE cluster = $1 LIMIT 1", self.cluster):
+                raise StorageConfigError(
+                    f"postgres: {self._store}: the data of cluster {self.cluster!r} is in the schema {schema}, which "
+                    "is not on this connection's search_path. Add it there, as in the other members' URL. For a new, "
+                    "empty cluster, choose another name, or create its tables with `dbgrains schema`"
+                )
+        if unreadable:
             log.warning(
                 "creating a second, empty set of tables, but this cluster's data may be in another schema",
                 cluster=self.cluster,
                 store=self._store,
-                other_schemas=", ".join(sorted(schemas)),
-                help="give all members the same search_path; see docs/guides/sqlalchemy.md",
+                other_schemas=", ".join(sorted(unreadable)),
+                help="this role may not read those. Give all members the same search_path: docs/guides/sqlalchemy.md",
             )
 
     async def _create(self, connection: Connection, tables: Mapping[str, str]) -> None:

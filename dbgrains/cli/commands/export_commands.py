@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -28,7 +29,7 @@ from dbgrains.cli.backup.databases import (
 from dbgrains.cli.backup.export import Exported, Imported, export_grains, import_grains
 from dbgrains.cli.backup.file_format import FORMAT, FORMAT_WITHOUT_TOPICS, LINE_MB_MAX, ExportWriter, Head, check_export
 from dbgrains.cli.backup.topics import ImportedTopics, import_topics
-from dbgrains.cli.observer import CLUSTER_VARIABLE, DEFAULT_REDIS_URL, Address
+from dbgrains.cli.observer import CLUSTER_VARIABLE, DEFAULT_REDIS_URL, POSTGRES_VARIABLE, Address
 from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, counted, say, show_json
 from dbgrains.errors import ConfigError
@@ -75,6 +76,7 @@ def export(
     """
     if prefix is not None and not (prefix and kind):  # an unset shell variable must not export other tenants
         raise typer.BadParameter("--prefix needs a text and a kind, as in `--kind ticket --prefix acme:`")
+    postgres = postgres or _only_database_in_environment(address)
     found, is_snapshot = carry_out(lambda: _export(address, out, kind, postgres, prefix or ""), as_json=as_json)
     is_kind_missing = bool(kind) and not found.grains and not found.changing
     if is_kind_missing:
@@ -114,6 +116,7 @@ def import_(
     Run the command again to resume an interrupted import. Exits with 1 if grains were skipped, by this import or by the
     export.
     """
+    postgres = postgres or _only_database_in_environment(address)
     found, topics, left_out = carry_out(lambda: _import(address, file, postgres, max_line_mb), as_json=as_json)
     if as_json:
         show_json(
@@ -228,6 +231,11 @@ def backend_for(address: Address, postgres: str) -> ExportBackend:
             program.name, storage, reminders, program.config.lease, topics=topics, on_wait=_quarantine_reporter()
         )
     raise ConfigError(f"cluster {program.name!r} stores its state neither in Redis nor in PostgreSQL")
+
+
+def _only_database_in_environment(address: Address) -> str:
+    """The URL of PostgreSQL, unless another option or variable names a database."""
+    return "" if address.redis_url or address.program is not None else os.environ.get(POSTGRES_VARIABLE, "")
 
 
 def _warn_one_database(done: str, address: Address, postgres: str) -> None:

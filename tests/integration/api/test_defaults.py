@@ -13,6 +13,7 @@ from dbgrains import (
     NoMemberForKindError,
     PartitionIdentityLookup,
     Reminders,
+    SeedProvider,
     State,
     Topics,
     TopicsConfig,
@@ -119,3 +120,12 @@ def test_explicit_components_are_unchanged():
 def test_invalid_arguments_are_named(wrong, told):
     with pytest.raises(ConfigError, match=told):
         Cluster("shop", **wrong)
+
+
+def test_unordered_provider_needs_leases_or_a_chosen_lookup():
+    options = {"postgres": "postgresql://localhost/shop", "provider": SeedProvider(["127.0.0.1:7000"])}
+
+    with pytest.raises(ConfigError, match=r"SeedProvider does not order.*lookup=PartitionIdentityLookup\(\)"):
+        Cluster("shop", **options)
+    for accepted in ({"lookup": PartitionIdentityLookup()}, {"redis": "redis://localhost"}, {"client": True}):
+        assert Cluster("shop", **options, **accepted).provider is options["provider"]

@@ -102,6 +102,14 @@ async def findings(*arguments, code=0):
     return {finding["check"]: finding for finding in await cli("doctor", *arguments, code=code)}
 
 
+async def test_export_and_import_use_the_only_database_in_the_environment(postgres, tmp_path):
+    async with shop() as cluster:
+        await cluster.grain(Till, "front").pay(5)
+
+    assert (await cli("export", "--out", str(tmp_path / "shop.jsonl")))["grains"] == 1
+    assert (await cli("import", str(tmp_path / "shop.jsonl"), "--cluster", "copy"))["grains"] == 1
+
+
 async def test_operator_inspects_and_changes_cluster(client):
     till = client.grain(Till, "front")
     await till.pay_tomorrow()

@@ -307,10 +307,20 @@ async def test_tables_later_on_path_stay_in_use(url):
     assert_guarded(url)
 
 
-@pytest.mark.parametrize(
-    ("name", "role", "warns"), [("shop", "postgres", True), ("other", "postgres", False), ("shop", "members", True)]
-)
-async def test_second_set_of_tables_warns(url, name, role, warns):
+async def test_member_without_the_schema_of_its_cluster_does_not_start(url):
+    sql(url, 'CREATE SCHEMA "Our grains"')
+    await add(quick_member(f"{url}&search_path=%22Our%20grains%22"), 500)
+
+    for _ in range(2):  # the first attempt has left no tables that would satisfy the second
+        with pytest.raises(StorageConfigError, match='cluster .shop. is in the schema "Our grains"'):
+            await add(quick_member(url), 0)
+
+    sql(url, migration_sql())
+    assert await add(quick_member(url), 0) == 0
+
+
+@pytest.mark.parametrize(("name", "role", "warns"), [("other", "postgres", False), ("shop", "members", True)])
+async def test_second_set_of_tables_warns_if_the_first_is_unreadable(url, name, role, warns):
     sql(url, 'CREATE SCHEMA "Our grains"; GRANT CREATE ON SCHEMA public TO members')
     await add(quick_member(f"{url}&search_path=%22Our%20grains%22"), 500)
 
