@@ -22,6 +22,7 @@ from dbgrains.actor.process import Headers
 from dbgrains.actor.scheduler.turn_context import StartContext
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.cluster_thread import ClusterThread, is_process_exiting
+from dbgrains.api.database_urls import OMITTED
 from dbgrains.api.sync_outbox import SyncOutbox
 from dbgrains.config.checks import UrlObject
 from dbgrains.core.grains.identity import Identity, identity_text
@@ -75,8 +76,8 @@ class SyncCluster:
         name: str,
         *,
         kinds: Iterable[HasClusterKind] = (),
-        redis: str | UrlObject | None = None,
-        postgres: str | UrlObject | None = None,
+        redis: str | UrlObject | None = OMITTED,
+        postgres: str | UrlObject | None = OMITTED,
         client: bool = False,
         **options: Any,
     ) -> None:

@@ -2,7 +2,7 @@
 
 import os
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 from uuid import UUID, uuid4
 
 from agent import Conversation, Wallet
@@ -17,11 +17,13 @@ USER = "demo"  # take it from your authentication
 
 def new_cluster() -> Cluster:
     kinds = [Conversation.kind(idle_timeout_s=300), Wallet]
+    # This example may run in memory. A service passes its URL in any case, so that a missing one stops it.
+    given = {"redis": os.getenv("DBGRAINS_REDIS"), "postgres": os.getenv("DBGRAINS_POSTGRES")}
+    urls: dict[str, Any] = {name: url for name, url in given.items() if url}
     return Cluster(
         "agent",
         kinds=kinds,
-        postgres=os.environ.get("DBGRAINS_POSTGRES"),
-        redis=os.environ.get("DBGRAINS_REDIS"),
+        **urls,
     )
 
 

@@ -158,15 +158,17 @@ def held_max() -> int | None:
 
 
 def new_cluster() -> Cluster:
+    # This example may run in memory. A service passes its URL in any case, so that a missing one stops it.
+    given = {"redis": os.getenv("DBGRAINS_REDIS"), "postgres": os.getenv("DBGRAINS_POSTGRES")}
+    urls: dict[str, Any] = {name: url for name, url in given.items() if url}
     return Cluster(
         "booking",
         # Untrusted clients choose the identities, so the active grains need a limit.
         kinds=[Concert.kind(can_spawn=is_planned, max_active=50_000)],
         messages=[SeatChanged],
-        postgres=os.environ.get("DBGRAINS_POSTGRES"),
-        redis=os.environ.get("DBGRAINS_REDIS"),
         provider=KubernetesProvider() if "KUBERNETES_SERVICE_HOST" in os.environ else None,
         remote=remote_in_container() if "BOOKING_MEMBER_PORT" in os.environ else None,
+        **urls,
     )
 
 

@@ -95,13 +95,15 @@ def topic_of(room: str) -> str:
 
 def new_cluster() -> Cluster:
     topics = Topics(keep={topic_of("*"): LINES_KEPT})
+    # This example may run in memory. A service passes its URL in any case, so that a missing one stops it.
+    given = {"redis": os.getenv("DBGRAINS_REDIS"), "postgres": os.getenv("DBGRAINS_POSTGRES")}
+    urls: dict[str, Any] = {name: url for name, url in given.items() if url}
     return Cluster(
         "chat",
         kinds=[Room.kind(idle_timeout_s=LINES_KEPT)],  # long, because only an active room notices that a page closes
         messages=[Line, People],
         extensions=[topics],
-        postgres=os.environ.get("DBGRAINS_POSTGRES"),
-        redis=os.environ.get("DBGRAINS_REDIS"),
+        **urls,
     )
 
 

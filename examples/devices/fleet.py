@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 from city import CITY, RESTRICTED_ZONE, Position, topic_of
 
@@ -120,13 +121,18 @@ class Feed:
 def new_cluster(*, client: bool = False) -> Cluster:
     """Create a member, or a client that hosts no vehicles. Without a database, everything is in memory."""
     vehicles = Vehicle.kind(lambda _: Vehicle(feed), idle_timeout_s=IDLE_TIMEOUT_S)
+    # This example may run in memory. A service passes its URL in any case, so that a missing one stops it.
+    given = {
+        "redis": os.getenv("DBGRAINS_REDIS") or os.getenv("DEVICES_REDIS"),
+        "postgres": os.getenv("DEVICES_POSTGRES"),
+    }
+    urls: dict[str, Any] = {name: url for name, url in given.items() if url}
     cluster = Cluster(
         "fleet",
         kinds=[] if client else [vehicles],
         messages=[Moved, EnteredZone],
-        postgres=os.environ.get("DEVICES_POSTGRES"),
-        redis=os.environ.get("DBGRAINS_REDIS") or os.environ.get("DEVICES_REDIS"),
         client=client,
+        **urls,
     )
     feed = Feed(cluster)
     return cluster

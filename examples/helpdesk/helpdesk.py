@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import os
 from datetime import date
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from fastapi import FastAPI, HTTPException, Path, Query, Request
 from fastapi.responses import JSONResponse
@@ -60,9 +60,10 @@ class TicketPage(BaseModel):
 
 def make_cluster() -> Cluster:
     """Create this process's member."""
-    return Cluster(
-        "helpdesk", kinds=[Ticket], redis=os.getenv("DBGRAINS_REDIS"), postgres=os.getenv("DBGRAINS_POSTGRES")
-    )
+    # This example may run in memory. A service passes its URL in any case, so that a missing one stops it.
+    given = {"redis": os.getenv("DBGRAINS_REDIS"), "postgres": os.getenv("DBGRAINS_POSTGRES")}
+    urls: dict[str, Any] = {name: url for name, url in given.items() if url}
+    return Cluster("helpdesk", kinds=[Ticket], **urls)
 
 
 app = FastAPI(lifespan=cluster_lifespan(make_cluster))

@@ -159,10 +159,15 @@ class Order(OrderBase, transactional=True):
 
 def new_cluster() -> Cluster:
     port = int(os.environ.get("ORDERS_PORT", "50051"))
+    # This example may run in memory. A service passes its URL in any case, so that a missing one stops it.
+    given = {
+        "redis": os.getenv("DBGRAINS_REDIS") or os.getenv("ORDERS_REDIS"),
+        "postgres": os.getenv("DBGRAINS_POSTGRES") or os.getenv("ORDERS_POSTGRES"),
+    }
+    urls: dict[str, Any] = {name: url for name, url in given.items() if url}
     return Cluster(
         "orders",
         kinds=[OrderActor.kind(Order, idle_timeout_s=600), Stock, Payment],
-        postgres=os.environ.get("DBGRAINS_POSTGRES") or os.environ.get("ORDERS_POSTGRES"),
-        redis=os.environ.get("DBGRAINS_REDIS") or os.environ.get("ORDERS_REDIS"),
         extensions=[GrpcServer([Order], GrpcServerConfig(port=port))],
+        **urls,
     )

@@ -148,7 +148,7 @@ def _run_worker(program: str, *, is_dev: bool) -> int:
     internals(cluster).is_development = is_dev
     processes = int(os.environ[WORKER_VARIABLE])
     if processes > 1 and cluster.provider is None:
-        advice = f'add redis=os.getenv("{REDIS_VARIABLE}") or postgres=URL to Cluster(...)'
+        advice = f'add redis=os.environ["{REDIS_VARIABLE}"] or postgres=URL to Cluster(...)'
         if REDIS_VARIABLE not in os.environ:
             advice = f"{REDIS_VARIABLE} is not set. Set it, or add --dev. If the code does not read it, also {advice}"
         raise ConfigError(f"--workers {processes}: cluster {cluster.name!r} has no database to share; {advice}")

@@ -59,7 +59,7 @@ class ReadyLine:
         report = msgspec.json.decode(encoded_report, type=ReadyReport)
         status = counted(workers, "member")
         if not report.is_reachable:
-            advice = f'To connect from other processes, add redis=os.getenv("{REDIS_VARIABLE}") to Cluster(...)'
+            advice = f'To connect from other processes, add redis=os.environ["{REDIS_VARIABLE}"] to Cluster(...)'
         elif report.local_redis_port == urlsplit(self.dev_url).port:
             status += "" if report.has_own_state_store else f", {self.data}"
             name = shlex.quote(report.cluster)

@@ -27,7 +27,8 @@ async def bank_on(*, redis=None, name=None, keep_keys=timedelta(hours=1), **opti
     name = name or f"bank-{uuid.uuid4().hex[:8]}"
     if redis is not None:
         await open_storage(RedisIdentityStorage(redis), name)
-    async with Cluster(name, kinds=[Account.kind(keep_keys=keep_keys)], redis=redis, **options) as cluster:
+        options["redis"] = redis
+    async with Cluster(name, kinds=[Account.kind(keep_keys=keep_keys)], **options) as cluster:
         yield cluster
 
 

@@ -119,7 +119,7 @@ async def test_always_running_grains_start_first(postgres: PostgresServer, in_me
             SmartMeter.days += 1
 
     kinds = [SmartMeter.kind(always=["broken", "cellar"])]
-    async with Cluster(uuid.uuid4().hex, kinds=kinds, postgres=None if in_memory else postgres.dsn) as cluster:
+    async with Cluster(uuid.uuid4().hex, kinds=kinds, **({} if in_memory else {"postgres": postgres.dsn})) as cluster:
         await cluster.reminders.pass_time(3.5 * DAY)
 
     assert SmartMeter.days == 3

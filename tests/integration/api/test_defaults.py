@@ -123,7 +123,7 @@ def test_invalid_arguments_are_named(wrong, told):
 
 
 def test_unordered_provider_needs_leases_or_a_chosen_lookup():
-    options = {"postgres": "postgresql://localhost/shop", "provider": SeedProvider(["127.0.0.1:7000"])}
+    options = {"postgres": "postgresql://localhost/shop", "provider": SeedProvider("127.0.0.1:7000")}
 
     with pytest.raises(ConfigError, match=r"SeedProvider does not order.*lookup=PartitionIdentityLookup\(\)"):
         Cluster("shop", **options)

@@ -4,7 +4,17 @@ import logging
 
 import pytest
 
-from dbgrains import Cluster, Grain, InMemoryAgent, InMemoryProvider, RemoteConfig, SingleNodeIdentityLookup, State
+from dbgrains import (
+    Cluster,
+    ConfigError,
+    Grain,
+    InMemoryAgent,
+    InMemoryProvider,
+    RemoteConfig,
+    SingleNodeIdentityLookup,
+    State,
+    SyncCluster,
+)
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.testing import EmbeddedRedis
 from dbgrains.testing.cluster_fixture import MemorySite, Parts, cluster_of
@@ -36,25 +46,34 @@ def levels(caplog):
 @pytest.mark.parametrize("has_redis", [True, False])
 async def test_single_node_lookup_warns_only_with_redis(levels, has_redis):
     async with EmbeddedRedis(skip_quarantine=True) as redis:
-        url = redis.url if has_redis else None
-        async with Cluster("shop", kinds=[Counter], redis=url, lookup=SingleNodeIdentityLookup()) as cluster:
+        urls = {"redis": redis.url} if has_redis else {}
+        async with Cluster("shop", kinds=[Counter], lookup=SingleNodeIdentityLookup(), **urls) as cluster:
             await cluster.grain(Counter, "a").add()
 
     assert levels() == ["WARNING" if has_redis else "INFO"]
 
 
-@pytest.mark.parametrize(
-    ("has_port", "advertised_host", "level"),
-    [(True, None, "WARNING"), (False, "localhost", "WARNING"), (False, None, "INFO")],
-)
-async def test_fixed_address_without_database_warns_once(levels, caplog, has_port, advertised_host, level):
-    remote = RemoteConfig(port=free_port() if has_port else 0, advertised_host=advertised_host)
-
-    async with Cluster("shop", kinds=[Counter, OtherCounter], redis=None, remote=remote) as cluster:
+async def test_omitted_database_means_memory(levels):
+    async with Cluster("shop", kinds=[Counter, OtherCounter], remote=RemoteConfig(port=0)) as cluster:
         assert [await cluster.grain(kind, "a").add() for kind in (Counter, OtherCounter, Counter)] == [1, 1, 2]
 
-    assert levels() == [level]
-    assert "environment variable" in caplog.text
+    assert levels() == ["INFO"]
+
+
+@pytest.mark.parametrize("cls", [Cluster, SyncCluster])
+@pytest.mark.parametrize("urls", [{"redis": None}, {"postgres": None}, {"redis": None, "postgres": None}])
+def test_missing_url_is_refused(cls, urls):
+    with pytest.raises(ConfigError, match=f"got {'=None and '.join(urls)}=None.*environment variable"):
+        cls("shop", kinds=[Counter], **urls)
+
+
+@pytest.mark.parametrize(("has_port", "advertised_host"), [(True, None), (False, "localhost")])
+async def test_fixed_address_without_database_is_refused(has_port, advertised_host):
+    remote = RemoteConfig(port=free_port() if has_port else 0, advertised_host=advertised_host)
+
+    with pytest.raises(ConfigError, match="fixed port or an advertised host, but no database"):
+        async with Cluster("shop", kinds=[Counter], remote=remote):
+            pass
 
 
 async def test_member_without_state_is_silent(levels):

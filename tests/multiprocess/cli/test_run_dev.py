@@ -99,7 +99,7 @@ def test_ready_line_follows_all_joins_and_each_reload(tmp_path):
 
 def test_cluster_without_redis_gets_advice(tmp_path):
     with running_dev(tmp_path, "shop:alone") as command:
-        assert 'add redis=os.getenv("DBGRAINS_REDIS")' in command.wait_for("Ready: .*\n")
+        assert 'add redis=os.environ["DBGRAINS_REDIS"]' in command.wait_for("Ready: .*\n")
 
 
 def test_cluster_on_another_server_is_named_by_its_program(tmp_path):

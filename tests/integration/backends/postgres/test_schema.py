@@ -312,7 +312,7 @@ async def test_member_without_the_schema_of_its_cluster_does_not_start(url):
     await add(quick_member(f"{url}&search_path=%22Our%20grains%22"), 500)
 
     for _ in range(2):  # the first attempt has left no tables that would satisfy the second
-        with pytest.raises(StorageConfigError, match='cluster .shop. is in the schema "Our grains"'):
+        with pytest.raises(StorageConfigError, match=r'cluster .shop. is in the schema "Our grains"'):
             await add(quick_member(url), 0)
 
     sql(url, migration_sql())

@@ -245,7 +245,7 @@ URL = "redis://never-contacted.invalid"
     ("options", "message"),
     [
         ({"durability": "always"}, "expected 'primary' or 'replicated'"),
-        ({"redis": None}, "there is no redis="),
+        ({"redis": None, "postgres": "postgresql://never-contacted.invalid/bank"}, "there is no redis="),
         ({"lookup": DbIdentityLookup(RedisIdentityStorage(URL))}, "RedisIdentityStorage that waits for no replica"),
         ({"extensions": [Reminders(RedisReminderStore(URL))]}, "RedisReminderStore that waits for no replica"),
         ({"extensions": [Topics(RedisSubscriberStore(URL))]}, "RedisSubscriberStore that waits for no replica"),
