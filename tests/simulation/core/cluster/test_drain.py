@@ -100,7 +100,9 @@ def test_stuck_hooks_are_cancelled_and_block_no_others(seed, caplog):
     assert "on_stopping cancelled" in caplog.text
 
 
-def test_unsaved_state_goes_before_hooks_that_run_out_of_time(seed, caplog):
+def test_unsaved_state_goes_before_hooks_that_run_out_of_time(seed, caplog, monkeypatch):
+    monkeypatch.setattr("dbgrains.core.activation.lifecycle.drain.SLOT_S", 3600)  # as with a busy database
+
     async def scenario(simulation, member):
         await open_sessions(member, [1.0] * 40)
         for number in range(10):
