@@ -95,7 +95,8 @@ GROUPS: Final = {
             "Import an export file. Grains and topics that are active or already have stored data are skipped.",
         ),
         "forget": Command(
-            "commands.forget_command:forget", "Permanently delete a grain's state, reminders, jobs and workflow runs."
+            "commands.forget_command:forget",
+            "Permanently delete a grain's state, reminders, jobs, idempotency keys and workflow runs.",
         ),
         "schema": Command(
             "commands.schema_command:schema",

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 import sys
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
 
 import pytest
 from fastapi.testclient import TestClient
 
-from dbgrains import StorageUnavailableError
+from dbgrains import Cluster, StorageUnavailableError
 from tests.architecture.pages import empty_module, examples
 from tests.architecture.source import ROOT
 from tests.support.waiting import until
@@ -23,7 +22,8 @@ def guide(monkeypatch):
     for block in examples(ROOT / "docs/guides/live-updates.md"):
         if block.prints is None:
             exec(compile(block.text, "live-updates.md", "exec", dont_inherit=True), vars(module))
-    module.os = SimpleNamespace(environ={"DBGRAINS_REDIS": None})  # these tests need no database
+    monkeypatch.setenv("DBGRAINS_REDIS", "unused")
+    module.Cluster = lambda name, redis, **options: Cluster(name, **options)  # these tests need no database
     return module
 
 
@@ -101,7 +101,7 @@ def test_outage_closes_the_socket(guide, monkeypatch):
     async def unavailable(*_args, **_options):
         raise StorageUnavailableError("no response")
 
-    monkeypatch.setattr(guide.Cluster, "subscribe", unavailable)
+    monkeypatch.setattr(Cluster, "subscribe", unavailable)
     with TestClient(guide.app) as client, client.websocket_connect("/rooms/tea?user=ada") as socket:
         closed = socket.receive()
 

@@ -3,7 +3,6 @@
 import asyncio
 import subprocess
 import sys
-from functools import partial
 
 import pytest
 from fastapi.testclient import TestClient
@@ -50,10 +49,7 @@ def test_testing_guide_passes_its_tests(page, count, tmp_path):
 @pytest.fixture(params=["redis", pytest.param("postgres", marks=pytest.mark.thorough)])
 def database(request, tickets):
     url = request.getfixturevalue(f"{request.param}_url")
-    if request.param == "redis":
-        tickets.redis_url = lambda: url
-    else:
-        tickets.Cluster = partial(tickets.Cluster, postgres=url)
+    tickets.database = lambda: {request.param: url}
 
 
 @pytest.fixture
@@ -61,7 +57,7 @@ def tickets(monkeypatch):
     module = empty_module("tickets")
     monkeypatch.setitem(sys.modules, "tickets", module)
     exec("\n".join(block.text for block in examples(TUTORIAL)[:-1]), vars(module))
-    monkeypatch.setattr(module, "redis_url", lambda: None)
+    monkeypatch.setattr(module, "database", dict)
     return module
 
 

@@ -1,4 +1,4 @@
-"""Which idle grains the default `idle_timeout_s` deactivates: those that have nothing but their declared state."""
+"""The idle grains that the default `idle_timeout_s` deactivates: those that have nothing but their declared state."""
 
 from __future__ import annotations
 

@@ -56,8 +56,10 @@ def dsn(server):
 @pytest.fixture
 async def admin(dsn):
     connection = await asyncpg.connect(dsn)
-    await connection.execute(f"CREATE SCHEMA {dsn.rpartition('=')[2]}")
+    schema = dsn.rpartition("=")[2]
+    await connection.execute(f"CREATE SCHEMA {schema}")
     yield connection
+    await connection.execute(f"DROP SCHEMA {schema} CASCADE")  # its rows would stop the next test's store
     await connection.close()
 
 

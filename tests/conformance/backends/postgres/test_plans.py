@@ -46,6 +46,7 @@ async def store(server, request):
     store = PostgresStateStore(f"{server.dsn}&search_path={schema}", connections=1, statement_cache_size=request.param)
     store.serve("shop")
     yield store
+    await execute(store, f"DROP SCHEMA {schema} CASCADE")  # its rows would stop the next test's store
     await store.detach()
 
 
