@@ -111,7 +111,7 @@ def _undo(memory: ValueInMemory[Any], watch: Watch, use: Use, uses: Uses) -> boo
         author.is_overlaid = False
     if is_intact:
         memory.set_current(before.value)
-        watch.last = Other.TASK if is_mutable(before.value) else None  # anything may still hold it
+        watch.last = Other.TASK if before.has_other_holders and is_mutable(before.value) else None
         compare(memory)
         return True
     is_kept = bool(held) and find_held_by_grain(memory, held, tasks_of(uses)) not in (None, set())

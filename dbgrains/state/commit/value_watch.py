@@ -52,6 +52,7 @@ class Before(NamedTuple):
     has_other_changes: bool = False
     overlaid: tuple[Use, ...] = ()
     """The authors whose changes were the latest until then."""
+    has_other_holders: bool = False
 
 
 class Use(msgspec.Struct, eq=False):
@@ -153,7 +154,8 @@ class Watch(msgspec.Struct, eq=False):
         for other in overlaid:
             other.is_overlaid = True
         if isinstance(author, Use) and author.before is None:
-            author.before = Before(snapshot, assigned_over, bool(others), overlaid)
+            is_held = bool(self.kept) or any(one is not author for one in self.holders or ())
+            author.before = Before(snapshot, assigned_over, bool(others), overlaid, is_held)
         self.authors = (*others, author)
 
     def remove_author(self, use: Use) -> None:

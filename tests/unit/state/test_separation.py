@@ -173,11 +173,15 @@ async def test_long_poll_delays_separation_only_while_it_holds_a_part(ada, holds
     assert standard == Plan(1)
 
 
-async def test_rejected_call_does_not_end_the_separation(ada):
+@pytest.mark.parametrize("assigns", [False, True])
+async def test_rejected_call_does_not_end_the_separation(ada, assigns):
     standard = Plan(1)
 
     async def reject(self):
         _data = self.data.value
+        if assigns:
+            HELD.append(_data.plans)  # as the garbage of a traceback does
+            self.data.value = Data([])
         raise GrainError("no")
 
     with pytest.raises(GrainError) as _held_traceback:
@@ -223,7 +227,7 @@ async def test_part_that_was_handed_to_later_work_stays_in_the_value(ada, write,
     assert await seats_of(ada) == [3, 0, 7]
 
 
-TASKS = []
+TASKS, HELD = [], []
 
 
 class Worker:
@@ -275,6 +279,21 @@ async def test_part_of_a_task_stays_when_a_long_poll_ends(ada):
     await worker.finish()
 
     assert await seats_of(ada) == [0, 7]
+
+
+async def test_part_of_a_task_stays_when_an_assignment_is_undone(ada):
+    async def reject(self):
+        self.data.value = Data([])
+        raise GrainError("no")
+
+    worker = Worker(7)
+    await ada.save(body(worker.start))
+    with pytest.raises(GrainError):
+        await ada.run(body(reject))
+    await ada.commit(body(lambda self: self.data.value.plans.insert(0, Plan(3))))
+    await worker.finish()
+
+    assert await seats_of(ada) == [3, 0, 7]
 
 
 async def filter_in_transaction(self, start):
