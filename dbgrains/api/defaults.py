@@ -12,6 +12,7 @@ stores that `redis=` creates share one Redis client.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from dbgrains.config import check_text
@@ -73,6 +74,10 @@ def install_checks(cluster: CoreCluster, postgres: PostgresStores | None) -> Non
         from dbgrains.api.database_guard import install_database_guard
 
         install_database_guard(cluster, postgres.states.pool if postgres else None)
+    if has_storage or any(isinstance(one, Topics) and one._retention.own for one in cluster.extensions):
+        from dbgrains.api.declared_data import check_declared_data
+
+        internals(cluster).hooks.on_open.append(partial(check_declared_data, cluster))
 
 
 def postgres_stores(url: str, connections: int, options: Mapping[str, object] | None) -> PostgresStores:

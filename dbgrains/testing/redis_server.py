@@ -96,6 +96,8 @@ class RedisServer(ServerContext):
 
     With `skip_quarantine`, a cluster can activate grains immediately. Use it only if the server does not replace an
     earlier one. It applies until the first restart or flush.
+
+    Members store data here without an append-only file, unless `options` set `appendonly`.
     """
 
     def __init__(
@@ -334,7 +336,9 @@ class RedisServer(ServerContext):
 
     def _folder(self) -> Path:
         if self._directory is None:
-            self._directory = Path(tempfile.mkdtemp(prefix="dbgrains-redis-"))
+            # Members read this name from INFO, and require no persistence of a server that does not say "checked".
+            prefix = "dbgrains-redis-checked-" if "appendonly" in self._options else "dbgrains-redis-"
+            self._directory = Path(tempfile.mkdtemp(prefix=prefix))
         return self._directory
 
     def _socket_path(self) -> Path:

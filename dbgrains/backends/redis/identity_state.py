@@ -99,6 +99,8 @@ class RedisStateRecords(RedisStorageBase):
 
     async def write(self, shard: int, key: str, member: str, token: int, version: int, write: Write) -> SaveReply:
         """Send a write, in a batch if possible. If Redis is out of memory, still apply a write that frees some."""
+        if not self._redis.may_store and _stores_data(write):
+            await self._redis.check_may_store("the state and jobs")
         confirmed = self.durability == "replicated"
         maps = await self.maps_of(shard, key) if write.forgets else ()
         script, keys, arguments = self._encode_write(shard, key, member, token, version, write, maps)

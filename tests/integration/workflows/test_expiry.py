@@ -345,7 +345,8 @@ def lagging_database(request):
     if request.param == "redis":
         options = {"appendonly": "no", "save": "3600 1"}
         with EmbeddedRedis(persistent=True, skip_quarantine=True, options=options) as redis:
-            yield "redis", redis.url, lambda: redis.command("SAVE"), lambda: redis.restart(crash=True)
+            url = f"{redis.url}?allow_data_loss=true"
+            yield "redis", url, lambda: redis.command("SAVE"), lambda: redis.restart(crash=True)
         return
     if binaries() is None:
         pytest.skip("PostgreSQL is not installed")

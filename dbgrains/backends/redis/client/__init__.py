@@ -1,6 +1,8 @@
 """A Redis client that runs scripts with deadlines and follows the current primary. It is unaware of leases and members.
 
 opening      creates the client for a URL and checks each server; start here
+persistence  keeps a cluster's first data out of a server that would lose it
+info         reads INFO
 client       the client for one server, which sends pipelines through `command_queue`
 script       loads the Lua scripts
 sentinel     follows the primary that Sentinels report

@@ -11,7 +11,7 @@ from typing import Final
 
 from dbgrains.backends.redis.client.client import RedisClient, ScriptClient, as_text
 from dbgrains.backends.redis.client.cluster import SLOTS, primaries_of
-from dbgrains.backends.redis.client.opening import server_info
+from dbgrains.backends.redis.client.info import server_info
 from dbgrains.errors import StorageUnavailableError
 
 KEYS_PER_SCAN: Final = 1000

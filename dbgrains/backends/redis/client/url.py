@@ -22,7 +22,13 @@ from ipaddress import ip_address
 from typing import Any, Final, TypeAlias
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
 
-from dbgrains.backends.redis.client.url_options import RedisTls, confirming_replicas_of, read_options, tls_of
+from dbgrains.backends.redis.client.url_options import (
+    RedisTls,
+    allows_data_loss,
+    confirming_replicas_of,
+    read_options,
+    tls_of,
+)
 from dbgrains.errors import ConfigError, StorageAuthError
 from dbgrains.util.failure_text import summary_of
 
@@ -64,6 +70,8 @@ class RedisTarget:
     tls: RedisTls | None = None
     confirming_replicas: int = 1
     """The number of replicas that must confirm a write with `durability="replicated"`."""
+    allows_data_loss: bool = False
+    """True if data may be stored there without an append-only file or a replica."""
     other_names: tuple[str, ...] = ()
     """Host names for which the server's certificate is accepted too, besides `host`."""
     _used: deque[str] = field(default_factory=lambda: deque(maxlen=2), init=False, repr=False, compare=False)
@@ -110,6 +118,7 @@ class RedisTarget:
             password=password if password is not None else _decoded(parts.password) or options.get("password"),
             tls=tls_of(scheme, options, tls),
             confirming_replicas=confirming_replicas_of(options),
+            allows_data_loss=allows_data_loss(options),
         )
 
     @property

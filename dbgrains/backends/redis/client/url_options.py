@@ -26,6 +26,7 @@ _TUNING: Final = frozenset((
 
 _GENERAL: Final = (
     "db", "virtual_host", "username", "password", "sentinel_username", "sentinel_password", "confirming_replicas",
+    "allow_data_loss",
 )  # fmt: skip
 
 _PASSED_ON: Final = ("ssl_ca_data", "ssl_ca_path", "ssl_ciphers", "ssl_min_version", "ssl_password")
@@ -85,6 +86,10 @@ def confirming_replicas_of(options: Mapping[str, str]) -> int:
     if not re.fullmatch("[1-9][0-9]?", count):
         raise ConfigError("redis url: got an invalid confirming_replicas; expected a number from 1 to 99")
     return int(count)
+
+
+def allows_data_loss(options: Mapping[str, str]) -> bool:
+    return _boolean(options, "allow_data_loss", default=False)
 
 
 def tls_of(scheme: str, options: Mapping[str, str], given: RedisTls | None) -> RedisTls | None:

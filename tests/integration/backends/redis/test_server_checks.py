@@ -641,15 +641,3 @@ class TestTls:
     async def test_plaintext_gets_no_response(self, guarded: RedisServer):
         with pytest.raises(StorageUnavailableError):
             await start_on(f"redis://127.0.0.1:{guarded.port}")
-
-
-@pytest.mark.parametrize(("is_local", "persistent", "count"), [(False, False, 1), (False, True, 0), (True, False, 0)])
-async def test_missing_persistence_is_reported_once(is_local, persistent, count, monkeypatch):
-    monkeypatch.setattr(RedisTarget, "is_loopback", is_local)
-
-    async with EmbeddedRedis(persistent=persistent) as redis:
-        with capture_logs() as logs:
-            await start_on(redis.url)
-            await start_on(redis.url)
-
-    assert sum("appendonly yes" in line.get("help", "") for line in logs) == count

@@ -52,7 +52,8 @@ def database(request):
     """The options of a cluster, a function that starts the lag, and one that loses all writes since."""
     with EmbeddedRedis(persistent=True, skip_quarantine=True, options={"appendonly": "no", "save": "3600 1"}) as redis:
         if request.param == "redis":
-            yield {"redis": redis.url}, lambda: redis.command("SAVE"), lambda: redis.restart(crash=True)
+            url = f"{redis.url}?allow_data_loss=true"
+            yield {"redis": url}, lambda: redis.command("SAVE"), lambda: redis.restart(crash=True)
             return
         with PostgresPair(synchronous=False) as pair:
             options = {"postgres": pair.url, "redis": redis.url if request.param == "both" else None}
