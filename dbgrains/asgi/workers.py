@@ -30,7 +30,7 @@ def warning_of_isolated_workers(cluster: Cluster) -> Iterator[None]:
                 "several web workers run this cluster without Redis, so they share nothing",
                 cluster=cluster.name,
                 detail="each worker activates its own copy of every grain",
-                help="pass redis=... to Cluster (is its environment variable unset?), or run one worker",
+                help="pass redis= or postgres= to Cluster, or run one worker",
             )
         yield
 
