@@ -37,7 +37,6 @@ from dbgrains.core.grains.factory import maker
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.method import IS_TRANSACTION
 from dbgrains.errors import ConfigError
-from dbgrains.logger import get_logger
 from dbgrains.model.identity import check_name
 from dbgrains.model.placement import (
     LeastActivationsStrategy,
@@ -59,8 +58,6 @@ two activations. `"available"` keeps it running, so there may be two.
 
 SpawnPredicate: TypeAlias = Callable[[str], bool | Awaitable[bool]]
 """Returns False for an identity that must not exist. Called before the identity is claimed."""
-
-log = get_logger(__name__)
 
 
 class _Default(float):
@@ -295,12 +292,6 @@ class GrainKind(ClusterKind):
             self._base.__dbgrains_states__.check_cluster(self._base, cluster)
         if self.forget_after is not None and not cluster._stores_reminders():
             raise ConfigError(f"kind {self.name!r}: forget_after needs reminders")
-        if self.forget_after is not None and self.idle_timeout_s is None:
-            log.warning(
-                "forget_after deletes only inactive grains, and this kind has no idle timeout",
-                kind=self.name,
-                help="register the kind with idle_timeout_s=600",
-            )
 
     def may_move(self, grain: object) -> bool:
         if self.stays is not None or not isinstance(grain, GrainBase):
