@@ -337,8 +337,8 @@ class RedisServer(ServerContext):
     def _folder(self) -> Path:
         if self._directory is None:
             # Members read this name from INFO, and require no persistence of a server that does not say "checked".
-            prefix = "dbgrains-redis-checked-" if "appendonly" in self._options else "dbgrains-redis-"
-            self._directory = Path(tempfile.mkdtemp(prefix=prefix))
+            checked = "checked-" if "appendonly" in self._options else ""
+            self._directory = Path(tempfile.mkdtemp(prefix=f"dbgrains-redis-{checked}"))
         return self._directory
 
     def _socket_path(self) -> Path:
