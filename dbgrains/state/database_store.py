@@ -14,6 +14,7 @@ from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.interfaces.capabilities import capabilities_of, capability
 from dbgrains.interfaces.past_activation import PastActivation
 from dbgrains.interfaces.schema_store import SchemaStore, schema_store_of
+from dbgrains.interfaces.several_writes import FencedWrite, Rejection, why_not_several
 from dbgrains.interfaces.state_index import Index, IndexWrite
 from dbgrains.interfaces.state_store import (
     SCAN_MAX,
@@ -63,6 +64,12 @@ class WalkingStorage(Protocol):
     """A ValueStorage that reads the keys of a map without their order."""
 
     async def _walk(self, shard: int, key: str, name: str, cursor: bytes, count: int) -> NamesPage | None: ...
+
+
+class SeveralStorage(Protocol):
+    """A ValueStorage that can write several records atomically. Each part comes with its shard and its key."""
+
+    async def write_several(self, parts: Sequence[tuple[int, str, FencedWrite]]) -> Rejection | None: ...
 
 
 class DatabaseStateStore:
@@ -128,6 +135,14 @@ class DatabaseStateStore:
         if reply.code is SaveCode.FENCED and await _is_confirmed(activation):
             reply = await self._storage.write(*arguments)
         return reply
+
+    @property
+    def _why_not_several(self) -> str:
+        return why_not_several(self._storage)
+
+    async def write_several(self, activation: FencedContext, parts: Sequence[FencedWrite]) -> Rejection | None:
+        located = [(*_shard_and_key(self._storage, part), part) for part in parts]
+        return await cast("SeveralStorage", self._storage).write_several(located)
 
     async def sample_grains(self) -> Sequence[str]:
         sampling = capability(self._storage, SamplesGrains)
@@ -228,7 +243,7 @@ class PagedDatabaseStore(IndexedDatabaseStore):
         return None if None in counts else sum(count or 0 for count in counts)
 
 
-def _shard_and_key(storage: Any, activation: FencedContext) -> tuple[int, str]:
+def _shard_and_key(storage: Any, activation: FencedContext | FencedWrite) -> tuple[int, str]:
     identity = activation.cluster_identity
     key = key_form(identity.kind, identity.identity)
     return shard_of(key, storage.shards), key

@@ -11,16 +11,19 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
 
-from dbgrains.backends.group_commit import Batch, GroupCommit, can_batch, count_changes
+from dbgrains.backends.group_commit import Batch, GroupCommit, can_batch
 from dbgrains.backends.redis.client.client import as_text
 from dbgrains.backends.redis.client.errors import slot_moves
 from dbgrains.backends.redis.client.packing import as_bytes
+from dbgrains.backends.redis.client.url import ClusterNodes
 from dbgrains.backends.redis.identity_base import RedisStorageBase, encode_changes
 from dbgrains.backends.redis.identity_replies import number, save_reply
 from dbgrains.backends.redis.reminders import RedisReminderStore, ReminderKeys, write_arguments
 from dbgrains.errors import StorageCorruptError, StorageUnavailableError
+from dbgrains.interfaces.several_writes import FencedWrite, Rejection
 from dbgrains.interfaces.state_index import split_write_id
 from dbgrains.interfaces.state_store import KEYS, SCAN_MAX, UNNAMED, KeyRange, MapWrite, NamesPage, StoredValues, Write
+from dbgrains.interfaces.write_size import count_changes
 from dbgrains.lookups.db.storage import SaveReply
 from dbgrains.util.full_database import FREES_MEMORY, is_database_full
 
@@ -119,6 +122,27 @@ class RedisStateRecords(RedisStorageBase):
         # This variant of the script bypasses the memory limit. Otherwise a full database could never be cleaned up.
         sending = self._write_alone("write_when_full", keys, arguments, confirmed=confirmed)
         return save_reply(await self.operations.counted(script, sending))
+
+    @property
+    def _why_not_several(self) -> str:
+        if self._shards > 1 and isinstance(self._deployment, ClusterNodes):
+            return f"a script of Redis Cluster can reach only one of its {self._shards} shards"
+        return ""
+
+    async def write_several(self, parts: Sequence[tuple[int, str, FencedWrite]]) -> Rejection | None:
+        """See `WritesSeveral`. Each part comes with its shard and its key."""
+        all_keys: list[str | bytes] = []
+        all_arguments: list[str | bytes | int] = []
+        for shard, key, part in parts:
+            write = part.write or Write()
+            maps = await self.maps_of(shard, key) if write.forgets else ()
+            script, keys, arguments = self._encode_write(shard, key, part.member, part.token, part.version, write, maps)
+            all_keys += keys
+            all_arguments += (script if part.write else "check", len(keys), len(arguments), *arguments)
+        confirmed = self.durability == "replicated" and all_arguments[0] != "check"
+        sending = self._write_alone("write_several", all_keys, all_arguments, confirmed=confirmed)
+        rejected = await self.operations.counted("write_several", sending)
+        return Rejection(rejected[0], save_reply(rejected[1:])) if rejected else None
 
     async def _write_in_batch(self, shard: int, call: _Call, *, values: int, confirmed: bool) -> Any:
         keys, arguments = call

@@ -1,0 +1,99 @@
+"""Writes several grains atomically, for a transaction across grains. Start with `write_several`.
+
+The usual commit is one `WriteStatement`, so a paused member holds no lock. If that skips any write, it applies none. A
+database transaction then waits for the rows, and explains a rejection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from dbgrains.backends.postgres.batch import commit_statement
+from dbgrains.backends.postgres.maps import GrainKey
+from dbgrains.backends.postgres.write_statement import (
+    CHANGED_READS,
+    ReadGrain,
+    WriteStatement,
+    changes_of,
+    needs_transaction,
+)
+from dbgrains.interfaces.several_writes import FencedWrite, Rejection
+from dbgrains.interfaces.state_store import SaveCode, SaveReply, Write
+from dbgrains.model.identity import key_form
+
+if TYPE_CHECKING:
+    from dbgrains.backends.postgres.driver import Connection
+    from dbgrains.backends.postgres.state import PostgresStateStore
+    from dbgrains.backends.postgres.transaction import PostgresTransaction
+    from dbgrains.interfaces.state_store import FencedContext
+
+_Written = tuple[ReadGrain, Write]
+
+
+async def write_several(
+    states: PostgresStateStore, activation: FencedContext, parts: Sequence[FencedWrite]
+) -> Rejection | None:
+    rows = [_row_of(states, part) for part in parts]
+    writes = [(row, part.write) for row, part in zip(rows, parts, strict=True) if part.write is not None]
+    reads = rows[len(writes) :]
+    if not writes:
+        async with states.pool.connection() as connection:
+            return await _check_reads(states, connection, reads, first_position=0)
+
+    rejection = None
+    if not await _try_in_one_statement(states, writes, reads):
+        transaction = await states._begin(await states.pool.take(), activation, isolation="read_committed")
+        try:
+            rejection = await _write_in(states, transaction, writes, reads)
+        except BaseException:
+            await transaction.end(commits=False)
+            raise
+        await transaction.end(commits=rejection is None)
+    for row, write in writes:
+        if write.forgets and rejection is None:
+            states._empty_rows.add(row.grain, row.token + 1)
+    return rejection
+
+
+def _row_of(states: PostgresStateStore, part: FencedWrite) -> ReadGrain:
+    grain = key_form(part.cluster_identity.kind, part.cluster_identity.identity)
+    return ReadGrain(grain, part.token + states._token_offsets.get(grain, 0), part.version)
+
+
+async def _try_in_one_statement(
+    states: PostgresStateStore, writes: Sequence[_Written], reads: Sequence[ReadGrain]
+) -> bool:
+    if not states.pool.reads_committed or any(needs_transaction(write) for _, write in writes):
+        return False
+    changes = [changes_of(write, row.grain, token=row.token, version=row.version) for row, write in writes]
+    statement = WriteStatement(states, changes, in_transaction=False, atomic_with=reads)
+    async with states.pool.connection() as connection:
+        return bool(await commit_statement(states.pool, statement, connection))
+
+
+async def _write_in(
+    states: PostgresStateStore, transaction: PostgresTransaction, writes: Sequence[_Written], reads: Sequence[ReadGrain]
+) -> Rejection | None:
+    for position, (row, write) in enumerate(writes):
+        own = transaction.for_grain(GrainKey(states.cluster, row.grain), row.token)
+        may_be_retry = position == 0 and (await own.check(row.version)).code is not SaveCode.OK
+        reply = await own.write(row.version, write)
+        if reply.code is not SaveCode.OK:
+            return Rejection(position, reply)
+        if may_be_retry:
+            return None
+    with states.pool.translated(transaction.connection):
+        return await _check_reads(states, transaction.connection, reads, first_position=len(writes))
+
+
+async def _check_reads(
+    states: PostgresStateStore, connection: Connection, reads: Sequence[ReadGrain], *, first_position: int
+) -> Rejection | None:
+    """This takes no lock. A transaction that changes such a grain afterwards is simply the later one."""
+    changed = await connection.fetchrow(CHANGED_READS, states.cluster, *zip(*reads, strict=True)) if reads else None
+    if changed is None:
+        return None
+    grain, is_fenced, version = changed
+    position = first_position + [read.grain for read in reads].index(grain)
+    return Rejection(position, SaveReply(SaveCode.FENCED) if is_fenced else SaveReply(SaveCode.CONFLICT, version))
