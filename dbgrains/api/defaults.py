@@ -35,6 +35,9 @@ from dbgrains.management.member.operator import MetricsReporter, install_operato
 from dbgrains.migration.service import install_migration
 from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.store import CreatesReminderStore
+from dbgrains.state.across.messages import register_messages
+from dbgrains.state.across.participant import Hold
+from dbgrains.state.across.requirements import StoreCheck
 from dbgrains.state.loss_check import LossCheck
 from dbgrains.state.search.find import install_search
 
@@ -55,13 +58,15 @@ log = get_logger(__name__)
 
 def install_builtins(cluster: CoreCluster, report_metrics: MetricsReporter) -> None:
     """Plug in the capabilities that need no configuration. Call it after the extensions have added their kinds."""
-    internals(cluster).hooks.node_plugins += [Versioning, AlwaysRunning, Balancer, Evictor, LossCheck]
+    internals(cluster).hooks.node_plugins += [Versioning, AlwaysRunning, Balancer, Evictor, LossCheck, StoreCheck]
     install_database_health(cluster)
     install_operator_service(cluster, report_metrics)
     host_service = HostService(cluster)
     install_json_calls(cluster, host_service)
     install_search(cluster, host_service)
     install_migration(cluster)
+    if cluster.remote is not None:
+        register_messages(cluster.remote.serializers, Hold)
 
 
 def install_checks(cluster: CoreCluster, postgres: PostgresStores | None) -> None:

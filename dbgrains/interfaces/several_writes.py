@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from dbgrains.interfaces.capabilities import capability
-
-if TYPE_CHECKING:
-    from dbgrains.interfaces.state_store import FencedContext, SaveReply, Write
-    from dbgrains.model.identity import ClusterIdentity
+from dbgrains.interfaces.state_store import FencedContext, SaveReply, Write
+from dbgrains.model.identity import ClusterIdentity
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +46,7 @@ class WritesSeveral(Protocol):
 def why_not_several(backend: object) -> str:
     """The reason why a store or an identity storage cannot write several records. Empty if it can."""
     if capability(backend, WritesSeveral) is None:
-        return "it has no method `write_several`"
+        return f"{type(backend).__qualname__} has no method `write_several`"
     # For example, a subclass encrypts values in `write`. An inherited or forwarded `write_several` would bypass that.
     owner = next((cls for cls in type(backend).__mro__ if {"write", "write_several"} & vars(cls).keys()), None)
     if owner is not None and "write_several" not in vars(owner):

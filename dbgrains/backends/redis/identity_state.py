@@ -126,7 +126,10 @@ class RedisStateRecords(RedisStorageBase):
     @property
     def _why_not_several(self) -> str:
         if self._shards > 1 and isinstance(self._deployment, ClusterNodes):
-            return f"a script of Redis Cluster can reach only one of its {self._shards} shards"
+            return (
+                f"a script of Redis Cluster can reach only one of its {self._shards} shards. Use PostgreSQL, a Redis "
+                "with one primary, or shards=1"
+            )
         return ""
 
     async def write_several(self, parts: Sequence[tuple[int, str, FencedWrite]]) -> Rejection | None:

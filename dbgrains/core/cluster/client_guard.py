@@ -21,6 +21,7 @@ import msgspec
 from dbgrains.actor.messages import Terminated, Unwatch, Watch
 from dbgrains.actor.pid import PID
 from dbgrains.config import EVERY_KIND, Action, name_of
+from dbgrains.core.grains.context import HoldGrain
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.messaging.relay import NAMESPACE as RELAY
 from dbgrains.errors import AccessDeniedError, ClusterStateError, DbgrainsError
@@ -55,6 +56,9 @@ FORGET_MESSAGE: Final = "dbgrains.operator.ForgetGrain"
 
 EDIT_MESSAGE_PREFIX: Final = "dbgrains.edit."
 """The start of the message types that change the receiving grain's stored state."""
+
+ACROSS_MESSAGE_PREFIX: Final = "dbgrains.across."
+"""The start of the message types of transactions across grains, which carry raw writes and fencing tokens."""
 
 SUBSCRIBE_MESSAGES: Final = ("dbgrains.ChangeSubscription", "dbgrains.SubscribeFrom")
 """Message types that name a subscriber. A relay without topics cannot decode them, and so cannot check them."""
@@ -152,7 +156,8 @@ class ClientGuard:
             self._require(Action.OPERATE, "stop")
 
     def _check_grain_message(self, grain: ClusterIdentity, message: object) -> None:
-        if isinstance(message, EncodedMessage) and split_wire_type(message.wire)[1] in SUBSCRIBE_MESSAGES:
+        name = split_wire_type(message.wire)[1] if isinstance(message, EncodedMessage) else ""
+        if name in SUBSCRIBE_MESSAGES or name.startswith(ACROSS_MESSAGE_PREFIX) or isinstance(message, HoldGrain):
             self._require(Action.JOIN)
         if self._access._is_workflow(grain.kind) and (call := _call_in(grain, message)) is not None:
             self._check_run_call(call)

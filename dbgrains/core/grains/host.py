@@ -28,7 +28,7 @@ class HostCluster(Protocol):
     """The part of a `CoreCluster` that grains and their references use."""
 
     config: ClusterConfig
-    _open_transactions: int
+    _has_transactions: bool
 
     @property
     def remote(self) -> Remote | None: ...

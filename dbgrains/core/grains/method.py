@@ -42,6 +42,9 @@ _NO_ROLLBACK: Final = "The method has run. If it is transactional, its transacti
 GROUP_COMMIT: Final = "__dbgrains_group_commit__"
 """An attribute of a `@group_commit` method. Its value is the class of the method's transaction."""
 
+ACROSS: Final = "__dbgrains_across__"
+"""An attribute of a method with `across=True`. Its value is the class of the method's transaction."""
+
 IS_TRANSACTION: Final = "__dbgrains_transaction__"
 """An attribute of `@transaction` methods."""
 

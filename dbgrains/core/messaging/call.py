@@ -45,6 +45,7 @@ from dbgrains.errors import (
     QueueTimeoutError,
     RequestTimeoutError,
     StorageUnavailableError,
+    TransactionAbortedError,
 )
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, UNSURE_HEADER
 
@@ -222,7 +223,7 @@ class ClusterCall(Future):
     def retry_timeout_error(self, error: DbgrainsError) -> DbgrainsError:
         """Build the error for a call that times out while it waits to be retried after `error`."""
         reason = self.reason_for_delay(error)
-        if isinstance(reason, NoMemberForKindError | StorageUnavailableError | MessageError):
+        if isinstance(reason, NoMemberForKindError | StorageUnavailableError | MessageError | TransactionAbortedError):
             # These name what to fix, which a timeout would hide. Raise a copy, because calls can share the error.
             return reason.again()
         if isinstance(reason, OverloadedError):

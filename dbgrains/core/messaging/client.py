@@ -129,7 +129,7 @@ class MessagingClient(Requests):
     """The caller's side of a cluster. `Cluster` extends it, and connects it to each new incarnation."""
 
     # Every call reads these, and slots keep that fast on a wide class: see `ActorSystem.__slots__`.
-    __slots__ = ("_dispatcher", "_hosted", "_inline_left", "_open_transactions", "_request_timeout_s", "_routes")
+    __slots__ = ("_dispatcher", "_has_transactions", "_hosted", "_inline_left", "_request_timeout_s", "_routes")
 
     def __init__(self, request_timeout_s: float) -> None:
         self._request_timeout_s = request_timeout_s
@@ -140,8 +140,8 @@ class MessagingClient(Requests):
         """The dispatcher's routes: grains with calls that a new call must not overtake."""
         self._inline_left = INLINE_BUDGET
         """Inline calls until one yields to the event loop, so that a loop of calls cannot starve other tasks."""
-        self._open_transactions = 0
-        """The open blocks of this member's grains. Without any, a call need not look for one around it."""
+        self._has_transactions = False
+        """True once a grain of this member has opened a block. Until then, a call need not look for one around it."""
 
     async def _send_request(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
@@ -152,7 +152,9 @@ class MessagingClient(Requests):
         a retry, the call takes the general path: a `ClusterCall`, which is routed, queued and retried. Both paths are
         in one function because this is the hottest code of the package.
         """
-        block = OPEN_TRANSACTION.get() if self._open_transactions else None
+        block = OPEN_TRANSACTION.get() if self._has_transactions else None
+        if block is not None and (kind, identity) in block._held_grains and block._is_of_running_code:
+            return await block._call_held((kind, identity), message, timeout, headers)
         is_effect = block is not None and not (isinstance(message, CallMessage) and message.method.repeatable)
         try:
             if block is not None:

@@ -41,6 +41,7 @@ from dbgrains.errors import (
     DbgrainsError,
     Outcome,
     RequestTimeoutError,
+    TransactionAbortedError,
 )
 from dbgrains.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity, check_name
@@ -297,6 +298,8 @@ class Dispatcher:
             return False  # all attempts share one deadline
         if is_temporary_overload(error) and self.config.waiting_line is None:
             return False  # the application has chosen errors instead of backpressure
+        if isinstance(error, TransactionAbortedError):
+            return call.repeatable  # its method may have had effects that dbgrains cannot see
         return may_retry(error, repeatable=call.repeatable, has_no_caller=self.is_buffered_one_way(call))
 
     def _evict_stale_location(self, call: ClusterCall) -> None:

@@ -16,7 +16,7 @@ from dbgrains.actor.process import Headers, Sender
 from dbgrains.core.activation.short_outage import require_lease, wait_for_lease
 from dbgrains.core.activation.turns.call_chain import begin_call, end_reading, grace_deadline
 from dbgrains.core.activation.turns.effects import Operation
-from dbgrains.core.activation.turns.open_transaction import check_direct_effect, record_direct_call
+from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, check_direct_effect, record_direct_call
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.method import CallMessage
@@ -98,6 +98,10 @@ class GrainRequests(Requests, GrainCalls):
             if response is None:  # it is buffered
                 record_direct_call(message.method.full_name)
             return message.method.accepted if response is None else response
+        block = OPEN_TRANSACTION.get() if self._cluster._has_transactions else None
+        if block is not None and (kind, identity) in block._held_grains and block._is_of_running_code:
+            # It is no side effect, because it rolls back with the block.
+            return await self._cluster._send_request(identity, kind, message, timeout, headers)
         cell = self._cell
         if cell.fence is not None and cell._is_fenced():
             await require_lease(cell)

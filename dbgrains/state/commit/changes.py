@@ -12,7 +12,16 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from dbgrains.interfaces.state_index import IndexWrite
-from dbgrains.interfaces.state_store import BUCKETS, KEYS, KEYS_ONLY, MapWrite, ReminderWrite, Write, are_of_keys
+from dbgrains.interfaces.state_store import (
+    BUCKETS,
+    KEYS,
+    KEYS_ONLY,
+    MapWrite,
+    ReminderWrite,
+    SaveReply,
+    Write,
+    are_of_keys,
+)
 from dbgrains.pubsub.rules import Position
 from dbgrains.reminders.rules import Plan
 from dbgrains.state.commit.value_save import SaveKind, ValueSave
@@ -78,7 +87,7 @@ class Changes:
 
     __slots__ = (
         "_callbacks", "done_calls", "external", "forgets", "handled", "included", "index", "is_commit",
-        "keeps_reminders", "lists", "maps", "prepare", "reminders", "saves", "size", "values",
+        "keeps_reminders", "lists", "maps", "prepare", "reminders", "saves", "send", "size", "values",
     )  # fmt: skip
 
     def __init__(
@@ -114,6 +123,9 @@ class Changes:
         """Changes in other databases, which a block makes just before its write. They cannot be rolled back."""
         self.prepare: Callable[[], Awaitable[None]] | None = None
         """Adds the changes that depend on what is stored, once a plain save has the write lock."""
+        self.send: Callable[[Write], Awaitable[SaveReply]] | None = None
+        """In a transaction across grains, this takes the write, which must never reach the store alone. It raises
+        TransactionAbortedError if the write is certainly not applied."""
         self.handled: list[HandledCall] = []
         self.included: Collection[str] = ()
         """The keys in `values` that `include` has added."""

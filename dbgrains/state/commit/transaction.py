@@ -16,7 +16,7 @@ Start with `Transaction.__aexit__`. docs/design/transactions.md has the races th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextvars import Token
 from enum import Enum
 from functools import cached_property
@@ -81,7 +81,10 @@ class Transaction:
     """Set in a callback, which runs without the write lock and can only read. It is the error message for a write."""
 
     _has_group_commit: ClassVar[bool] = False
-    """True for the block of a `@group_commit` method, which may have no direct effect."""
+    """True for the block of a `@group_commit` method."""
+    _direct_effect_rule: ClassVar[str] = ""
+    """The error message for a direct `{effect}`, if the block may have none."""
+    _held_grains: Collection[tuple[str, str]] = ()
     _has_encoded_reply = False
     """True once a call in a group no longer needs its result."""
     _new_keys: Collection[str] = ()
@@ -242,12 +245,18 @@ class Transaction:
         return any(block._has_group_commit for block in self._open_blocks())
 
     def _check_direct_effect(self, effect: str) -> None:
-        if self._is_of_running_code and self._is_in_group_commit:
-            raise ConfigError(
-                f"{self._session.what}: a @group_commit method cannot {effect}, because the state that it sees may not "
-                "be stored yet. That was not done. Use the outbox, as in `self.outbox.call` or `self.outbox.publish`, "
-                "or do it in a method without the decorator"
-            )
+        if self._is_of_running_code:
+            for block in reversed(self._open_blocks()):
+                if rule := block._direct_effect_rule:
+                    raise ConfigError(f"{self._session.what}: {rule.format(effect=effect)}")
+
+    def _declare(self, arguments: Iterable[object]) -> None:
+        """Called with the arguments of a method with `across=True`, before its block is entered."""
+
+    async def _call_held(
+        self, name: tuple[str, str], message: object, timeout_s: float | None, headers: Mapping[str, str] | None
+    ) -> Any:
+        return await self._outermost._call_held(name, message, timeout_s, headers)
 
     def _method_started(self) -> None:
         """Called before the body of a `@group_commit` method."""
@@ -374,6 +383,7 @@ class Transaction:
             outer._check_not_failed()
             outer._outermost._nested += 1
             self._outer, self._deadlock = cast("Self", outer), outer._deadlock
+            self._held_grains = outer._held_grains
         else:
             self._outer = None
             await self._begin()  # this may wait for the write lock and fail, so nothing is registered before it
@@ -381,8 +391,8 @@ class Transaction:
         # The same object may be entered again after it has exited, so each entry resets it.
         self._receipt, self._nested_receipts, self.acknowledges, self._direct_call = None, [], False, ""
         self._phase = Phase.OPEN
+        self._cluster._has_transactions = True
         # `_close` undoes these registrations, whatever the outcome.
-        self._cluster._open_transactions += 1
         self._reset_token = OPEN_TRANSACTION.set(self)
         mark_tasks()
         self._turn = CURRENT_TURN.get()
@@ -468,7 +478,6 @@ class Transaction:
             error = exit_error
             raise
         finally:
-            self._cluster._open_transactions -= 1
             if is_outermost:
                 self._session.remove_open(self._changes)
             if self._turn is not None and self._has_shield:

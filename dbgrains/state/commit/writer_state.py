@@ -39,8 +39,9 @@ class InDoubt:
     """The turn that made the changes. None if they stay in memory, so that any later turn can retry the write."""
     replacements: list[int]
     """`SaveHistory.replacements` of each saved value when the write failed."""
-    has_sql: bool
-    """True if the application's own SQL was part of the commit. No later write is then an identical retry."""
+    has_other_parts: bool
+    """True if the commit also had the application's SQL, or other grains' writes. No later write is then an identical
+    retry, and none may reuse its ID."""
     was_sent: bool
     """False if it is known not to have left this process."""
 
@@ -54,7 +55,7 @@ class InDoubt:
     def has_one_change(self) -> bool:
         """True if it only saves one value, so that overwriting that value is as if it had never been applied."""
         keys = [key for key in self.changes.values if key not in self.changes.included and not is_metadata(key)]
-        return len(keys) == 1 and not (self.write.maps or self.write.reminders or self.has_sql)
+        return len(keys) == 1 and not (self.write.maps or self.write.reminders or self.has_other_parts)
 
     def supersede(self, value: ValueInMemory[T]) -> None:
         """Keep the value's object even if this write was applied. Its caller got an error, so a later change wins."""

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from dbgrains.actor.scheduler.load import yield_to_other_writes
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
-from dbgrains.core.grains.method import GROUP_COMMIT, IS_TRANSACTION
+from dbgrains.core.grains.method import ACROSS, GROUP_COMMIT, IS_TRANSACTION
 from dbgrains.errors import GrainError
 from dbgrains.model.headers import TOPIC_HEADER
 from dbgrains.reminders.calls import SKIPS_DUPLICATES, is_acknowledged, is_called_by_queue, is_method, is_queue_call
@@ -35,13 +35,14 @@ def in_block(
     If the call may be delivered twice, the block also commits a *receipt*: a record that this call was applied. A
     duplicate finds that record, and skips `function`.
     """
-    if hasattr(function, GROUP_COMMIT):
-        block_type = getattr(function, GROUP_COMMIT)
-    has_group_commit = block_type._has_group_commit
+    block_type = getattr(function, ACROSS, None) or getattr(function, GROUP_COMMIT, block_type)
+    has_group_commit, is_across = block_type._has_group_commit, hasattr(function, ACROSS)
 
     @wraps(function)
     async def method(self: GrainBase, *args: object, **kwargs: object) -> object:
         block = block_type(self)
+        if is_across:
+            block._declare((args, kwargs))
         receipt = _receipt_for(block, self, method, (args, kwargs))
         try:
             async with block:

@@ -23,7 +23,7 @@ from dbgrains.core.activation.methods.failures import fenced_before_start
 from dbgrains.core.activation.turns.call_chain import calls_made_by, waits_for_any
 from dbgrains.core.activation.turns.deadlock import deadlock_error
 from dbgrains.core.activation.turns.queries import has_running_methods, method_turns
-from dbgrains.core.grains.context import DataRequest
+from dbgrains.core.grains.context import DataRequest, HoldGrain
 from dbgrains.core.grains.method import CallMessage, GrainMethod
 from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode, admit
 from dbgrains.errors import CallCycleError
@@ -35,7 +35,9 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.kind import GrainKind
 
 
-def decide(cell: TypedCell, method: GrainMethod, headers: Headers | None, *, others_wait: bool) -> TurnDecision:
+def decide(
+    cell: TypedCell, method: GrainMethod | HoldGrain, headers: Headers | None, *, others_wait: bool
+) -> TurnDecision:
     """Apply the reentrancy rules to a call and the activation's running turns."""
     runs_nothing = cell._mailbox_turn is None and cell._running_turns is None
     if runs_nothing or method.mode is TurnMode.FREE:

@@ -19,7 +19,7 @@ from dbgrains.core.activation.idempotency.outside_transaction import receive_unl
 from dbgrains.core.activation.methods.failures import fail_call, message_error, method_error
 from dbgrains.core.activation.methods.saved_changes import checked_on_receive, release_values
 from dbgrains.core.activation.methods.streams import stream_message
-from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten
+from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten, HoldGrain
 from dbgrains.core.grains.method import CallMessage, InvalidValue
 from dbgrains.core.grains.streams import StreamCancel, StreamNext
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
@@ -223,6 +223,9 @@ class InlineGrainActor(GrainActor):
         if isinstance(message, ForgetGrain):
             context.deactivate()  # there is nothing to delete: a grain with stored state would suspend to load it
             return GrainForgotten()
+        if isinstance(message, HoldGrain):
+            context._restart_turn_with_waiting_actor()
+            return None
         if isinstance(message, Started | Stopping | Stopped | Restarting):
             hook = self._hook(message)
             if hook is not None:

@@ -59,6 +59,8 @@ class MethodHandler:
         """True if calls may take the fast path that skips the reentrancy rules."""
         self.shares_commit = False
         """True if queued calls can form a group: see `call_group`."""
+        self.is_across = False
+        """True for a transaction across grains, which starts like a `@reentrant` method, and then holds its grain."""
 
         self.invoke = invoke
         """`invoke(grain, call)` calls the method. It raises `InvalidValue` for invalid arguments."""

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.propagation import Propagation, Propagator
 from dbgrains.core.activation.idempotency.outside_transaction import add_deduplication
+from dbgrains.core.activation.methods.across import enable_across
 from dbgrains.core.activation.methods.call_group import enable_group_commit
 from dbgrains.core.activation.methods.cancellation import add_cancellation
 from dbgrains.core.activation.methods.interceptor import Interceptor, intercepted, set_invoke
@@ -124,6 +125,7 @@ class GrainProducer:
         add_cancellation(handlers, self.kind.turn_timeout_s)
         handlers = intercepted(handlers, self._interceptors)
         enable_group_commit(handlers, cls, self.kind)
+        enable_across(handlers, cls)
         return handlers
 
     def _rebind(self, cls: type[GrainBase], method: GrainMethod) -> None:
@@ -132,6 +134,7 @@ class GrainProducer:
         for call_class, new in self._build_handlers(cls, [method]).items():
             handler = handlers[call_class]
             handler.waits, handler.shares_commit = new.waits, new.shares_commit
+            handler.is_across, handler.is_simple = new.is_across, new.is_simple
             set_invoke(handler, new.invoke)
             handler.watch(cls, handler.rebind)
 

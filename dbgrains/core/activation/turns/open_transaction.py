@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextvars import ContextVar
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
 
@@ -21,6 +21,13 @@ class OpenTransaction(Protocol):
 
     _stored_jobs: Collection[object]
     """Jobs that are known to be stored, because the block shares its write with calls that have looked them up."""
+
+    _held_grains: Collection[tuple[str, str]]
+    """In a transaction across grains, the kinds and identities whose calls go to `_call_held`."""
+
+    @property
+    def _is_of_running_code(self) -> bool:
+        """False in another grain's turn that has inherited the context variable."""
 
     @property
     def _is_in_group_commit(self) -> bool:
@@ -43,6 +50,11 @@ class OpenTransaction(Protocol):
     def change_reminder(self, name: str, change: ReminderWrite, saved: Callable[[], None]) -> None:
         """Add a reminder change to the block. `saved` is called after the commit."""
 
+    async def _call_held(
+        self, name: tuple[str, str], message: object, timeout_s: float | None, headers: Mapping[str, str] | None
+    ) -> Any:
+        """Run a call of one of `_held_grains` in that grain's part of the transaction."""
+
     def _record_call(self, name: str) -> None:
         """Record a call or a publish that has taken effect, for the warning after a rollback."""
 
@@ -53,7 +65,7 @@ class OpenTransaction(Protocol):
         """Undo `_count_effect` for a call that has failed without changing anything."""
 
     def _check_direct_effect(self, effect: str) -> None:
-        """Raise ConfigError in a `@group_commit` method. `effect` completes the sentence "it cannot ..."."""
+        """Raise ConfigError with `@group_commit` or `across=True`. `effect` completes the sentence "it cannot ..."."""
 
     def _require_write(self) -> None:
         """Make the commit write to the database, even if the block changes nothing."""

@@ -1,0 +1,50 @@
+"""Prepares the handlers of methods with `across=True`. `state/across` has their transactions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.core.activation.methods.interceptor import set_invoke
+from dbgrains.core.activation.turns.effects import has_effects
+from dbgrains.core.activation.turns.turn import CURRENT_TURN
+from dbgrains.core.grains.class_errors import reject
+from dbgrains.core.grains.method import ACROSS, InvalidValue
+from dbgrains.errors import TransactionAbortedError
+from dbgrains.model.headers import KEEP_HEADER, OUTBOX_HEADER, REMINDER_HEADER
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.methods.method_handler import Invoke, MethodHandler
+    from dbgrains.core.grains.context import GrainBase
+    from dbgrains.core.grains.method import CallMessage
+
+_COUNT_ATTEMPTS: Final = frozenset({OUTBOX_HEADER, REMINDER_HEADER, KEEP_HEADER})
+"""The headers of jobs, reminders and workflow steps, for which an abort is a failed attempt like any other."""
+
+
+def enable_across(handlers: Mapping[type, MethodHandler], cls: type[GrainBase]) -> None:
+    """Make the calls of these methods start without holding the mailbox."""
+    for handler in handlers.values():
+        function = getattr(cls, handler.method.attribute)
+        if getattr(function, ACROSS, None) is None:
+            continue
+        if not handler.is_simple:
+            reason = "its contract is @oneway, @readonly or @reentrant, which a transaction across grains cannot be"
+            reject(cls, handler.method.attribute, function, reason)
+        handler.is_across, handler.is_simple = True, False
+        set_invoke(handler, _reporting_aborts(handler.invoke))
+
+
+def _reporting_aborts(invoke: Invoke) -> Invoke:
+    """Give the caller an abort as itself, and not as a GrainError, unless a retry could repeat a side effect."""
+
+    async def run(grain: GrainBase, call: CallMessage) -> object:
+        try:
+            return await invoke(grain, call)
+        except TransactionAbortedError as error:
+            turn = CURRENT_TURN.get()
+            if turn is None or has_effects(turn) or not _COUNT_ATTEMPTS.isdisjoint(turn.headers or ()):
+                raise
+            raise InvalidValue(error) from None
+
+    return run

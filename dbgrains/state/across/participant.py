@@ -1,0 +1,173 @@
+"""The turn of a grain that a transaction across grains holds. Start with `HoldProcess.serve`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import TYPE_CHECKING
+
+from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
+from dbgrains.config import Action, Right
+from dbgrains.core.activation.methods.failures import grain_error
+from dbgrains.core.activation.turns.turn import CURRENT_TURN
+from dbgrains.core.grains.context import HoldGrain
+from dbgrains.core.grains.method import CallMessage
+from dbgrains.errors import DbgrainsError, StorageUnavailableError, TransactionAbortedError
+from dbgrains.state.across.joint import JointTransaction, silence_s
+from dbgrains.state.across.messages import KeepHolding, Prepare, Prepared, Release, Verdict
+from dbgrains.state.session import session_of
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
+    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.grains.context import GrainBase
+    from dbgrains.interfaces.state_store import SaveReply, Write
+
+
+class Hold(HoldGrain, frozen=True):
+    """The reply is the PID of a `HoldProcess`."""
+
+    is_own: bool = False
+    """True for the coordinator's grain. Its method has the transaction, so its hold only keeps other calls waiting."""
+
+    async def serve(self, actor: WaitingGrainActor, cell: TypedCell, asker: ReplyTo) -> None:
+        await HoldProcess(actor, cell, asker).serve(is_own=self.is_own)
+
+
+class HoldProcess(Process):
+    """Receives the coordinator's messages during one hold."""
+
+    def __init__(self, actor: WaitingGrainActor, cell: TypedCell, asker: ReplyTo) -> None:
+        self._actor, self._cell = actor, cell
+        self._id = f"$hold-{cell.system.registry.next_id()}"
+        self.asker = asker
+        """Waits for the reply to the latest request."""
+        self.release: Release | None = None
+        self._inbox: deque[tuple[object, ReplyTo, Headers | None]] = deque()
+        self._wakeup: asyncio.Future[None] | None = None
+        self._interruption = asyncio.timeout(None)
+        self._heard_at = cell.system.now()
+        self._deadline = asker.waits_until or self._heard_at
+        self._timer: asyncio.TimerHandle | None = None
+
+    def right_for(self, message: object) -> Right:
+        return Right(Action.JOIN, "")
+
+    def post_system(self, message: object) -> None:
+        """It cannot be stopped or watched."""
+
+    def post_user(
+        self, message: object, sender: Sender = None, headers: Headers | None = None, deadline: float | None = None
+    ) -> None:
+        self._heard_at = self._cell.system.now()
+        is_idle = self._wakeup is not None and not self._wakeup.done()
+        if isinstance(sender, ReplyTo):
+            self._inbox.append((message, sender, headers))
+        elif isinstance(message, Release) and self.release is None:
+            self.release = message
+            if not is_idle:  # a call is still running
+                self._interruption.reschedule(0)
+        if is_idle and not isinstance(message, KeepHolding):
+            assert self._wakeup is not None
+            self._wakeup.set_result(None)
+
+    def _expire_if_silent(self) -> None:
+        system = self._cell.system
+        left_s = min(self._deadline, self._heard_at + silence_s(self._cell)) - system.now()
+        if left_s > 0:
+            self._timer = system.loop.call_later(max(left_s, 0.001), self._expire_if_silent)
+        else:
+            self.post_user(Release(Verdict.UNKNOWN))
+
+    async def serve(self, *, is_own: bool) -> None:
+        """Keep the mailbox until the release. The coordinator's own hold does not expire."""
+        cell, grain = self._cell, self._actor.grain
+        assert grain is not None
+        block: AbstractAsyncContextManager[object] = nullcontext()
+        if not is_own and session_of(grain) is not None:
+            block = HeldTransaction(grain, self)
+        cell.system.registry.add(self._id, self)
+        try:
+            async with self._interruption:
+                if not is_own:
+                    self._expire_if_silent()
+                async with block:
+                    self.asker.reply(cell.system.pid_of(self._id))
+                    await self._run_calls()
+                if self.release is None:  # it has no state, and so nothing to hand over
+                    self.asker.reply(Prepared())
+                    await self.next_request()
+        except (TimeoutError, TransactionAbortedError):
+            self.asker.fail(self._no_longer_held())
+        except Exception as error:  # noqa: BLE001 - such as an invalid value, which fails the coordinator's commit
+            if self.release is None:
+                self.asker.fail(grain_error(cell, "transaction", error, has_caller=True))
+        finally:
+            cell.system.registry.remove(self._id)
+            if self._timer is not None:
+                self._timer.cancel()
+            for asker in (self.asker, *(sender for _, sender, _ in self._inbox)):
+                asker.fail(self._no_longer_held())
+
+    def _no_longer_held(self) -> TransactionAbortedError:
+        return TransactionAbortedError(f"{self._cell.describe()} is no longer held")
+
+    async def _run_calls(self) -> None:
+        """Return to commit, or raise to roll back."""
+        while (request := await self.next_request()) is not None:
+            message, headers = request
+            if isinstance(message, Prepare):
+                return
+            assert isinstance(message, CallMessage)
+            result = await self._actor.run_nested(self._cell, message, self.asker, headers)
+            if self.release is not None:  # the method may have taken the interruption for its own error
+                break
+            if isinstance(result, DbgrainsError):
+                self.asker.fail(result)
+            else:
+                self.asker.reply(result)
+        raise self._no_longer_held()
+
+    async def next_request(self) -> tuple[object, Headers | None] | None:
+        """Wait for a request, and make its sender the `asker`. None after the release."""
+        while self.release is None and not self._inbox:
+            self._wakeup = self._cell.system.loop.create_future()
+            await self._wakeup
+        if self.release is not None:
+            return None
+        message, sender, headers = self._inbox.popleft()
+        fenced = self._cell._fenced_sender(sender)
+        assert isinstance(fenced, ReplyTo)
+        self.asker = fenced
+        return message, headers
+
+
+class HeldTransaction(JointTransaction):
+    """The transaction of a participant. Once it has handed over its write, only a verdict rules that write out."""
+
+    def __init__(self, grain: GrainBase, hold: HoldProcess) -> None:
+        super().__init__(grain)
+        self._hold, self._turn = hold, CURRENT_TURN.get()
+
+    async def _commit(self) -> None:
+        if self._changes.external:
+            self._hold.asker.reply(Prepared(asks_again=True))
+            if await self._hold.next_request() is None:
+                raise self._aborted()
+        await super()._commit()
+
+    async def _send(self, write: Write | None) -> SaveReply:
+        self._hold.asker.reply(Prepared(self._part(write)))
+        await self._hold.next_request()
+        release = self._hold.release or Release(Verdict.UNKNOWN)
+        if release.verdict is Verdict.COMMITTED:
+            return self._applied(write)
+        if release.rejection is not None:
+            return release.rejection
+        if release.verdict is Verdict.ABORTED:
+            raise self._aborted()
+        raise StorageUnavailableError(f"the outcome of a transaction across grains is unknown to {self._session.what}")
+
+    def _aborted(self) -> TransactionAbortedError:
+        return TransactionAbortedError(f"Rolled back the part of {self._session.what} in a transaction across grains")

@@ -1,0 +1,43 @@
+"""Finds the participants of a transaction in the arguments of its method."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Collection, Iterable
+from functools import lru_cache
+from typing import Final, TypeAlias
+
+from dbgrains.core.grains.context import GrainBase
+from dbgrains.core.grains.reference import GrainReference
+from dbgrains.serialization.message_copy import SCALAR_TYPES
+
+Name: TypeAlias = tuple[str, str]
+"""The kind and identity of a grain."""
+
+_RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_fields_set__")
+
+
+def references_in(arguments: Iterable[object]) -> set[Name]:
+    """The grains that `arguments` refer to, at any depth of collections, dataclasses, Structs and models."""
+    names: set[Name] = set()
+    seen: set[int] = set()
+    level = list(arguments)
+    while level:
+        containers = []
+        for value in level:
+            if (cls := type(value)) in SCALAR_TYPES:
+                continue
+            if isinstance(value, GrainReference):
+                names.add((value.cluster_identity.kind, value.cluster_identity.identity))
+            elif _is_container(cls) and id(value) not in seen:  # type: ignore[arg-type]
+                seen.add(id(value))
+                containers.append(value)
+        level = gc.get_referents(*containers)
+    return names
+
+
+@lru_cache(maxsize=1024)
+def _is_container(cls: type) -> bool:
+    if issubclass(cls, type | GrainBase):
+        return False
+    return issubclass(cls, Collection) or any(hasattr(cls, marker) for marker in _RECORD_MARKERS)
