@@ -44,7 +44,7 @@ from dbgrains.serialization.annotated import AnnotatedNode
 from dbgrains.serialization.defaults import WITHOUT_VALUES, Defaults
 from dbgrains.serialization.models import Model
 from dbgrains.serialization.plain import plain_of
-from dbgrains.serialization.references import is_grain_class
+from dbgrains.serialization.references import is_grain_class, kind_of
 from dbgrains.serialization.tree import node_of
 
 _LIMITS: Final = (*LOWER_LIMITS, *UPPER_LIMITS, "pattern", "multiple_of")
@@ -200,7 +200,7 @@ class CallDescriber(Describer):
     def _of_leaf(self, node: nodes.Node) -> Type:
         if (leaf := super()._of_leaf(node)) is not Scalar.OTHER:
             return leaf
-        name = f"a reference to {node.cls.contract().kind!r}" if is_grain_class(node.cls) else node.cls.__name__
+        name = f"a reference to {kind_of(node.cls)!r}" if is_grain_class(node.cls) else node.cls.__name__
         return Limited(leaf, {NAME_LIMIT: name})
 
     def _of_class(self, node: Model | records.Record) -> Object:

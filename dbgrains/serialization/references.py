@@ -11,6 +11,9 @@ import msgspec
 
 from dbgrains.model.identity import ClusterIdentity, check_name
 
+GENERATED: Final = "generated"
+"""The value of `__dbgrains_grain__` in the base of the generated clients."""
+
 _CALLER: ContextVar[Any] = ContextVar("dbgrains_caller")
 
 
@@ -24,7 +27,7 @@ class CheckedReference:
 
 class _NoCaller:
     def grain(self, cls: Any, identity: str) -> CheckedReference:
-        return CheckedReference(cls, ClusterIdentity(cls.contract().kind, check_name("identity", identity)))
+        return CheckedReference(cls, ClusterIdentity(kind_of(cls), check_name("identity", identity)))
 
 
 NO_CALLER: Final = _NoCaller()
@@ -32,8 +35,18 @@ NO_CALLER: Final = _NoCaller()
 
 
 def is_grain_class(cls: Any) -> bool:
-    """True for a subclass of `Grain`. As an annotation it means a reference to such a grain."""
+    """True for a subclass of `Grain`, or a generated client. As an annotation it means a reference to such a grain."""
     return isinstance(cls, type) and any(hasattr(base, "__dbgrains_grain__") for base in cls.__bases__)
+
+
+def kind_of(cls: Any) -> str:
+    """The kind of a class for which `is_grain_class` holds."""
+    kind: str = (cls.CONTRACT if _is_generated_client(cls) else cls.contract()).kind
+    return kind
+
+
+def _is_generated_client(cls: Any) -> bool:
+    return getattr(cls, "__dbgrains_grain__", None) == GENERATED
 
 
 def in_name_of(caller: object, decode: Callable[..., object], *arguments: Any) -> Any:
@@ -50,13 +63,14 @@ def reference(cls: Any, plain: object) -> Any:
     try:
         kind, identity = msgspec.convert(plain, tuple[str, str])
     except msgspec.ValidationError as error:
-        form = f'["{cls.contract().kind}", "IDENTITY"]'
+        form = f'["{kind_of(cls)}", "IDENTITY"]'
         raise ValueError(f"{error}; a reference to a grain is `cluster.grain(...)`, in JSON {form}") from None
     if (of_kind := _class_of_kind(cls, kind)) is None:
-        raise ValueError(f"Expected a reference to a grain of kind {cls.contract().kind!r}, got one of kind {kind!r}")
+        raise ValueError(f"Expected a reference to a grain of kind {kind_of(cls)!r}, got one of kind {kind!r}")
     if (caller := _CALLER.get(None)) is None:
         raise ValueError("a reference to a grain can only be read within a cluster")
-    return caller.grain(of_kind, identity)
+    is_client = _is_generated_client(of_kind) and caller is not NO_CALLER
+    return of_kind(caller, identity) if is_client else caller.grain(of_kind, identity)
 
 
 def reference_in_model(cls: type) -> Any:
@@ -71,7 +85,7 @@ def reference_in_model(cls: type) -> Any:
     return core_schema.no_info_plain_validator_function(read)
 
 
-def _class_of_kind(cls: Any, kind: str) -> object:
-    if cls.contract().kind == kind:
+def _class_of_kind(cls: Any, kind: str) -> Any:
+    if kind_of(cls) == kind:
         return cls
     return next(filter(None, (_class_of_kind(derived, kind) for derived in cls.__subclasses__())), None)

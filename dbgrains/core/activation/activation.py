@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakSet
 
@@ -103,7 +103,7 @@ class GrainCell(ActorCell):
     # --- the grain's context --------------------------------------------------------------------------------
 
     def __dir__(self) -> list[str]:
-        return ["outbox", *(name for name in dir(ActivationContext) if not name.startswith("_"))]
+        return ["now", "outbox", *(name for name in dir(ActivationContext) if not name.startswith("_"))]
 
     @property
     def id(self) -> str:
@@ -137,6 +137,9 @@ class GrainCell(ActorCell):
     def outbox(self) -> Any:
         """The outbox of this grain."""
         return self._activator.requests_of(self)._own_outbox()
+
+    def now(self) -> datetime:
+        return self._activator.requests_of(self)._now()
 
     @property
     def cluster(self) -> ActivationClient:

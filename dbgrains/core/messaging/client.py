@@ -22,11 +22,10 @@ from dbgrains.config import REQUEST_TIMEOUT_S_MAX
 from dbgrains.config.durations import in_seconds
 from dbgrains.config.timeouts import check_timeout
 from dbgrains.core.activation.delivery import Activate
-from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION
+from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, OpenTransaction
 from dbgrains.core.grains.idempotency_key import with_key
 from dbgrains.core.grains.identity import Identity, identity_text
-from dbgrains.core.grains.method import CallMessage, GrainMethod
-from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.streams import StreamChannel
 from dbgrains.core.messaging.call import ClusterCall
 from dbgrains.core.messaging.digest import digest_headers
@@ -38,7 +37,7 @@ from dbgrains.errors import (
     RequestTimeoutError,
     UnknownMessageTypeError,
 )
-from dbgrains.model.headers import IDEMPOTENCY_HEADER
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, TRANSACTION_HEADER
 from dbgrains.model.identity import check_name
 from dbgrains.util.clock import SWEEP_S
 
@@ -161,6 +160,8 @@ class MessagingClient(Requests):
                 if is_effect:
                     block._count_effect()  # from its start, because the commit may not await this call
                 block._check_direct_effect("call a grain directly")
+                if is_effect:
+                    headers = _marked(headers, block, message)
             if timeout is not None and not (type(timeout) is float and 0.0 < timeout <= REQUEST_TIMEOUT_S_MAX):
                 timeout = check_timeout(timeout)
             has_key = headers is not None and IDEMPOTENCY_HEADER in headers  # only the general path deduplicates
@@ -202,7 +203,7 @@ class MessagingClient(Requests):
             block = None  # a failed call is the usual reason for a rollback, and no mistake
             raise
         finally:
-            if block is not None and isinstance(message, CallMessage) and _may_write(message.method):
+            if block is not None and isinstance(message, CallMessage) and message.method.oneway:
                 block._record_call(message.method.full_name)
 
     def _cell_here(self, kind: str, identity: str) -> GrainCell | None:
@@ -296,8 +297,14 @@ class MessagingClient(Requests):
         raise NotImplementedError
 
 
-def _may_write(method: GrainMethod) -> bool:
-    return not (method.is_stream or (method.repeatable and method.mode is not TurnMode.EXCLUSIVE))
+def _marked(headers: Headers | None, block: OpenTransaction, message: object) -> Headers | None:
+    """The headers for a call that `block` cannot roll back: see `calling_transaction`.
+
+    A one-way call is not marked, because its refusal would reach nobody.
+    """
+    if IDEMPOTENCY_HEADER in (headers or ()) or (isinstance(message, CallMessage) and message.method.oneway):
+        return headers
+    return with_header(headers, TRANSACTION_HEADER, name) if (name := block._calling_name) else headers
 
 
 def _headers_for(system: ActorSystem, message: object, headers: Headers | None, key: str | None) -> Headers | None:

@@ -7,7 +7,7 @@ first, and carries headers that let the link check it again just before sending.
 from __future__ import annotations
 
 from collections.abc import Coroutine, Mapping
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.fence import FencedHeaders
@@ -75,6 +75,9 @@ class GrainRequests(Requests, GrainCalls):
 
     def _own_outbox(self) -> object:
         raise NotImplementedError
+
+    def _now(self) -> datetime:
+        return datetime.fromtimestamp(self.system.clock.wall(), UTC)
 
     async def _forget_inactive(self, cls: type | None, headers: Headers | None, *, if_unused: bool) -> None:
         raise NotImplementedError

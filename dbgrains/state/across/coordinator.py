@@ -17,6 +17,7 @@ from dbgrains.actor.sending import response_of
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.idempotency.outside_transaction import is_whole_transaction
 from dbgrains.core.activation.short_outage import resending
+from dbgrains.core.activation.turns.calling_transaction import check_may_change
 from dbgrains.core.activation.turns.effects import Operation
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, method_turn, responsible_turns
 from dbgrains.core.grains.method import CallMessage, InvalidValue
@@ -243,6 +244,8 @@ class AcrossTransaction(JointTransaction):
             return
         asking = await self._prepare(list(self._parts))
         self._check_size()
+        if asking or self._others_write:
+            check_may_change(self._session.context)
         if asking:
             await self._prepare(asking)
         self._must_write |= self._receipt is not None and self._others_write  # also if the grain has no data

@@ -24,13 +24,15 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, cast
 
 from dbgrains.config import described_type
+from dbgrains.core.activation.turns.call_chain import call_name
+from dbgrains.core.activation.turns.calling_transaction import check_may_change
 from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, OpenTransaction
-from dbgrains.core.activation.turns.outage import mark_if_outage
 from dbgrains.core.activation.turns.task_marker import mark_tasks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.errors import ConfigError, DbgrainsError, ReminderOutdatedError, StateError, StateFencedError
 from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
+from dbgrains.model.headers import TRANSACTION_HEADER
 from dbgrains.reminders.calls import is_acknowledged, mark_acknowledged
 from dbgrains.state.checks.call_check import report_if_left_open
 from dbgrains.state.checks.call_record import record_of
@@ -98,7 +100,7 @@ class Transaction:
     _turn: Turn | None
     """The call or message during which the block was entered."""
     _direct_call: str
-    """The block's first call or publish, which a rollback cannot undo. Empty if it has made none."""
+    """The block's first one-way call or publish, which a rollback cannot undo. Empty if it has made none."""
     _receipt: Receipt | None
     """None unless the block wraps a method whose call may be a duplicate."""
     _nested_receipts: list[Receipt]
@@ -239,6 +241,13 @@ class Transaction:
     def _is_of_running_code(self) -> bool:
         """False in another grain's turn that has inherited the context variable."""
         return (turn := CURRENT_TURN.get()) is None or turn.cell is self._session.context
+
+    @property
+    def _calling_name(self) -> str:
+        context = self._session.context
+        if not (self._is_of_running_code and self.belongs_to(context)):
+            return ""
+        return call_name(context.kind, context.identity, "task" if self._turn is None else self._turn.method)
 
     @property
     def _is_in_group_commit(self) -> bool:
@@ -472,8 +481,7 @@ class Transaction:
             elif error is None:
                 await self._commit()
             elif self._sql is not None:  # without SQL, nothing has reached the database
-                mark_if_outage(error, self._sql.database)  # first, because the rollback releases the connection
-                await self._sql.roll_back()
+                await self._sql.roll_back_after(error)
         except BaseException as exit_error:
             error = exit_error
             raise
@@ -524,6 +532,8 @@ class Transaction:
                     self.add(changes)
         elif self._session.is_transactional:
             self._check_unchanged_since_forget()
+        if self._turn is not None and TRANSACTION_HEADER in (self._turn.headers or ()) and self._changes.size:
+            check_may_change(self._session.context)
 
     def _incomplete_nested_error(self) -> StateError:
         if self._nested_error is not None:

@@ -19,6 +19,7 @@ import msgspec
 
 from dbgrains.core.activation.lifecycle.due_ticks import deactivate_deleted
 from dbgrains.core.activation.short_outage import require_lease
+from dbgrains.core.activation.turns.calling_transaction import check_may_change
 from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.errors import ConfigError, StateFencedError
 from dbgrains.interfaces.capabilities import capabilities_of
@@ -55,6 +56,7 @@ async def forget(grain: GrainBase, *, keeps_keys: bool) -> None:
     context = cast("GrainCell", grain.context)
     if (block := transaction_of(context)) is not None and block._is_in_group_commit:
         block._check_direct_effect("delete its grain")  # that would delete the receipts of the other calls in its group
+    check_may_change(context)
     session = session_of(grain) or await _open_session(context, type(grain))
     await _Deletion(context, type(grain), grain).run(session, keeps_keys=keeps_keys)
 

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from dbgrains.core.activation.methods.interceptor import set_invoke
+from dbgrains.core.activation.overtaking import STORED_CALL_HEADERS
 from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.core.grains.class_errors import reject
 from dbgrains.core.grains.method import ACROSS, InvalidValue
 from dbgrains.errors import TransactionAbortedError
-from dbgrains.model.headers import KEEP_HEADER, OUTBOX_HEADER, REMINDER_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.methods.method_handler import Invoke, MethodHandler
     from dbgrains.core.grains.context import GrainBase
     from dbgrains.core.grains.method import CallMessage
-
-_COUNT_ATTEMPTS: Final = frozenset({OUTBOX_HEADER, REMINDER_HEADER, KEEP_HEADER})
-"""The headers of jobs, reminders and workflow steps, for which an abort is a failed attempt like any other."""
 
 
 def enable_across(handlers: Mapping[type, MethodHandler], cls: type[GrainBase]) -> None:
@@ -36,14 +33,17 @@ def enable_across(handlers: Mapping[type, MethodHandler], cls: type[GrainBase]) 
 
 
 def _reporting_aborts(invoke: Invoke) -> Invoke:
-    """Give the caller an abort as itself, and not as a GrainError, unless a retry could repeat a side effect."""
+    """Give the caller an abort as itself, and not as a GrainError, unless a retry could repeat a side effect.
+
+    For a job, a reminder or a workflow's step, it is a failed attempt like any other.
+    """
 
     async def run(grain: GrainBase, call: CallMessage) -> object:
         try:
             return await invoke(grain, call)
         except TransactionAbortedError as error:
             turn = CURRENT_TURN.get()
-            if turn is None or has_effects(turn) or not _COUNT_ATTEMPTS.isdisjoint(turn.headers or ()):
+            if turn is None or has_effects(turn) or not STORED_CALL_HEADERS.isdisjoint(turn.headers or ()):
                 raise
             raise InvalidValue(error) from None
 

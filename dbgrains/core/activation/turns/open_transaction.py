@@ -30,6 +30,10 @@ class OpenTransaction(Protocol):
         """False in another grain's turn that has inherited the context variable."""
 
     @property
+    def _calling_name(self) -> str:
+        """The block's grain and method. Empty if the running code no longer belongs to the block, or never did."""
+
+    @property
     def _is_in_group_commit(self) -> bool:
         """True in a `@group_commit` method, and in the blocks inside it."""
 
@@ -56,7 +60,7 @@ class OpenTransaction(Protocol):
         """Run a call of one of `_held_grains` in that grain's part of the transaction."""
 
     def _record_call(self, name: str) -> None:
-        """Record a call or a publish that has taken effect, for the warning after a rollback."""
+        """Record a one-way call or a publish that has taken effect, for the warning after a rollback."""
 
     def _count_effect(self) -> None:
         """Add one to the `direct_effects` of the block's turn."""
@@ -87,7 +91,7 @@ def reminder_changes_of_group(context: object) -> Mapping[str, ReminderWrite]:
 
 
 def record_direct_call(name: str) -> None:
-    """Record a call or publish in the running code's block, if any, because a rollback cannot undo it."""
+    """Record a one-way call or publish in the running code's block, if any, because a rollback cannot undo it."""
     if (block := OPEN_TRANSACTION.get()) is not None:
         block._record_call(name)
         block._count_effect()

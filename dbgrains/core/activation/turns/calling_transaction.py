@@ -1,0 +1,38 @@
+"""Refuses the changes of a call that an ordinary transaction has made directly.
+
+They would stay if that transaction rolls back, and be repeated if it is retried. The caller cannot know whether a
+method changes anything, so it only marks its call with `TRANSACTION_HEADER`, and the callee refuses to store.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.core.grains.method import CallMessage
+from dbgrains.errors import ConfigError
+from dbgrains.model.headers import TRANSACTION_HEADER
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+
+
+def refusal_of_changes(cell: GrainCell) -> ConfigError | None:
+    """The error for a change by the running code. None if it may make one."""
+    if (caller := cell.headers.get(TRANSACTION_HEADER)) is None:
+        return None
+    method = cell.message.method if isinstance(cell.message, CallMessage) else None
+    if (method is not None and method.repeatable) or type(grain_in(cell)).__module__.startswith("dbgrains."):
+        return None
+    name = f"{cell.cluster_identity}.on_receive" if method is None else method.of(cell.identity)
+    return ConfigError(
+        f"{name} cannot change its grain, because the transaction of {caller} has called it directly, and could not "
+        "roll that change back. Nothing was written. Give the caller @transaction(across=True), and pass this grain as "
+        "an argument. Or make the call with `self.outbox.call`, or in a workflow. If it is safe to repeat and to keep "
+        "after a rollback, mark the method @idempotent, or give the call an idempotency key"
+    )
+
+
+def check_may_change(cell: GrainCell) -> None:
+    if (refusal := refusal_of_changes(cell)) is not None:
+        raise refusal
