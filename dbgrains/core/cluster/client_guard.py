@@ -21,7 +21,6 @@ import msgspec
 from dbgrains.actor.messages import Terminated, Unwatch, Watch
 from dbgrains.actor.pid import PID
 from dbgrains.config import EVERY_KIND, Action, name_of
-from dbgrains.core.grains.context import HoldGrain
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.messaging.relay import NAMESPACE as RELAY
 from dbgrains.errors import AccessDeniedError, ClusterStateError, DbgrainsError
@@ -97,9 +96,15 @@ class ClientGuard:
             may_send = self._allows(Action.OPERATE) or self._allows(Action.CALL, EVERY_KIND)
         elif type_name == FORGET_MESSAGE or type_name.startswith(EDIT_MESSAGE_PREFIX):
             may_send = self._allows(Action.OPERATE)
+        elif type_name.startswith(ACROSS_MESSAGE_PREFIX):
+            return partial(self._decode_for_member, self._serializers.decoder(wire))
         else:
             may_send = True
         return self._serializers.decoder(wire) if may_send or not self._is_enforced else self._deny_message
+
+    def _decode_for_member(self, decode: Decode, payload: bytes) -> object:
+        self._require(Action.JOIN)
+        return decode(payload)
 
     def _deny_message(self, _: bytes) -> object:
         raise AccessDeniedError(
@@ -157,7 +162,7 @@ class ClientGuard:
 
     def _check_grain_message(self, grain: ClusterIdentity, message: object) -> None:
         name = split_wire_type(message.wire)[1] if isinstance(message, EncodedMessage) else ""
-        if name in SUBSCRIBE_MESSAGES or name.startswith(ACROSS_MESSAGE_PREFIX) or isinstance(message, HoldGrain):
+        if name in SUBSCRIBE_MESSAGES or name.startswith(ACROSS_MESSAGE_PREFIX):
             self._require(Action.JOIN)
         if self._access._is_workflow(grain.kind) and (call := _call_in(grain, message)) is not None:
             self._check_run_call(call)
