@@ -1,4 +1,4 @@
-"""Keeps edits of an application's code from silently changing its stored data. Calls and commits use none of this.
+"""Keeps edits of an application's code from silently changing its stored data. A commit uses only `newer_fields`.
 
 A *subject* is something whose values are stored: a state, the parameters of a method or workflow, or a message class.
 A *path* names a position in those values, such as `order.data.lines[].sku`.
@@ -10,7 +10,8 @@ A *finding* is a risk that stored values confirm. So is a *question*, but only a
 
     schemas/      describes a program, records it, and finds the edits and their risks; needs no data
     checks/       tries the current code on stored values, and counts the findings and questions
-    start_check   records a member's schemas when it starts, and warns of risks
+    start_check   checks a member's schemas when it starts: it refuses losses, and warns of other risks
+    newer_fields  fails a save that would erase a field of newer code
     retirement    removes from the record what a migration has made obsolete
     rewrite       stores a grain's values in their current form, on the member that owns it
     json_state/   converts stored state to plain JSON and back

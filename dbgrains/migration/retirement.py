@@ -6,21 +6,22 @@ from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.report import Report
 from dbgrains.migration.schemas.history import History
 from dbgrains.migration.schemas.program_review import ProgramReview
+from dbgrains.migration.schemas.record import Record
 from dbgrains.migration.schemas.renamed_kinds import renamed_kind
 from dbgrains.migration.schemas.risks import Risk
 from dbgrains.migration.schemas.schema import Role, Schema, Subject
 
 
-def record_acceptance(check: ProgramCheck) -> None:
-    """Remember in the record what the operator has passed to `--accept`, so that nothing warns of it again."""
-    record = check.review.record
+def record_acceptance(check: ProgramCheck, record: Record) -> None:
+    """Remember in `record` what the operator has passed to `--accept`, so that members neither refuse nor warn."""
     for risk in check.review.risks:
         if check.acceptance.covers(risk):
-            _accept(risk, check.review)
-    for old_kind, new_kind in list(record.renamed_kinds.items()):
-        if check.acceptance.covers(renamed_kind(old_kind, new_kind)):
-            del record.renamed_kinds[old_kind]
-            record.abandoned.add(old_kind)
+            record.histories[risk.subject.kind].accept(risk.id, check.review.schemas[risk.subject.kind])
+    for old_kind, new_kind in list(check.review.record.renamed_kinds.items()):
+        if check.acceptance.covers(risk := renamed_kind(old_kind, new_kind)):
+            record.renamed_kinds.pop(old_kind, None)
+            for entry in record.histories[old_kind].entries:  # another service may host it, and rename it later
+                entry.accepted.add(risk.id)
 
 
 def retire_schemas(check: ProgramCheck) -> None:

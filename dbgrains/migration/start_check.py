@@ -1,6 +1,7 @@
-"""Records a member's schemas when it starts, and warns of the risks to stored data. `doctor` repeats those warnings.
+"""Checks a member's schemas when it starts, and records them. `doctor` and `migrate --check` repeat that check.
 
-A member cannot afford to scan the data. It looks only for signs that a risk has no data at all.
+The member refuses to start if its code would begin to lose stored values, and warns of the other risks. It cannot
+afford to scan the data. It looks only for signs that a risk has no data at all.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from dbgrains.migration.schemas.program_review import ProgramReview
 from dbgrains.migration.schemas.record import Record
 from dbgrains.migration.schemas.risks import Cause, Risk
 from dbgrains.migration.schemas.schema import Role, Subject
+from dbgrains.migration.schemas.varying_defaults import varying_defaults
 from dbgrains.pubsub.persistence.retention import KEEP_LABEL
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.reminders.store import ListedReminders, ReminderStore, StoredReminder
@@ -33,30 +35,51 @@ if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
 
 SEARCH_S: Final = 1.0
-"""The time for the search for grains, and again for jobs. After it, a member assumes that there are some."""
+"""The time for the search for grains, and again for jobs. After it, a member warns as if there were some."""
+
+LOSS_SEARCH_S: Final = 10.0
+"""The time for the search for jobs that would lose values. Most methods have none, so only a found job refuses."""
 
 _CONCURRENCY: Final = 20
 
 log = get_logger(__name__)
 
 
-class Warnings(NamedTuple):
-    risks: list[Risk]
+class Verdict(NamedTuple):
+    refusals: list[Risk]
+    warnings: list[Risk]
     empty_kinds: set[str]
     """The kinds whose risks are omitted, because none of their grains is stored."""
 
 
-async def check_at_start(cluster: CoreCluster, store: SchemaStore) -> None:
-    """Compare the member's code with the recorded schemas, log a warning for each risk, and record its own schemas."""
+async def check_at_start(cluster: CoreCluster, store: SchemaStore) -> tuple[ProgramReview, Verdict]:
+    """Compare the member's code with the recorded schemas. The review's record is yet to be saved."""
     review = await review_of(cluster, await Record.read(store))
-    warnings = await warnings_of(cluster, review, store, reminders_of(cluster))
-    for risk in warnings.risks:
+    verdict = await verdict_of(cluster, review, store, reminders_of(cluster))
+    if verdict.refusals:  # a member with the same code may have found no grain, and stored the first one since
+        review = await review_of(cluster, await Record.read(store))
+        verdict = await verdict_of(cluster, review, store, reminders_of(cluster))
+    _mark_old_schemas_as_empty(review, verdict.empty_kinds)
+    return review, verdict
+
+
+def refuse_or_warn(cluster: CoreCluster, verdict: Verdict) -> None:
+    """Raise ConfigError for the refusals, or else log the warnings."""
+    if verdict.refusals:
+        raise ConfigError(_refusal_of(cluster.name, verdict.refusals))
+    for risk in verdict.warnings:
         log.warning(
             "this code may misread stored data",
             cluster=cluster.name, field=risk.path, consequence=risk.consequence, help=risk.remedy,
         )  # fmt: skip
-    _mark_old_schemas_as_empty(review, warnings.empty_kinds)
-    await review.record.save(store)
+
+
+def _refusal_of(cluster: str, risks: list[Risk]) -> str:
+    items = "".join(f"\n{risk.path}: {risk.consequence}.\n  To fix: {risk.remedy}." for risk in risks)
+    return (
+        f"cluster {cluster!r}: this member does not start, because its code would lose or change stored values.{items}"
+        "\nName the code for a command as in `--program app:cluster`. `dbgrains migrate --check` counts the values"
+    )
 
 
 def _mark_old_schemas_as_empty(review: ProgramReview, empty_kinds: set[str]) -> None:
@@ -80,35 +103,41 @@ def reminders_of(cluster: CoreCluster) -> ReminderStore | None:
     return None
 
 
-async def warnings_of(
+async def verdict_of(
     program: CoreCluster, review: ProgramReview, store: SchemaStore, reminders: ReminderStore | None
-) -> Warnings:
-    """The risks of the `review` to warn of: all but those for which a quick search shows that no data exists."""
-    risks = await _without_risks_to_absent_jobs(program, review, reminders)
-    empty_kinds = await _kinds_without_grains(store, {kind for risk in risks for kind in _kinds_storing(risk.subject)})
+) -> Verdict:
+    """The risks of the `review` to refuse or to warn of: all but those for which a search shows that no data exists."""
+    losses = review.new_losses
+    if any(risk.cause is Cause.DEFAULT for risk in losses):
+        varying = varying_defaults(program)  # they change with each restart of the same code
+        losses = [risk for risk in losses if risk.cause is not Cause.DEFAULT or risk.path not in varying]
+    risks = [*losses, *(risk for risk in review.warnings if risk not in losses)]
 
-    def has_no_data(risk: Risk) -> bool:
-        kinds = _kinds_storing(risk.subject)
-        return bool(kinds) and kinds <= empty_kinds
+    job_roles = _roles_stored_only_in_jobs(program)
+    if any(risk.subject.role in job_roles for risk in risks):
+        limit_s = LOSS_SEARCH_S if any(risk.subject.role in job_roles for risk in losses) else SEARCH_S
+        jobs, has_seen_all = await _check_jobs(program, review, reminders, limit_s)
+        unseen = [risk for risk in risks if risk.subject.role in job_roles and not _affects_jobs(risk, jobs)]
+        losses = [risk for risk in losses if risk not in unseen]
+        risks = [risk for risk in risks if risk not in unseen or not has_seen_all]
 
-    return Warnings([risk for risk in risks if not has_no_data(risk)], empty_kinds)
+    # A kind without data is never refused, however long the search in a large Redis takes.
+    decisive_kinds = {kind for risk in losses for kind in _kinds_storing(risk.subject)}
+    other_kinds = {kind for risk in risks for kind in _kinds_storing(risk.subject)} - decisive_kinds
+    empty_kinds = await _kinds_without_grains(store, decisive_kinds, None)
+    empty_kinds |= await _kinds_without_grains(store, other_kinds, SEARCH_S)
+    risks = [risk for risk in risks if not (kinds := _kinds_storing(risk.subject)) or not kinds <= empty_kinds]
+    refusals = [risk for risk in risks if risk in losses]
+    return Verdict(refusals, [risk for risk in risks if risk not in losses], empty_kinds)
 
 
-async def _without_risks_to_absent_jobs(
-    program: CoreCluster, review: ProgramReview, reminders: ReminderStore | None
-) -> list[Risk]:
+def _roles_stored_only_in_jobs(program: CoreCluster) -> tuple[Role, ...]:
     """The arguments of a method are stored only in a job. So an edit of its parameters matters only if a job exists.
 
     The same is true for a message class, unless a persistent topic may store it too.
     """
     has_persistent_topics = any(KEEP_LABEL in labels() for labels in internals(program).hooks.labels)
-    stored_only_in_jobs = (Role.METHOD,) if has_persistent_topics else (Role.METHOD, Role.MESSAGE)
-    risks = review.warnings
-    if not any(risk.subject.role in stored_only_in_jobs for risk in risks):
-        return risks
-    if (jobs := await _check_jobs(program, review, reminders)) is None:  # they could not be listed
-        return risks
-    return [risk for risk in risks if risk.subject.role not in stored_only_in_jobs or _affects_jobs(risk, jobs)]
+    return (Role.METHOD,) if has_persistent_topics else (Role.METHOD, Role.MESSAGE)
 
 
 def _kinds_storing(subject: Subject) -> set[str]:
@@ -118,31 +147,33 @@ def _kinds_storing(subject: Subject) -> set[str]:
     return {subject.kind} if subject.role is Role.STATE else set()
 
 
-async def _kinds_without_grains(store: SchemaStore, kinds: Collection[str]) -> set[str]:
-    """The `kinds` that have no stored grain, as far as a short search can tell."""
+async def _kinds_without_grains(store: SchemaStore, kinds: Collection[str], limit_s: float | None) -> set[str]:
+    """The `kinds` that have no stored grain, as far as a search can tell in that time."""
     empty = set()
     with suppress(TimeoutError, DbgrainsError):  # for example without permission to SCAN
-        async with asyncio.timeout(SEARCH_S):
+        async with asyncio.timeout(limit_s):
             for kind in sorted(kinds):
                 if not await store.has_grains(kind):
                     empty.add(kind)
     return empty
 
 
-async def _check_jobs(program: CoreCluster, review: ProgramReview, reminders: ReminderStore | None) -> Report | None:
-    """Try the code on all stored jobs. Returns None if they cannot be listed, or not in time."""
+async def _check_jobs(
+    program: CoreCluster, review: ProgramReview, reminders: ReminderStore | None, limit_s: float
+) -> tuple[Report, bool]:
+    """Try the code on the stored jobs. The flag is False if they cannot be listed, or not all in time."""
     check = ProgramCheck(program, review)
     if reminders is None:
-        return check.report
+        return check.report, True
     if (listed := capability(reminders, ListedReminders)) is None:
-        return None
+        return check.report, False
     work = WorkCheck(check)
     with suppress(TimeoutError, DbgrainsError):
-        async with asyncio.timeout(SEARCH_S):
+        async with asyncio.timeout(limit_s):
             async for entry in _entries_in(listed):
                 work.check_entry(entry)
-        return check.report
-    return None
+        return check.report, True
+    return check.report, False
 
 
 async def _entries_in(store: ListedReminders) -> AsyncIterator[StoredReminder]:

@@ -22,7 +22,6 @@ from dbgrains.interfaces.state_store import (
     KeepsReminders,
     KeyRange,
     NamesPage,
-    SamplesGrains,
     SaveCode,
     SaveReply,
     StoredValues,
@@ -143,10 +142,6 @@ class DatabaseStateStore:
     async def write_several(self, activation: FencedContext, parts: Sequence[FencedWrite]) -> Rejection | None:
         located = [(*_shard_and_key(self._storage, part), part) for part in parts]
         return await cast("SeveralStorage", self._storage).write_several(located)
-
-    async def sample_grains(self) -> Sequence[str]:
-        sampling = capability(self._storage, SamplesGrains)
-        return () if sampling is None else await sampling.sample_grains()
 
     def _schema_store(self) -> SchemaStore | None:
         return schema_store_of(self._storage)

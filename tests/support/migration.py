@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import types
 from contextlib import asynccontextmanager
 from uuid import uuid4
@@ -11,14 +12,17 @@ from uuid import uuid4
 import msgspec
 from structlog.testing import capture_logs
 
-from dbgrains import Cluster, Grain, RemoteConfig
-from dbgrains.cli.backup.databases import reading
+from dbgrains import Cluster, ConfigError, Grain, RemoteConfig
+from dbgrains.cli.backup.databases import reading, schemas_in
 from dbgrains.cli.commands.export_commands import backend_for
 from dbgrains.cli.migrate.migration import Accepted, check_data, migrate_data
 from dbgrains.cli.observer import Address
 from dbgrains.cli.state.get import Selection, get_states
 from dbgrains.cli.state.put import Options, put_states
 from dbgrains.migration.checks.state_check import MigrationFlags
+from dbgrains.migration.schemas.program import describe
+from dbgrains.migration.schemas.program_review import ProgramReview
+from dbgrains.migration.schemas.record import Record
 
 ACTIONS, RESULTS = {}, {}
 
@@ -80,6 +84,27 @@ class Site:
     async def warnings_of(self, *kinds):
         async with self.running(*kinds):
             return self.warnings
+
+    async def refusals_of(self, *kinds):
+        """The paths for which a member with these kinds does not start. If there are none, it starts and stops."""
+        try:
+            await self.warnings_of(*kinds)
+        except ConfigError as error:
+            self.refusal = str(error)
+            return sorted(re.findall(r"^(\S+): .*\n  To fix: ", self.refusal, re.MULTILINE))
+        return []
+
+    async def forget_schemas(self):
+        """Leave the data without a record, as releases before 0.8.0 have stored it."""
+        async with reading(backend_for(self.address(), "")) as backend:
+            await schemas_in(backend).write(dict.fromkeys(await schemas_in(backend).read()))
+
+    async def deploy_unchecked(self, *kinds):
+        """Record these kinds as deployed, whatever they lose, as a member of 0.10.0 does."""
+        address = self.address(*kinds)
+        async with reading(backend_for(address, "")) as backend:
+            record = await Record.read(schemas_in(backend))
+            await ProgramReview(describe(address.program), record).record.save(schemas_in(backend))
 
     async def check(self, *kinds, accept=()):
         address = self.address(*kinds)

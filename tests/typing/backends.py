@@ -23,7 +23,6 @@ from dbgrains.interfaces.state_store import (
     ReadableStore,
     ReadsVersions,
     ReplicatedStore,
-    SamplesGrains,
     StateStore,
     TransactionalStore,
 )
@@ -65,7 +64,6 @@ def state_stores(store: MemoryStateStore | PostgresStateStore | PagedDatabaseSto
 
 def database_stores(postgres: PostgresStateStore, adapter: DatabaseStateStore, redis: RedisIdentityStorage) -> None:
     _transactional: TransactionalStore = postgres
-    _sampling: list[SamplesGrains] = [postgres, adapter, redis]
     _batching: list[BatchReadableStore] = [postgres, adapter]
     _batching_storage: BatchingStorage = redis
     _versions: list[ReadsVersions] = [postgres, adapter]

@@ -259,12 +259,6 @@ class RedisStateRecords(RedisStorageBase):
         until = b"+" if key_range.until is None else b"(" + key_range.until
         return int(await self._command("ZLEXCOUNT", order, first, until))
 
-    async def sample_grains(self) -> Sequence[str]:
-        """Return the grains with stored state that one SCAN command finds."""
-        pattern = f"{{dg:{self._cluster}:*}}:S:*"
-        _, keys = await self._running().primaries()[0].command("SCAN", 0, "MATCH", pattern, "COUNT", SCAN_MAX)
-        return [as_text(key).partition("}:S:")[2] for key in keys]
-
     async def maps_of(self, shard: int, key: str) -> Sequence[str]:
         """Return the recorded names of the maps and lists in which a grain has had entries."""
         return as_text(await self._command("HGET", self._keys[shard].state(key), "m") or b"").split()

@@ -33,7 +33,7 @@ def migrate(
             "--accept",
             metavar="NAME",
             help="Accept this finding, such as account.credits, or all in this kind or state. "
-            "With --check, it is only hidden.",
+            "Works before the deployment. With --check, it is only hidden.",
         ),
     ] = None,
     accept_setting: Annotated[
@@ -59,6 +59,7 @@ def migrate(
 
     Run it with --check before a deployment, and without afterwards, while the service runs. It can be repeated at any
     time. Exits with 1 if the code of --program would lose, change or fail to load data. Such data is not rewritten.
+    Members refuse code that loses values until you --accept that, which before the deployment rewrites nothing.
     Under an `AccessPolicy`, a migration needs the operator's permission.
 
     In CI, use --check with --schema-file. It exits with 1 if the code differs from that file. A default that varies

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from dbgrains.migration.checks.report import Report
@@ -55,8 +56,16 @@ class ProgramCheck:
             risk = renamed_kind(grain.kind, successor)
             self.count(risk.subject, CheckedValue([risk]), str(grain))
 
-    def report_deployment_risks(self) -> None:
+    def report_deployment_risks(self, refusals: Iterable[Risk]) -> None:
         """After a scan that precedes a deployment, add what no stored value has shown."""
+        confirmed = {(finding.name, finding.cause) for finding in self.report.findings}
+        for risk in refusals:  # a member does not see the values, and old members may still store more
+            if not self.acceptance.covers(risk) and (risk.path, risk.cause) not in confirmed:
+                finding = self.report.add(risk)
+                if risk.cause is not Cause.NEW_KEY:
+                    finding.consequence += (
+                        ". No value is affected so far, but members do not start until it is accepted"
+                    )
         for risk in self.open_risks:
             if risk.cause is Cause.NEW_KEY:  # it is about future writes and calls
                 self.report.add(risk)

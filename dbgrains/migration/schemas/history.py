@@ -14,6 +14,9 @@ from dbgrains.model.type_edits import DefaultChanged, DefaultRemoved, FieldAdded
 RECENT: Final = 4
 """The last schemas stay even if they are redundant, because their code may still run, or return in a rollback."""
 
+LINEAGE_MAX: Final = 20
+"""The deployments to which a rollback is recognized even if their schemas were dropped."""
+
 
 @dataclass(eq=False)
 class Recorded:
@@ -60,6 +63,8 @@ class Recorded:
 class History:
     def __init__(self, entries: Iterable[Recorded] = ()) -> None:
         self.entries = list(entries)
+        self.lineage: list[str] = []
+        """The digests of the schemas in their order, as of the last time that one was dropped, and including it."""
 
     @property
     def state_layouts(self) -> list[Layout]:
@@ -68,6 +73,11 @@ class History:
 
     def find(self, schema: Schema) -> Recorded | None:
         return next((entry for entry in self.entries if entry.schema.digest == schema.digest), None)
+
+    @property
+    def latest(self) -> Recorded | None:
+        """The deployment that was started last."""
+        return next((entry for entry in reversed(self.entries) if not entry.is_rolled_back), None)
 
     def successor_of(self, entry: Recorded) -> Recorded | None:
         """The deployment that has replaced `entry`, if any. One that was rolled back has replaced nothing."""
@@ -98,6 +108,22 @@ class History:
             if not later.is_rolled_back:
                 later.rolled_back_to = schema.digest
         return entry
+
+    def restore(self, schema: Schema, digest: str) -> None:
+        """Put a dropped schema, which the `lineage` has as `digest`, back before the ones that have followed it."""
+        position = self.lineage.index(digest)
+        later = (index for index, one in enumerate(self.entries) if one.schema.digest in self.lineage[position + 1 :])
+        restored = Recorded(schema, oldest_versions=self._first_versions_of(schema))
+        self.entries.insert(next(later, len(self.entries)), restored)
+        self.lineage[position] = schema.digest
+
+    def restate(self, entry: Recorded, schema: Schema) -> None:
+        """Give a deployment another description of the same code, as after one of its defaults has become a setting."""
+        old, entry.schema = entry.schema.digest, schema
+        self.lineage = [schema.digest if digest == old else digest for digest in self.lineage]
+        for later in self.entries:
+            if later.rolled_back_to == old:
+                later.rolled_back_to = schema.digest
 
     def _first_versions_of(self, schema: Schema) -> dict[str, int]:
         """By state, the oldest version that a new deployment can store, if that is above 1.
@@ -142,7 +168,7 @@ class History:
             if not entry.retired >= entry.schema.layouts.keys() | current.layouts.keys()
         ]
         needed = {self.find(current), *with_data, *map(self.successor_of, with_data)}
-        self.entries = [entry for entry in self.entries if entry in needed]
+        self._keep_only([entry for entry in self.entries if entry in needed])
 
     def drop_redundant(self) -> None:
         """Remove the older schemas that add nothing to their neighbors, so that routine deployments take no space."""
@@ -153,7 +179,15 @@ class History:
         for entry in middle:
             if not _is_redundant(kept[-1], entry, self._after(entry)[0]):
                 kept.append(entry)
-        self.entries = kept + self.entries[-RECENT:]
+        self._keep_only(kept + self.entries[-RECENT:])
+
+    def _keep_only(self, kept: list[Recorded]) -> None:
+        """A dropped schema stays in the `lineage`, unless it was rolled back: its return would be no rollback."""
+        if dropped := [entry for entry in self.entries if entry not in kept]:
+            digests = dict.fromkeys([*self.lineage, *(entry.schema.digest for entry in self.entries)])
+            undone = {entry.schema.digest for entry in dropped if entry.is_rolled_back}
+            self.lineage = [digest for digest in digests if digest not in undone][-LINEAGE_MAX:]
+        self.entries = kept
 
     def others(self, current: Schema) -> list[Recorded]:
         return [entry for entry in self.entries if entry.schema.digest != current.digest]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dbgrains.migration.schemas.history import History
 from dbgrains.migration.schemas.program import Description, with_settings
 from dbgrains.migration.schemas.record import Record
+from dbgrains.migration.schemas.renamed_kinds import renamed_kind
 from dbgrains.migration.schemas.review import Review
-from dbgrains.migration.schemas.risks import Risk
-from dbgrains.migration.schemas.schema import Layout, Subject
+from dbgrains.migration.schemas.risks import Cause, Risk
+from dbgrains.migration.schemas.schema import Layout, Schema, Subject
 
 
 class ProgramReview:
@@ -22,8 +24,52 @@ class ProgramReview:
         self.unrecorded_kinds = {
             kind for kind, one in self.schemas.items() if one.states and not record.has_states(kind)
         }
+        new_kinds = [kind for kind, schema in description.schemas.items() if not self._recognize(schema)]
+        previous = {kind: record.histories[kind].latest for kind in self.schemas}
+        self.is_deployed = all(
+            latest is None or latest.schema.digest == self.schemas[kind].digest for kind, latest in previous.items()
+        )
+        """False if another schema of some kind was started last, or if this code seems to rename a class."""
+        known_renames = set(record.renamed_kinds.items())
         record.add(self.schemas)
         self.by_kind = {kind: Review(record.histories[kind], schema) for kind, schema in self.schemas.items()}
+        self.new_losses = [renamed_kind(*pair) for pair in sorted(record.renamed_kinds.items() - known_renames)]
+        """The losses that begin with this code. A restart and a rollback have none."""
+        self.is_deployed &= not self.new_losses
+        for kind in new_kinds:
+            self.new_losses += self._losses_since_previous(kind)
+
+    def _recognize(self, described: Schema) -> bool:
+        """True if code with this schema has started before. The history then has it, as `self.schemas` describes it."""
+        schema, settings = self.schemas[described.kind], self.record.settings
+        history = self.record.histories[described.kind]
+        if history.find(schema) is not None:
+            return True
+        for entry in reversed(history.entries):
+            if with_settings(entry.schema, settings).digest == schema.digest:
+                history.restate(entry, schema)
+                return True
+        for digest in (schema.digest, described.digest):
+            if digest in history.lineage:
+                history.restore(schema, digest)
+                return True
+        return False
+
+    def _losses_since_previous(self, kind: str) -> list[Risk]:
+        """Refusing a loss that the previous deployment already has would save nothing, and might block a fix."""
+        losses = [risk for risk in self.by_kind[kind].warnings if risk.is_loss]
+        before = History(self.record.histories[kind].others(self.schemas[kind]))
+        if not losses or before.latest is None:
+            return losses
+        inherited = Review(before, before.latest.schema).warnings
+        ids = {risk.id for risk in inherited}
+        # 0.10.0 has let a default change with each start, as a host name does. The same code must still start.
+        unsettled = {risk.path for risk in inherited if risk.cause is Cause.DEFAULT}
+        return [
+            risk
+            for risk in losses
+            if risk.id not in ids and not (risk.cause is Cause.DEFAULT and risk.path in unsettled)
+        ]
 
     @property
     def risks(self) -> list[Risk]:

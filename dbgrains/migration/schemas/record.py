@@ -16,7 +16,7 @@ import msgspec
 from dbgrains.interfaces.schema_store import SchemaStore
 from dbgrains.migration.schemas.history import History, Recorded
 from dbgrains.migration.schemas.old_record import OLD_SCHEMA, OldRecord
-from dbgrains.migration.schemas.renamed_kinds import resembles
+from dbgrains.migration.schemas.renamed_kinds import renamed_kind, resembles
 from dbgrains.migration.schemas.schema import MESSAGES, Layout, Schema, Subject, digest_of
 from dbgrains.model.types import Object
 from dbgrains.serialization.stored import decode_stored
@@ -27,6 +27,7 @@ _CLASS: Final = "class "
 _SETTING: Final = "setting "
 _ABANDONED: Final = "abandoned "
 _RENAMED: Final = "renamed "
+_LINEAGE: Final = "lineage "
 _CONVERTED: Final = "converted"
 
 _REMOVABLE: Final = (_KIND, _CLASS, _ABANDONED, _RENAMED, _CONVERTED, OLD_SCHEMA)
@@ -83,7 +84,7 @@ class Record:
     def __init__(self, entries: Mapping[str, bytes]) -> None:
         self._saved = dict(entries)
         self.settings = set(_with_prefix(entries, _SETTING))
-        """The paths of the defaults that may change without a warning."""
+        """The paths of the defaults that may change without acceptance."""
         self.abandoned = set(_with_prefix(entries, _ABANDONED))
         """The paths that only stored values have, and that are known to be neither renamed nor moved."""
         self.renamed_kinds = {old: new.decode() for old, new in _with_prefix(entries, _RENAMED).items()}
@@ -91,6 +92,8 @@ class Record:
         self.histories = defaultdict[str, History](History)
         self._positions: dict[Recorded, int] = {}
         self._read_histories(entries)
+        for kind, digests in _with_prefix(entries, _LINEAGE).items():
+            self.histories[kind].lineage = digests.decode().split()
         old_record = OldRecord(_with_prefix(entries, OLD_SCHEMA))
         if old_record.entries and old_record.digest.encode() != entries.get(_CONVERTED):
             self._convert(old_record)
@@ -125,9 +128,10 @@ class Record:
         missing_kinds = self.histories.keys() - schemas.keys() - self.abandoned
         for kind in sorted(missing_kinds):
             entries = self.histories[kind].entries
-            similar = [new.kind for new in new_kinds if entries and resembles(entries[-1].schema, new)]
-            if similar:
-                self.renamed_kinds[kind] = similar[0]
+            accepted = {risk_id for entry in entries for risk_id in entry.accepted}
+            similar = (new.kind for new in new_kinds if entries and resembles(entries[-1].schema, new))
+            if successor := next((one for one in similar if renamed_kind(kind, one).id not in accepted), None):
+                self.renamed_kinds[kind] = successor
 
     def add_imported(self, other: Record, kind: str) -> None:
         """Add the record of an export of `kind`, or with '' of all kinds."""
@@ -146,8 +150,10 @@ class Record:
         """The whole record as the store holds it. The prefix of each name says what the entry is."""
         entries = {_SETTING + path: b"" for path in self.settings} | {_ABANDONED + path: b"" for path in self.abandoned}
         entries |= {_RENAMED + old: new.encode() for old, new in self.renamed_kinds.items()}
-        for history in self.histories.values():
+        for kind, history in self.histories.items():
             entries |= self._entries_of(history)
+            if history.lineage:
+                entries[_LINEAGE + kind] = " ".join(history.lineage).encode()
         return entries
 
     def _convert(self, old_record: OldRecord) -> None:

@@ -27,4 +27,5 @@ def renamed_kind(old: str, *candidates: str) -> Risk:
     consequence = (
         f"its class seems to have been renamed to {' or '.join(map(repr, candidates))}, whose grains start empty"
     )
-    return Risk(Subject(Role.STATE, old, ""), old, Cause.RENAMED, consequence, f"declare the class with kind={old!r}")
+    advice = f"declare the class with kind={old!r}, unless the two kinds are unrelated"
+    return Risk(Subject(Role.STATE, old, ""), old, Cause.RENAMED, consequence, advice)

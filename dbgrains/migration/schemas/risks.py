@@ -14,7 +14,7 @@ from dbgrains.migration.schemas import edits
 from dbgrains.migration.schemas.schema import Role, Subject, digest_of
 from dbgrains.model import type_edits
 from dbgrains.model.type_edits import Edit, sort_of
-from dbgrains.model.types import GENERATED_DEFAULT, Default, Type
+from dbgrains.model.types import GENERATED_DEFAULT, Default, Scalar, Type
 
 
 class Cause(StrEnum):
@@ -41,6 +41,9 @@ class Cause(StrEnum):
     """A migration has failed to rewrite it."""
 
 
+_NO_LOSS: Final = (Cause.UNREADABLE, Cause.REMOVED, Cause.GENERATED, Cause.UNWRITTEN)
+"""A value that does not load fails its grain's activation, and stays stored. The others ignore no value silently."""
+
 _WORDS: Final = {"None": "optional", "choice": "an enum or Literal", "other": "a special class"}
 
 _KEEP_DEFINITION: Final = "keep the old definition until the stored work has ended"
@@ -63,15 +66,25 @@ class Risk:
     """The new default, for a risk that is about one."""
     consequence_in_id: str = ""
     """For a consequence that names several candidates: its wording with only the first."""
+    may_convert: bool = False
+    """True for a new type, which may also turn an old value into another instead of rejecting it."""
+
+    @property
+    def is_loss(self) -> bool:
+        """True if stored values would be ignored or changed without an error. A member does not start with it."""
+        return self.may_convert or self.cause not in _NO_LOSS
 
     @property
     def remedy(self) -> str:
         """The advice, and how to accept the risk."""
-        is_migrated = self.cause is Cause.GENERATED and self.subject.role is Role.STATE
-        if is_migrated or self.cause in (Cause.UNREADABLE, Cause.NEW_KEY, Cause.UNWRITTEN):
+        is_lasting = self.cause is Cause.GENERATED and self.subject.role is not Role.STATE
+        if not (self.is_loss or self.is_question or is_lasting):
             return self.advice
-        command = f"dbgrains migrate --accept {shlex.quote(self.path)}"
-        return f"{self.advice}. If this is intended, deploy it and run `{command}`"
+        name = shlex.quote(self.path)
+        remedy = f"{self.advice}. If this is intended, run `dbgrains migrate --accept {name}`"
+        if self.cause is Cause.DEFAULT:
+            return f"{remedy}, or `--accept-setting {name}` if the value should always follow the code"
+        return remedy
 
     @property
     def id(self) -> str:
@@ -128,7 +141,7 @@ def _of_state_option(subject: Subject, edit: Edit) -> Risk | None:
             return risk(Cause.GENERATED, consequence, _MIGRATE_FIRST)
         case edits.StateDefaultChanged():
             consequence = "stored grains that have never saved this value get its new default"
-            advice = "restore the default, and run `dbgrains migrate --store-defaults` first"
+            advice = "to keep their value, run `dbgrains migrate --store-defaults` with the old code before you accept"
             return risk(Cause.DEFAULT, consequence, advice, default=edit.default)
         case edits.FormChanged():
             advice = f"keep the {edit.old}, give the {edit.new} another name, and copy the data"
@@ -187,7 +200,7 @@ def _of_field(subject: Subject, edit: Edit) -> Risk | None:
             advice = (
                 f"first deploy the old field {old.name} with "
                 f'`validation_alias=AliasChoices("{old.key}", "{new.key}")`, '
-                "or stop all members before you start this code. Once all have it, run `dbgrains migrate`"
+                "or stop all members before you start this code"
             )
             return risk(Cause.NEW_KEY, consequence, advice)
     return None
@@ -202,7 +215,11 @@ def _of_type(subject: Subject, edit: Edit) -> Risk | None:
     match edit:
         case type_edits.TypeChanged():
             types = f"the type was {_word_for(edit.old)}, and is {_word_for(edit.new)}"
-            return risk(Cause.UNREADABLE, f"values may change or not load: {types}", _RUN_THE_CHECK)
+            only_narrows = edit.old is Scalar.NONE or sort_of(edit.new) == "choice"
+            advice = _RUN_THE_CHECK if only_narrows else "run `dbgrains migrate --check` to try the stored values"
+            return risk(
+                Cause.UNREADABLE, f"values may change or not load: {types}", advice, may_convert=not only_narrows
+            )
         case type_edits.LimitTightened():
             return risk(Cause.UNREADABLE, f"values that violate {edit.name}={edit.limit} do not load", _RUN_THE_CHECK)
         case type_edits.ChoiceRemoved():

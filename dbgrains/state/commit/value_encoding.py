@@ -110,11 +110,11 @@ class ValueEncoding(Generic[T]):
 
     # --- objects from bytes -------------------------------------------------------------------------------
 
-    def decode(self, payload: bytes | None, *, checks_renames: bool = False) -> T:
+    def decode(self, payload: bytes | None) -> T:
         """A new object, which shares nothing. None stands for the default."""
         if payload is None:
             return self.make_default()
-        value: T = self.spec.codec.decode(payload, self.session.context, checks_renames=checks_renames)
+        value: T = self.spec.codec.decode(payload, self.session.context)
         return value
 
     def make_default(self) -> T:

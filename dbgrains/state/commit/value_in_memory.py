@@ -69,7 +69,7 @@ class ValueInMemory(ValueEncoding[T]):
 
     def load(self, payload: bytes | None) -> None:
         """Set the value from its stored bytes."""
-        self.replace(self.decode(payload, checks_renames=True))
+        self.replace(self.decode(payload))
         self._stored = payload
         self._has_unknown_fields = False if payload is None else None
         self.history.last_failed = 0

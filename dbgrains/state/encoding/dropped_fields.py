@@ -1,27 +1,45 @@
-"""Finds the unknown fields that a save drops from an object that still exists, for a warning.
+"""Finds the unknown fields that a save drops from an object that still exists, so that it can be refused.
 
 Stored objects have no identity, so a changed or moved object looks like one removal and one insertion. The two count
 as one object if they have the same path, or share a value that no other stored object has in that field, such as an id.
-That guess is good enough for a warning, but not for `unknown_fields`: it could give a field to the wrong object.
+That is enough to fail a save, but not to keep a field that newer code reads: it could go to the wrong object.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Hashable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from functools import reduce
-from typing import TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 import msgspec
 
+from dbgrains.core.cluster.extensions import Slot
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.serialization.models import NOT_SET
 
 _Path: TypeAlias = tuple[Hashable, ...]
 _Object: TypeAlias = dict[Hashable, object]
 
 
-def dropped_fields(saved: object, stored: object, known: object, tags: Collection[str]) -> list[str]:
-    """The names of the fields that one such object loses if `saved` replaces `stored`. All values are plain data.
+class Dropped(NamedTuple):
+    key: str
+    value: object
+    heir: _Object | None
+    """The saved object, if it has both the path and a unique string of the stored one."""
+
+
+class FieldGuard(Protocol):
+    def check_dropped(self, grain: ClusterIdentity, state: str, fields: Iterable[Dropped]) -> None:
+        """Raise if a save of `state` must not drop these fields."""
+
+
+FIELD_GUARD: Final[Slot[FieldGuard]] = Slot("field guard")
+"""Only a member with a schema record has one."""
+
+
+def dropped_fields(saved: object, stored: object, known: object, tags: Collection[str]) -> list[Dropped]:
+    """The fields that such objects lose if `saved` replaces `stored`. All values are plain data.
 
     `known` is what this version of the class has kept of `stored`. `tags` distinguish the classes of a union.
     """
@@ -35,13 +53,17 @@ def dropped_fields(saved: object, stored: object, known: object, tags: Collectio
 
     occurrences = Counter(field for _, one in _differing(stored, None) for field in _scalar_fields(one))
     by_id = {field: one for one in inserted.values() for field in _scalar_fields(one) if occurrences[field] == 1}
+    dropped: list[Dropped] = []
     for path, names in losses.items():
         old = removed[path]
-        for new in filter(None, (inserted.get(path), *map(by_id.get, _scalar_fields(old)))):
+        in_place = inserted.get(path)
+        has_same_id = any(by_id.get(one) is in_place for one in _scalar_fields(old) if type(one[1]) is not int)
+        for new in filter(None, (in_place, *map(by_id.get, _scalar_fields(old)))):
             is_same_class = old.keys() - names - {NOT_SET} <= new.keys() and all(old.get(t) == new.get(t) for t in tags)
-            if is_same_class and (dropped := names - new.keys()):
-                return sorted(map(str, dropped))
-    return []
+            if is_same_class:
+                heir = new if new is in_place and has_same_id else None
+                dropped += [Dropped(str(name), old[name], heir) for name in sorted(names - new.keys(), key=str)]
+    return dropped
 
 
 def _removed_and_inserted(stored: object, saved: object) -> tuple[dict[_Path, _Object], dict[_Path, _Object]]:

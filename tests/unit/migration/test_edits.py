@@ -95,7 +95,7 @@ def findings_in(check, cls, payloads):
     states = StateCheck(check, "account", None)
     for payload in payloads:
         states.check_values("account/a", StoredValues(1, {"data": payload}))
-    check.report_deployment_risks()
+    check.report_deployment_risks(refusals=())
     return check.report.findings
 
 

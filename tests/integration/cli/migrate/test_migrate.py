@@ -9,8 +9,7 @@ import pytest
 from pydantic import AliasChoices, BaseModel, Field, SecretStr, field_validator
 
 from dbgrains import ClusterStateError, ConfigError, Grain, State, StateList, StateMap, Topics, workflow
-from dbgrains.cli.backup.databases import reading, schemas_in
-from dbgrains.cli.commands.export_commands import _export, _import, backend_for
+from dbgrains.cli.commands.export_commands import _export, _import
 from dbgrains.cli.doctor.command import examine
 from tests.support.migration import Site, found, grain_with, inside
 from tests.support.waiting import until
@@ -69,11 +68,12 @@ async def read(site, cls, action, identity="a"):
 
 
 @pytest.mark.gate
-async def test_new_default_warns_until_it_is_accepted(site):
+async def test_new_default_of_an_earlier_release_warns_until_it_is_accepted(site):
     await store(site, account(100), lambda grain: grain.owner.save("Ada"), "ab")
 
     assert found(await site.check(account(0))) == [("account.credits", "default", 2)]
     assert found(await site.check(account(0), accept=["account.credits"])) == []
+    await site.deploy_unchecked(account(0))
     assert [await site.warnings_of(account(n)) for n in (0, 100, 0)] == [["account.credits"], [], ["account.credits"]]
     with pytest.raises(ConfigError, match="would store the new default"):
         await site.migrate(account(0), stores_defaults=True)
@@ -81,7 +81,8 @@ async def test_new_default_warns_until_it_is_accepted(site):
         await site.migrate(account(0), accept=["acount.credits"])
     await site.migrate(account(0), accept=["account.credits"])
 
-    assert [await site.warnings_of(account(n)) for n in (0, 100)] == [[], ["account.credits"]]
+    assert [await site.warnings_of(account(n)) for n in (0, 100, 0)] == [[], [], []]
+    assert await site.refusals_of(account(50)) == ["account.credits"]
 
 
 @pytest.mark.gate
@@ -90,13 +91,14 @@ async def test_stored_default_outlasts_its_edit(site):
     async with site.running(account(100)):
         assert (await site.migrate(account(100), stores_defaults=True)).writes == 1
 
-    assert found(await site.migrate(account(0))) == []
+    assert found(await site.migrate(account(0), accept=["account.credits"])) == []
     assert (await read(site, account(0), lambda grain: grain.credits.value), site.warnings) == (100, [])
 
 
 @pytest.mark.gate
 async def test_default_from_a_setting_may_keep_changing(site):
     await store(site, account(1), lambda grain: grain.owner.save("Ada"))
+    await site.deploy_unchecked(account(2))
     async with site.running(account(2)):
         with pytest.raises(ClusterStateError, match=r"different code.*account\.credits"):
             await site.migrate(account(3))
@@ -173,6 +175,7 @@ async def test_renamed_field_is_neither_rewritten_nor_erased(site):
     await store(site, grain_with(last=State(Dollars)), lambda grain: grain.last.save(Dollars(amount=500)))
     renamed, aliased = grain_with(last=State(Cents)), grain_with(last=State(AliasedCents))
 
+    await site.deploy_unchecked(renamed)
     async with site.running(renamed):
         result = await site.migrate(renamed)
         with pytest.raises(ConfigError, match="seems to have been renamed"):
@@ -251,7 +254,7 @@ async def test_renamed_field_of_stored_work(site):
     new, _ = release(Cents)
     counts = {"Credited.credit.amount": 1, "account.credit.credit.amount": 1, "account.refund.credit.amount": 2}
     assert found(await site.check(new)) == [(name, "renamed", count) for name, count in counts.items()]
-    assert await site.warnings_of(new) == list(counts), "no job calls `quote`"
+    assert await site.refusals_of(new) == list(counts), "no job calls `quote`"
 
 
 @pytest.mark.gate
@@ -295,6 +298,7 @@ async def test_doctor_repeats_the_warning(site):
     await store(site, account(100), lambda grain: grain.owner.save("Ada"))
 
     assert (await warned(account(100)), await warned(account(0))) == ([], ["account.credits"])
+    await site.deploy_unchecked(account(0))
     async with site.running(account(0)):
         assert await warned(account(100)) == ["account.credits"]
 
@@ -332,7 +336,7 @@ async def test_references_load(site):
 @pytest.mark.gate
 async def test_advice_works_after_a_rollback(site):
     await store(site, account(100), lambda grain: grain.owner.save("Ada"))
-    await site.warnings_of(account(0))
+    await site.deploy_unchecked(account(0))
 
     async with site.running(account(100)):
         result = await site.migrate(account(100), stores_defaults=True)
@@ -346,9 +350,8 @@ async def test_data_that_is_older_than_the_record(site):
         grain.total.value, grain.name.value = 5, "Ada"
         await grain.calls.put(1, "hello")
 
-    await store(site, old := grain_with(total=State(int), name=State(str), calls=StateMap(int, str)), fill)
-    async with reading(backend_for(site.address(old), "")) as backend:
-        await schemas_in(backend).write(dict.fromkeys(await schemas_in(backend).read()))
+    await store(site, grain_with(total=State(int), name=State(str), calls=StateMap(int, str)), fill)
+    await site.forget_schemas()
     new = grain_with(total=State(int, version=2), owner=State(str))
 
     async with site.running(new):
@@ -379,7 +382,7 @@ async def test_new_default_of_a_factory_that_a_grain_has_never_stored(site):
 
     await store(site, grain_with(owner=State(str)), lambda grain: grain.owner.save("Ada"))
 
-    assert [await site.warnings_of(release(quota)) for quota in (100, 0)] == [[], ["account.plan"]]
+    assert [await site.refusals_of(release(quota)) for quota in (100, 0)] == [[], ["account.plan"]]
     assert found(await site.check(release(0))) == [("account.plan", "default", 1)]
 
 
@@ -417,7 +420,10 @@ async def test_upgrade_function_for_a_migrated_version_is_reported(site):
     assert await site.warnings_of(release(version=2)) == []
 
     assert found(await site.check(release(upgrade={2: to_cents}))) == []
-    async with site.running(mistaken := release(version=3, upgrade=to_cents)):
+    mistaken = release(version=3, upgrade=to_cents)
+    assert await site.refusals_of(mistaken) == ["account.total"]
+    await site.deploy_unchecked(mistaken)
+    async with site.running(mistaken):
         result = await site.migrate(mistaken)
     assert (found(result), result.writes) == ([("account.total", "reinterpreted", 1)], 0)
     assert site.warnings == ["account.total"]
@@ -431,7 +437,8 @@ async def test_migration_asks_before_it_stores_a_new_alias(site, alias, asks):
         amount: int = Field(0, validation_alias=alias)
 
     await store(site, grain_with(credit=State(Dollars)), lambda grain: grain.credit.save(Dollars(amount=5)))
-    async with site.running(cls := grain_with(credit=State(Aliased))):
+    await site.migrate(cls := grain_with(credit=State(Aliased)), accept=["account.credit.amount"] if asks else [])
+    async with site.running(cls):
         await site.migrate(cls)
 
     assert bool(site.questions) == asks

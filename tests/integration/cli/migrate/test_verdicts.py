@@ -37,6 +37,8 @@ async def test_gathered_states_are_a_finding_until_each_is_accepted(site):
     both = [("account.status", "renamed", 1), ("account.tenant", "renamed", 1)]
 
     assert found(await site.check(gathered)) == both
+    assert await site.refusals_of(gathered) == ["account.status", "account.tenant"]
+    await site.deploy_unchecked(gathered)
     assert [await site.warnings_of(cls) for cls in (gathered, later)] == [["account.status", "account.tenant"]] * 2
     assert found(await site.migrate(later)) == both
     with pytest.raises(ConfigError, match=r"moved to account\.data"):
@@ -113,8 +115,9 @@ async def test_name_of_a_finding_accepts_no_other(site):
 async def test_state_without_a_finding_of_its_own_accepts_those_inside_it_with_a_note(site):
     old, new = data_with(seats=0, price=1), data_with(users=0, price=2)
     await store(site, grain_with(plan=State(old, default=old())), plan=old(5))
+    await site.deploy_unchecked(edited := grain_with(plan=State(new, default=new())))
 
-    result = await site.check(grain_with(plan=State(new, default=new())), accept=["account.plan"])
+    result = await site.check(edited, accept=["account.plan"])
 
     assert found(result) == []
     assert [note.split()[0] for note in result.notes] == ["account.plan.seats"]
@@ -124,6 +127,7 @@ async def test_state_without_a_finding_of_its_own_accepts_those_inside_it_with_a
 async def test_renamed_class_is_a_finding_until_it_is_accepted(site):
     await store(site, grain_with("wallet", balance=State(int)), balance=500)
     purse = grain_with("purse", balance=State(int))
+    await site.deploy_unchecked(purse)
     await store(site, purse, balance=0)
 
     assert found(await site.migrate(purse)) == [("wallet", "renamed", 1)]
