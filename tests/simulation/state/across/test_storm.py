@@ -1,0 +1,155 @@
+"""Payments across grains under seeded random faults: the books are exact, and the checks find planted bugs."""
+
+import asyncio
+import gc
+from contextlib import suppress
+from unittest.mock import patch
+
+import pytest
+
+from dbgrains import Reminders, StorageUnavailableError
+from dbgrains.backends.memory.database import MemoryShard
+from dbgrains.interfaces.state_store import SaveCode
+from dbgrains.state.across.messages import Release, Verdict
+from dbgrains.state.across.participant import HoldProcess
+from dbgrains.state.commit.writer import StateWriter
+from dbgrains.testing import Stage, Storm, run_storm
+from dbgrains.testing.simulation.database import SimulatedStorage
+from dbgrains.testing.simulation.faults import ALL_FAULTS
+from dbgrains.testing.simulation.timeline import running_process
+from tests.support import wallets
+from tests.support.parameters import thorough_after_first
+
+LOSING_DATA = ("flush", "restart", "promotion")
+
+FAULTS = {
+    "doubt": ("lossy", "reset", "one way", "pause", "crash"),
+    "outages": tuple(fault for fault in (*ALL_FAULTS, "pair", "alone") if fault not in LOSING_DATA),
+    "data loss": (*LOSING_DATA, "crash", "pause", "lossy"),
+}
+
+SETTLED_S = 60.0
+
+
+class SlowCommits(SimulatedStorage):
+    """Random faults rarely strike between `Prepare` and the commit, which is where a participant is in doubt."""
+
+    async def write_several(self, parts):
+        process = running_process()
+        draw = self.database._links(process.name).random
+        chance = draw.random()
+        if chance < 0.03:  # the coordinator stalls, often for longer than its participants wait
+            await asyncio.sleep(draw.uniform(0.4, 1.2))
+        elif chance < 0.12:  # the request arrives before or after its sender has given up
+            process.spawn(self._arrive_after(draw.choice([0.001, 0.01, 0.05, 0.3, 0.7]), parts))
+            await asyncio.sleep(draw.choice([0.005, 0.1]))
+            raise StorageUnavailableError("the commit had no answer")
+        return await super().write_several(parts)
+
+    async def _arrive_after(self, seconds, parts):
+        await asyncio.sleep(seconds)
+        with suppress(StorageUnavailableError):
+            await super().write_several(parts)
+
+
+class Bank:
+    """One run of the storm."""
+
+    def __init__(self, faults, seed):
+        self._loses_data = faults == "data loss"
+        storage = SlowCommits if faults == "doubt" else SimulatedStorage
+        stage = Stage(
+            kinds=lambda _: wallets.kinds(),
+            extensions=lambda _: [Reminders()],
+            storage=lambda database, shards: storage(database, shards=shards),
+        )
+        storm = Storm(
+            stage=stage,
+            prepare=lambda sim: setattr(self, "_history", sim.history),
+            load=lambda sim, client: [self._load(sim, client)],
+            probe=lambda *_: [self._check_books],
+            faults=FAULTS[faults],
+            storm_s=4.0,
+            every_s=(0.1, 0.7),
+        )
+        with patch.object(StateWriter, "_end", self._comparing_memory(StateWriter._end)):
+            self.report = run_storm(storm, seed)
+        gc.collect()  # unwinds the turns of crashed members
+
+    async def _load(self, sim, client):
+        self.payers, self._running = wallets.Payers(client.cluster), asyncio.current_task()
+        await self.payers.run(sim.random("payers"), pause_s=0.04)
+
+    async def _check_books(self):
+        self.payers.close()
+        if not (await asyncio.wait([self._running], timeout=SETTLED_S))[0]:
+            self._history.violation("no answer", f"a keyed payment still fails: {self.payers.errors}")
+        self.paid = self.payers.paid
+        if self._loses_data:
+            self.payers.excuse_lost_writes()
+        for violation in await self.payers.settled_violations(SETTLED_S):
+            self._history.violation(*violation.split(": ", 1))
+
+    def _comparing_memory(self, end):
+        """A grain that guesses an outcome is corrected by its next version check, so the books alone may be right."""
+
+        def compare_and_end(writer, reply):
+            if reply.code is SaveCode.CONFLICT and not self._loses_data:
+                found = f"{writer.what} has version {writer.version}, and its record {reply.version}"
+                self._history.violation("memory differs from record", found)
+            return end(writer, reply)
+
+        return compare_and_end
+
+
+@pytest.mark.parametrize(
+    ("faults", "seed"), thorough_after_first(((faults, seed) for seed in range(20) for faults in FAULTS), len(FAULTS))
+)
+def test_books_are_exact(faults, seed):
+    bank = Bank(faults, seed)
+
+    assert not bank.report.violations, "\n".join(map(str, [*bank.report.violations[:10], *bank.report.schedule]))
+    assert bank.paid
+
+
+def check_only_coordinator(monkeypatch):
+    write_several, check, first_parts = SimulatedStorage.write_several, MemoryShard.check, {}
+
+    async def remember_first(storage, parts):
+        _, _, part = parts[0]
+        first_parts[id(part)] = part
+        return await write_several(storage, parts)
+
+    def check_first(shard, reminders, key, part):
+        return check(shard, reminders, key, part) if id(part) in first_parts else None
+
+    monkeypatch.setattr(SimulatedStorage, "write_several", remember_first)
+    monkeypatch.setattr(MemoryShard, "check", check_first)
+
+
+def count_doubt_as(verdict):
+    def plant(monkeypatch):
+        post = HoldProcess.post_user
+
+        def post_guess(hold, message, *more, **options):
+            post(hold, Release(verdict) if message == Release(Verdict.UNKNOWN) else message, *more, **options)
+
+        monkeypatch.setattr(HoldProcess, "post_user", post_guess)
+
+    return plant
+
+
+BUGS = {
+    "participants are not checked": (check_only_coordinator, "audit saw another total"),
+    "doubt counts as an abort": (count_doubt_as(Verdict.ABORTED), "memory differs from record"),
+    "doubt counts as a commit": (count_doubt_as(Verdict.COMMITTED), "memory differs from record"),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS)
+def test_storm_finds_planted_bug(bug, monkeypatch):
+    plant, rule = BUGS[bug]
+    plant(monkeypatch)
+
+    assert any(found.rule == rule for seed in range(40) for found in Bank("doubt", seed).report.violations)
