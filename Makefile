@@ -92,7 +92,7 @@ api: $(VENV)/.dev  ## record additions to the public API; fails if a recorded en
 	$(BIN)/python -m tests.architecture.api_list
 
 lock: | $(BIN)/uv  ### update constraints.txt from pyproject.toml; ARGS=--upgrade, or ARGS="--upgrade-package ruff"
-	echo . | $(BIN)/uv pip compile - --quiet --python $(BIN)/python --universal --python-version 3.11 \
+	echo . | $(BIN)/uv pip compile - --quiet --python $(BIN)/python --universal --python-version 3.15 \
 	    --group dev --group install --no-emit-package dbgrains --no-annotate \
 	    --custom-compile-command "make lock" --output-file $(LOCK) $(ARGS)
 

@@ -141,7 +141,11 @@ def test_a_callee_without_transactions_refuses_its_change(run, method):
 
 def test_a_refused_call_does_not_share_the_write_of_others(run):
     async def work(grain, order, stock):
-        calls = [stock.take_in_group(), order.call_stock(stock, "take_in_group"), *(stock.take_in_group() for _ in "abc")]
+        calls = [
+            stock.take_in_group(),
+            order.call_stock(stock, "take_in_group"),
+            *(stock.take_in_group() for _ in "abc"),
+        ]
         results = await asyncio.gather(*calls, return_exceptions=True)
 
         assert [result is None for result in results] == [True, False, True, True, True]

@@ -257,7 +257,9 @@ class World:
         return in_memory
 
     def writes(self):
-        return [verb for link in self.sim.links.values() for _, verb in link.calls if verb.startswith(("write", "save"))]
+        return [
+            verb for link in self.sim.links.values() for _, verb in link.calls if verb.startswith(("write", "save"))
+        ]
 
 
 @pytest.fixture(params=["a", "abc"], ids=["together", "apart"])

@@ -14,9 +14,7 @@ from dbgrains.state.across.messages import Prepared, decode_prepared, encode_pre
 MAP = MapWrite({b"kept": b"1", b"gone": None}, drops_before=b"a", clears=True)
 REMINDER = ReminderWrite(1, 2, "plan", "progress", before=3, asked=object())
 INDEX = IndexWrite("~v", {"coins": b"1", "name": None})
-WRITE = Write(
-    {"a": b"1", "b": None}, {"m": MAP}, {"r": REMINDER}, True, INDEX, "id", [("grain", "7")], True, True
-)
+WRITE = Write({"a": b"1", "b": None}, {"m": MAP}, {"r": REMINDER}, True, INDEX, "id", [("grain", "7")], True, True)
 PART = FencedWrite(ClusterIdentity("account", "ada"), "member", 4, 5, WRITE)
 
 
