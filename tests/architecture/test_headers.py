@@ -17,6 +17,7 @@ RELEASED = {
     "UNSURE_HEADER": "dbgrains-may-have-run",
     "KEEP_HEADER": "dbgrains-keep-key",
     "RUN_HEADER": "dbgrains-run",
+    "TRANSACTION_HEADER": "dbgrains-in-transaction",
     "REJECTED_BY_HEADER": "dbgrains-refused-by",
     "RELAYED_FOR_HEADER": "dbgrains-relayed-for",
     "OWN_MESSAGE_HEADER": "dbgrains-own-message",

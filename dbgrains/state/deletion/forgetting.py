@@ -54,9 +54,10 @@ if TYPE_CHECKING:
 async def forget(grain: GrainBase, *, keeps_keys: bool) -> None:
     """Delete an active grain: see `Grain.forget`."""
     context = cast("GrainCell", grain.context)
-    if (block := transaction_of(context)) is not None and block._is_in_group_commit:
+    if (block := transaction_of(context)) is None:
+        check_may_change(context)
+    elif block._is_in_group_commit:
         block._check_direct_effect("delete its grain")  # that would delete the receipts of the other calls in its group
-    check_may_change(context)
     session = session_of(grain) or await _open_session(context, type(grain))
     await _Deletion(context, type(grain), grain).run(session, keeps_keys=keeps_keys)
 

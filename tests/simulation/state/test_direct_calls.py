@@ -68,7 +68,7 @@ class Shelf(Grain, transactional=False):
 
     async def save_later(self) -> None:
         self.items.value.append("tea")
-        self.items.save_later()
+        self.items.save_later(within=1)
 
     async def put(self) -> None:
         await self.labels.put("tea", "green")

@@ -161,7 +161,6 @@ def bob(self):
         (mutate_entry, mistakes.MAP_ENTRY),
         (mutate_item, mistakes.LIST_ITEM),
         (mutate_cached, mistakes.CACHED_OBJECT),
-        (then_roll_back(lambda self: bob(self).run(body(save))), mistakes.CALL_BEFORE_ROLLBACK),
         (then_roll_back(lambda self: bob(self).notify()), mistakes.CALL_BEFORE_ROLLBACK),
         (
             then_roll_back(lambda self: self.context.cluster.publisher().publish("news", "a")),
@@ -368,7 +367,7 @@ async def test_a_deliberate_use_is_silenced_by_its_logger(caplog):
 @pytest.mark.parametrize(
     ("action", "is_mistake"),
     [
-        (lambda cluster: cluster.grain(Wallet, "bob").run(body(save)), True),
+        (lambda cluster: cluster.grain(Wallet, "bob").run(body(save)), False),  # it is refused
         (lambda cluster: cluster.grain(Wallet, "bob").notify(), True),
         (lambda cluster: cluster.publisher().publish("news", "a"), True),
         (lambda cluster: cluster.grain(Wallet, "bob").read(), False),

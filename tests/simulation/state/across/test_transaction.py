@@ -94,7 +94,7 @@ class Player(Grain, transactional=True):
         await self.context.grain(Player, "house").deposit(1)
 
     async def _publish(self, other):
-        await self.context.cluster.pubsub.publish("news", "paid")
+        await self.context.cluster.publisher().publish("news", "paid")
 
     async def _use_key(self, other):
         await self.context.grain(Player, other.cluster_identity.identity, idempotency_key="k").deposit(1)

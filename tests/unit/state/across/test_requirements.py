@@ -102,5 +102,7 @@ async def test_a_store_whose_write_would_be_bypassed_is_refused_at_the_start():
         async def write(self, activation, version, write):
             return await super().write(activation, version, write)
 
+    cluster = Cluster("bank", kinds=[Account])
+    cluster.states = Encrypting()
     with pytest.raises(ConfigError, match=r"Account\.pay: across=True needs .* must also define `write_several`"):
-        await Cluster("bank", kinds=[Account], extensions=[Encrypting()]).start_member()
+        await cluster.start_member()
