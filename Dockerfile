@@ -1,5 +1,5 @@
 # The demo's image: members and the load driver of compose.yaml.
-FROM python:3.11-slim-bookworm
+FROM python:3.15-slim-bookworm
 
 WORKDIR /app
 COPY pyproject.toml README.md LICENSE ./

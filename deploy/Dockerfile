@@ -4,7 +4,7 @@
 #
 # For your own service, replace examples/booking and booking:app.
 
-FROM python:3.11-slim-bookworm AS packages
+FROM python:3.15-slim-bookworm AS packages
 WORKDIR /source
 COPY pyproject.toml README.md LICENSE ./
 COPY protos ./protos
@@ -14,7 +14,7 @@ RUN python -m venv --without-pip /packages \
     && python -m pip --python /packages/bin/python install --no-cache-dir --disable-pip-version-check \
        ".[hiredis,web,kubernetes,prometheus,cli]"
 
-FROM python:3.11-slim-bookworm
+FROM python:3.15-slim-bookworm
 COPY --from=packages /packages /packages
 COPY examples/booking /service
 WORKDIR /service

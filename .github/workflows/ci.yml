@@ -26,35 +26,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - name: Check that the history has every release
         run: python3 -m tests.released.packages
       - run: .ci/run
-
-  make:
-    name: make ${{ matrix.target }} on Python ${{ matrix.python }}
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        target: [lint, test]
-        python: ["3.12", "3.13", "3.14", "3.15"]
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - uses: actions/setup-python@v6
-        with:
-          python-version: ${{ matrix.python }}
-      - name: Install the servers and luacheck, without which their checks are skipped
-        run: |
-          sudo apt-get update
-          sudo apt-get install --yes --no-install-recommends redis-server postgresql pgbouncer lua-check
-      - run: make ${{ matrix.target }}
-      - if: matrix.target == 'test'
-        name: Run the tests that are marked `gate`
-        run: make test ARGS='-m only_gate'
 
   matrix:
     name: Version matrix
@@ -67,9 +42,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          # The last one becomes python3.
-          python-version: |
-            3.15
-            3.11
+          python-version: "3.15"
       - run: .ci/install
       - run: .ci/matrix

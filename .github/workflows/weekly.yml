@@ -53,7 +53,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: "3.15"
       - if: contains(fromJSON('["proof", "registries", "collector"]'), matrix.target) # they build a checker or servers
         uses: actions/setup-go@v6
         with:

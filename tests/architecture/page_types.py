@@ -15,7 +15,7 @@ from tests.architecture.pages import compile_protos, examples, without_own_impor
 from tests.architecture.source import ROOT
 
 MANUAL = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-CONFIG = {"extraPaths": [str(ROOT)], "pythonVersion": "3.11", "typeCheckingMode": "standard"}
+CONFIG = {"extraPaths": [str(ROOT)], "pythonVersion": "3.15", "typeCheckingMode": "standard"}
 
 
 def as_one_file(page: Path) -> str:

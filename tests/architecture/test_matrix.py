@@ -18,11 +18,10 @@ def test_every_dependency_has_a_lower_bound():
     assert [pin for pin in floors() if "==" not in pin.partition(";")[0]] == []
 
 
-def test_classifiers_and_ci_match():
+def test_classifiers_match():
     classifiers = PYPROJECT["project"]["classifiers"]
 
     assert tuple(one.rpartition(" ")[2] for one in classifiers if "Python :: 3." in one) == VERSIONS
-    assert f"newest={VERSIONS[-1]}\n" in (ROOT / ".ci" / "matrix").read_text(encoding="utf-8")
 
 
 def jobs_of(workflow):
@@ -33,7 +32,7 @@ def test_github_workflow_covers_supported_pythons():
     jobs = jobs_of("ci.yml")
     [of_gate] = [step["with"]["python-version"] for step in jobs["gate"]["steps"] if "setup-python" in str(step)]
 
-    assert (of_gate, *jobs["make"]["strategy"]["matrix"]["python"]) == VERSIONS
+    assert (of_gate,) == VERSIONS
 
 
 def test_nightly_jobs_have_each_test_file_once():

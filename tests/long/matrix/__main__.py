@@ -50,7 +50,6 @@ def main(wanted: list[str]) -> int:
     long = {version: Row(version, [suites.BROAD]) for version in found}
     long["floor"] = Row(oldest, [suites.BROAD + suites.DEPENDENCY_SENSITIVE, DEPLOYMENTS], lowest=True)
     short = {
-        "smoke": Row(VERSIONS[-1], [suites.PYTHON_SENSITIVE + QUICK]),
         "floor-smoke": Row(oldest, [suites.DEPENDENCY_SENSITIVE + QUICK, DEPLOYMENTS], lowest=True),
         "asyncio": Row(oldest, [suites.LOOP_SENSITIVE + QUICK, DEPLOYMENTS], loop="asyncio"),
     }

@@ -7,7 +7,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
+VERSIONS = ("3.15",)
 """The versions that pyproject.toml names."""
 
 

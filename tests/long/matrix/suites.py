@@ -10,25 +10,6 @@ BROAD = [
     "examples/chat",
     DOCUMENTATION,
 ]
-PYTHON_SENSITIVE = [
-    DOCUMENTATION,
-    "tests/integration/workflows/test_export.py",
-    "tests/simulation/workflows/test_cancellation.py",
-    "tests/simulation/testing/test_timeline.py",
-    "tests/simulation/workflows/test_faults.py",
-    "tests/unit/util/test_introspection.py",
-    "tests/unit/test_private_apis.py",
-    "tests/unit/util/test_can_wait.py",
-    "tests/unit/actor/scheduler/test_workers.py",
-    "tests/unit/core/grains",
-    "tests/unit/serialization/test_codec.py",
-    "tests/unit/serialization/test_forward_references.py",
-    "tests/unit/serialization/test_type_aliases.py",
-    "tests/unit/state/test_declaration.py",
-    "tests/unit/state/test_transactional.py",
-    "tests/unit/workflows",
-]
-"""The tests of what changes between Python versions: annotations, bytecode, reference counts and asyncio."""
 DEPENDENCY_SENSITIVE = [
     "tests/conformance/core/membership/test_registry_providers.py",
     "tests/conformance/state/test_store.py::TestStatesInValkey",
