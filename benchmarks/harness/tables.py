@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from benchmarks.harness.figure import Figure, rounds_of
 from benchmarks.harness.report import Row, rounded, two_digits
 
-Cell: TypeAlias = Callable[[Row], str]
+type Cell = Callable[[Row], str]
 
 _SPREAD: Final = "Spread of the rounds"
 _TEXT_COLUMNS: Final = ("Scenario", "Item", "Value")

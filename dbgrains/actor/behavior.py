@@ -19,14 +19,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from dbgrains.config import check_function
 
 if TYPE_CHECKING:
     from dbgrains.actor.context import Context
 
-Handler: TypeAlias = Callable[["Context"], object]
+type Handler = Callable[["Context"], object]
 
 
 class Behavior:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from dbgrains.logger import get_logger
 from dbgrains.util.failure import is_failure
@@ -18,13 +18,12 @@ from dbgrains.util.tasks import TaskSet, ends_task
 
 _log = get_logger(__name__)
 
-E = TypeVar("E")
 
 QUEUE_MAX: Final = 1_000
 """Most events that may be queued for one async handler. Further events are dropped, and logged at powers of two."""
 
 
-class Callback(Generic[E]):
+class Callback[E]:
     """Delivers events to one handler, in order. `tasks` owns the task of an async handler."""
 
     __slots__ = ("_function", "_queue", "_queue_max", "_task", "_tasks", "dropped")

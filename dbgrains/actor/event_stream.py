@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import ABCMeta
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, get_args
 
 from dbgrains.actor.callback import QUEUE_MAX, Callback
 from dbgrains.actor.cells.cell import Cell
@@ -33,7 +33,7 @@ CLOSE_GRACE_S: Final = 0.5
 """How long shutdown waits for queued events, and then again for cancelled handlers."""
 
 
-class Subscription(Generic[E]):
+class Subscription[E]:
     """The subscription of one handler."""
 
     __slots__ = ("_callback", "_cell", "_events", "_handler", "_stream", "_where")

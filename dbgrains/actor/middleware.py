@@ -34,7 +34,7 @@ from inspect import (
     iscoroutine,
     iscoroutinefunction,
 )
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, handling_of
@@ -42,8 +42,6 @@ from dbgrains.util.can_wait import Handling, handling_of
 if TYPE_CHECKING:
     from dbgrains.actor.context import Context
     from dbgrains.actor.props import ContextDecorator, Receive, ReceiveMiddleware
-
-T = TypeVar("T")
 
 
 def compose_receive(
@@ -171,12 +169,12 @@ def _finished(receive: Receive) -> Receive:
     return lambda context: step_to_end(receive(context))
 
 
-def compose(middleware: Sequence[Callable[..., T]], innermost: Callable[..., T]) -> Callable[..., T]:
+def compose[T](middleware: Sequence[Callable[..., T]], innermost: Callable[..., T]) -> Callable[..., T]:
     """Wrap `innermost` in sender or spawn middleware, the first outermost. Each gets `next` as its last argument."""
     return reduce(_around, reversed(middleware), innermost)
 
 
-def _around(inner: Callable[..., T], layer: Callable[..., T]) -> Callable[..., T]:
+def _around[T](inner: Callable[..., T], layer: Callable[..., T]) -> Callable[..., T]:
     return lambda *arguments: layer(*arguments, inner)
 
 

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from dbgrains.actor.pid import PID
 from dbgrains.config import EVERY_KIND, Action, Right
 from dbgrains.errors import ActorFailedError, DbgrainsError, Outcome, RequestTimeoutError
 from dbgrains.model.headers import CHAIN_HEADER, HEADER_PREFIX
 
-Headers: TypeAlias = Mapping[str, str]
+type Headers = Mapping[str, str]
 
 
 FOLLOW_UP: Final = "first"
@@ -142,7 +142,7 @@ class ReplyTo:
         return None
 
 
-Sender: TypeAlias = PID | ReplyTo | None
+type Sender = PID | ReplyTo | None
 
 
 def is_abandoned(sender: Sender, deadline: float | None, now: float) -> bool:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from dbgrains.actor.pid import LOCAL_ADDRESS, PID
 from dbgrains.actor.process import Process
@@ -18,10 +18,10 @@ from dbgrains.model.identity import check_name, plain
 if TYPE_CHECKING:
     from dbgrains.actor.dead_letter import DeadLetters
 
-Finder: TypeAlias = Callable[[], Process | None]
+type Finder = Callable[[], Process | None]
 """Looks up the process for one ID. The result can change from call to call."""
 
-FinderOf: TypeAlias = Callable[[str], Finder | None]
+type FinderOf = Callable[[str], Finder | None]
 """Returns a finder for the rest of an ID, or None if the namespace does not own it, as with a grain's child actor."""
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from dbgrains.actor.mailbox import SeesAll
 from dbgrains.config import check_function, check_part
@@ -36,25 +36,25 @@ class Actor(Protocol):
         """Handle `context.message`. The return value is the response to a request."""
 
 
-Receive: TypeAlias = Callable[["Context"], Any]
+type Receive = Callable[["Context"], Any]
 """A function that handles the current message of a context."""
 
-ReceiveNext: TypeAlias = Callable[["Context"], Any]
-ReceiveMiddleware: TypeAlias = Callable[["Context", ReceiveNext], Any]
+type ReceiveNext = Callable[["Context"], Any]
+type ReceiveMiddleware = Callable[["Context", ReceiveNext], Any]
 """Called for each message. `next(context)` runs the rest of the chain; `middleware.py` explains when to await it."""
 
-SenderNext: TypeAlias = Callable[["SenderContext", "PID | ReplyTo", "Envelope"], None]
-SenderMiddleware: TypeAlias = Callable[["SenderContext", "PID | ReplyTo", "Envelope", SenderNext], None]
+type SenderNext = Callable[["SenderContext", "PID | ReplyTo", "Envelope"], None]
+type SenderMiddleware = Callable[["SenderContext", "PID | ReplyTo", "Envelope", SenderNext], None]
 """Called for each outgoing message. `next(context, target, envelope)` sends it. Must not be async."""
 
-SpawnNext: TypeAlias = Callable[["SpawnCall"], "PID"]
-SpawnMiddleware: TypeAlias = Callable[["SpawnCall", SpawnNext], "PID"]
+type SpawnNext = Callable[["SpawnCall"], "PID"]
+type SpawnMiddleware = Callable[["SpawnCall", SpawnNext], "PID"]
 """Called for each spawn, and returns the PID. `next(spawn_call)` spawns the actor, and accepts a modified call."""
 
-Spawner: TypeAlias = Callable[["SpawnCall"], "PID"]
+type Spawner = Callable[["SpawnCall"], "PID"]
 """A function that spawns an actor. Routers have their own."""
 
-ContextDecorator: TypeAlias = Callable[["Context"], "Context"]
+type ContextDecorator = Callable[["Context"], "Context"]
 """A function that wraps the actor's context. Called at each start and restart."""
 
 
@@ -220,7 +220,7 @@ def _takes_context(producer: Callable[..., Any]) -> bool:
         raise ConfigError(f"Props.from_producer: got {producer!r:.80}; expected a class or a function")
     try:
         parameters = signature(producer).parameters.values()
-    except (TypeError, ValueError):  # compiled code without a signature
+    except TypeError, ValueError:  # compiled code without a signature
         return False
     if isinstance(producer, type):
         _check_actor_class(producer)

@@ -50,7 +50,6 @@ class _UsesRedis(Protocol):
     _redis: RedisAccess
 
 
-C = TypeVar("C", bound=CoreCluster)
 _RedisStore = TypeVar("_RedisStore", bound=_UsesRedis)
 
 log = get_logger(__name__)
@@ -91,7 +90,9 @@ def postgres_stores(url: str, connections: int, options: Mapping[str, object] | 
     return PostgresStores(url, connections, options)
 
 
-def store_in_postgres(postgres: PostgresStores, extensions: Sequence[ExtensionOf[C]]) -> Sequence[ExtensionOf[C]]:
+def store_in_postgres[C: CoreCluster](
+    postgres: PostgresStores, extensions: Sequence[ExtensionOf[C]]
+) -> Sequence[ExtensionOf[C]]:
     """Return the extensions that keep all data in PostgreSQL. Call it before `complete`."""
     added = [part() for part in (Topics, Reminders) if not any(isinstance(one, part) for one in extensions)]
     for extension in (*extensions, *added):
@@ -121,7 +122,7 @@ def coordinate_in_postgres(
     return lookup, provider
 
 
-def complete(
+def complete[C: CoreCluster](
     name: str,
     redis: str | None,
     lookup: IdentityLookup | None,

@@ -16,7 +16,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import MethodType, TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast, overload
 
 from dbgrains.actor.process import Headers
 from dbgrains.actor.scheduler.turn_context import StartContext
@@ -288,7 +288,7 @@ class SyncCluster:
 _NOT_GIVEN: Final[Any] = object()
 
 
-class SyncGrain(GrainReference, Generic[G]):
+class SyncGrain[G](GrainReference):
     """A blocking reference to a grain. Methods return their results, and streaming methods return iterators."""
 
     __slots__ = ("_class", "_cluster", "_contract", "_identity", "_options")
@@ -406,7 +406,7 @@ class _Items(Iterator[Any]):
     __del__ = close
 
 
-class SyncSearch(_Items, Generic[T]):
+class SyncSearch[T](_Items):
     """The results of `SyncCluster.find` or `runs`. Iterate with `for`, or call `page` or `count`."""
 
     def __iter__(self) -> Iterator[T]:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from dbgrains.reminders.rules import ATTEMPTS, JobStatus
 
@@ -15,7 +15,6 @@ if TYPE_CHECKING:
     from dbgrains.api.cluster import Cluster
     from dbgrains.jobs.outbox import Outbox, OutboxWithOptions
 
-R = TypeVar("R")
 T = TypeVar("T")
 
 
@@ -25,7 +24,7 @@ class _BlockingCluster(Protocol):
     def _to_async(self, method: object, cluster: Cluster) -> Any: ...
 
 
-class SyncJobs(Generic[R]):
+class SyncJobs[R]:
     """Stores jobs, and blocks until they are stored. After `outbox.options(...)`, calls return the job's id."""
 
     def __init__(self, cluster: _BlockingCluster, outbox_of: Callable[[Cluster], Outbox | OutboxWithOptions]) -> None:

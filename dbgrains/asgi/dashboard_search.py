@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias, get_args
+from typing import TYPE_CHECKING, Final, Literal, get_args
 
 import msgspec
 
@@ -19,7 +19,7 @@ from dbgrains.workflows.operations.messages import ListRuns, RunRow
 if TYPE_CHECKING:
     from dbgrains.management.client.inspector import Inspector
 
-Presence: TypeAlias = Literal["active", "stored", "runs", "unknown", "absent"]
+Presence = Literal["active", "stored", "runs", "unknown", "absent"]
 
 RUNS_SHOWN: Final = 5
 
@@ -49,7 +49,7 @@ async def runs_of_grain(inspector: Inspector, kind: str, identity: str) -> Grain
     try:
         async with asyncio.timeout(inspector.timeout_s):
             pages = [await runs.page(ListRuns(name, identity=identity, count=RUNS_SHOWN)) for name in workflows]
-    except (DbgrainsError, TimeoutError):
+    except DbgrainsError, TimeoutError:
         return None
     return GrainRuns([row for page in pages for row in page.runs], has_more=any(page.next for page in pages))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.util.tasks import new_task
 
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
 
     from dbgrains.asgi.protocols import Receive
 
-T = TypeVar("T")
 
 CLIENT_GONE: Final = 499
 """nginx's status for a client that disconnected. Middleware expects a response to every request."""
@@ -23,7 +22,7 @@ WATCH_AFTER_S: Final = 0.1
 """Delay before a task starts to watch for a disconnect. Most calls finish sooner, and need no task."""
 
 
-async def while_connected(request: Request, call: Awaitable[T]) -> T:
+async def while_connected[T](request: Request, call: Awaitable[T]) -> T:
     """Await `call`, and cancel it if the client of `request` disconnects.
 
     After a disconnect, the request ends with status 499. The request body must already have been read, as it is in

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable
 from datetime import timedelta
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dbgrains.api.generated import ServiceClient
 from dbgrains.api.grain import Grain
@@ -35,10 +35,10 @@ from dbgrains.errors import (
 from dbgrains.extensions.json_api.method import ArgumentsError, to_json
 from dbgrains.extensions.json_api.public_text import encodable, is_for_callers, public_text
 
-G = TypeVar("G", bound=Grain | ServiceClient)
 
-
-def grain(cls: type[G], parameter: str, *, timeout: float | timedelta | None = None) -> Callable[..., G]:
+def grain[G: Grain | ServiceClient](
+    cls: type[G], parameter: str, *, timeout: float | timedelta | None = None
+) -> Callable[..., G]:
     """Create a FastAPI dependency that returns a grain whose identity is the path or query parameter `parameter`.
 
     `cls` is a grain class, or a client class generated from a .proto. The grain is not activated until the endpoint

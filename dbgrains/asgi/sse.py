@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, AsyncIterator, Callable
 from functools import cache, lru_cache, partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.asgi.event_format import field_line, field_value, stream_event, topic_events, value_event
 from dbgrains.asgi.event_stream import HEADERS, EventStream
@@ -28,14 +28,13 @@ if TYPE_CHECKING:
     from dbgrains.asgi.protocols import Receive, Scope, Send
     from dbgrains.core.cluster.lifecycle import OneTimeEvent
 
-T = TypeVar("T")
 
 _json_method: Final = lru_cache(maxsize=1024)(json_method)
 
 log = get_logger(__name__)
 
 
-def sse_response(
+def sse_response[T](
     request: Request,
     items: AsyncIterable[T] | Callable[[str | None], AsyncIterable[T]],
     *,

@@ -49,7 +49,7 @@ def _has_sibling(cluster: str, stack: ExitStack) -> bool:
         stack.callback(os.close, descriptor)
         try:
             fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return True
         stack.callback(path.unlink, missing_ok=True)
     return False

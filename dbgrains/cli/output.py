@@ -13,7 +13,7 @@ import json
 import logging
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 import structlog
 from rich.console import Console, ConsoleOptions
@@ -37,8 +37,6 @@ LOG_WIDTH: Final = 120
 WIDTH_MAX: Final = 1_000
 """Width used to measure the natural size of a table."""
 
-T = TypeVar("T")
-
 
 def console(*, stderr: bool = False) -> Console:
     """Return a Rich console. Without a terminal it is `LOG_WIDTH` wide, so that logs do not wrap at 80 columns."""
@@ -46,7 +44,9 @@ def console(*, stderr: bool = False) -> Console:
     return found if found.is_terminal else Console(stderr=stderr, width=LOG_WIDTH)
 
 
-def carry_out(work: Callable[[], Coroutine[Any, Any, T]], *, as_json: bool, if_denied: int = EXIT_COULD_NOT_RUN) -> T:
+def carry_out[T](
+    work: Callable[[], Coroutine[Any, Any, T]], *, as_json: bool, if_denied: int = EXIT_COULD_NOT_RUN
+) -> T:
     """Run a command's coroutine. Expected errors exit with a message instead of a traceback.
 
     `if_denied` is the exit code without permission. Commands that query all members use `EXIT_PROBLEM_FOUND`, as they

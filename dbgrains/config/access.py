@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property, lru_cache
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from dbgrains.config.checks import check_flag, check_list, check_text, described, names_its_settings
 from dbgrains.errors import ConfigError
@@ -22,7 +22,7 @@ EVERY_KIND: Final = "*"
 NAMES_SHOWN: Final = 5
 """Limit on the names of a caller in an error message. A certificate can have hundreds."""
 
-Names: TypeAlias = str | Iterable[str] | None
+type Names = str | Iterable[str] | None
 """The names in a caller's certificate, or None for an anonymous caller. The permissions of all names are combined."""
 
 

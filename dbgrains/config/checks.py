@@ -9,14 +9,12 @@ from dataclasses import fields, is_dataclass
 from difflib import get_close_matches
 from functools import wraps
 from importlib.util import find_spec
-from typing import Any, Final, Protocol, TypeVar, runtime_checkable
+from typing import Any, Final, Protocol, runtime_checkable
 
 from dbgrains.config.passwords import without_passwords
 from dbgrains.errors import ConfigError
 
 REQUEST_TIMEOUT_S_MAX: Final = 3600.0
-
-T = TypeVar("T")
 
 
 @runtime_checkable
@@ -26,7 +24,7 @@ class UrlObject(Protocol):
     def unicode_string(self) -> str: ...
 
 
-def names_its_settings(cls: type[T]) -> type[T]:
+def names_its_settings[T](cls: type[T]) -> type[T]:
     """Class decorator that makes an unknown setting raise a ConfigError with a "did you mean" hint.
 
     The most common mistake is to omit the unit suffix.
@@ -106,7 +104,7 @@ def check_list(name: str, values: object, example: str) -> Iterable[Any]:
     return values
 
 
-def check_settings(name: str, value: object, cls: type[T]) -> T:
+def check_settings[T](name: str, value: object, cls: type[T]) -> T:
     """Return `value` if it is a `cls`. Otherwise raise a ConfigError that suggests the correct form."""
     if isinstance(value, cls):
         return value

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from dbgrains.errors import ConfigError
 
-Durability: TypeAlias = Literal["primary", "replicated"]
+Durability = Literal["primary", "replicated"]
 """A write is acknowledged when the primary has it, or only when a replica has it as well."""
 
 

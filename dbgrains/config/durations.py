@@ -9,25 +9,22 @@ import math
 from contextlib import suppress
 from dataclasses import fields
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, overload
 
 from dbgrains.config.checks import check_positive
 
-Read = TypeVar("Read")
-Given = TypeVar("Given")
-
 if TYPE_CHECKING:
 
-    class _Converted(Generic[Read, Given]):
+    class _Converted[Read, Given]:
         """A dataclass field whose argument has a wider type than its attribute. Only a descriptor can express that."""
 
         def __get__(self, instance: object, owner: type | None = None) -> Read: ...
 
         def __set__(self, instance: object, value: Given) -> None: ...
 
-    Seconds: TypeAlias = _Converted[float, float | timedelta]
-    OptionalSeconds: TypeAlias = _Converted[float | None, float | timedelta | None]
-    SecondsRange: TypeAlias = _Converted[tuple[float, float], tuple[float | timedelta, float | timedelta]]
+    type Seconds = _Converted[float, float | timedelta]
+    type OptionalSeconds = _Converted[float | None, float | timedelta | None]
+    type SecondsRange = _Converted[tuple[float, float], tuple[float | timedelta, float | timedelta]]
 else:
     # At run time the fields are plain attributes, and libraries such as pydantic see the types that they hold.
     Seconds = float
@@ -54,7 +51,7 @@ def in_seconds(duration: float | timedelta) -> float: ...
 
 
 @overload
-def in_seconds(duration: Given | timedelta) -> Given | float: ...
+def in_seconds[Given](duration: Given | timedelta) -> Given | float: ...
 
 
 def in_seconds(duration: object) -> object:

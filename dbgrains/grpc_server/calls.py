@@ -11,7 +11,7 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeVar
 
 import grpc
 import grpc.aio as aio
@@ -48,17 +48,17 @@ from dbgrains.util.failure_text import summary_of, traceback_of
 
 T = TypeVar("T")
 
-Context: TypeAlias = aio.ServicerContext[Any, Any]
+type Context = aio.ServicerContext[Any, Any]
 
-Work: TypeAlias = Callable[[ServedMethod, bytes, Context, tuple[str, ...]], Awaitable[T]]
+type Work[T] = Callable[[ServedMethod, bytes, Context, tuple[str, ...]], Awaitable[T]]
 
-Authenticate: TypeAlias = Callable[[Mapping[str, str]], Names | Awaitable[Names]]
+type Authenticate = Callable[[Mapping[str, str]], Names | Awaitable[Names]]
 """Takes the metadata of a call, and returns the names of its caller for the `AccessPolicy`."""
 
 RETRY_AFTER_S: Final = 0.1
 """Retry delay suggested to clients when `calls_max` is reached."""
 
-Metadata: TypeAlias = Iterable[tuple[str, str | bytes]]
+type Metadata = Iterable[tuple[str, str | bytes]]
 """Pairs of lower-case key and value. Values are bytes if the key ends in `-bin`."""
 
 IDENTITY: Final = "grain-identity"

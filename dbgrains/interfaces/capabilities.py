@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache, cached_property, partial
 from inspect import get_annotations
 from types import FunctionType
-from typing import Any, Final, Literal, Protocol, TypeAlias, TypeVar, cast, overload
+from typing import Any, Final, Literal, Protocol, TypeVar, cast, overload
 
 from dbgrains.config.durability import Durability
 
@@ -30,7 +30,7 @@ def _has(name: str) -> cached_property[bool]:
     return cached_property(lambda record: record._read(name, None) is not None)
 
 
-def _value_of(name: str, default: T) -> cached_property[T]:
+def _value_of[T](name: str, default: T) -> cached_property[T]:
     """Declare a capability that the backend states in an attribute."""
     return cached_property(lambda record: record._read(name, default))
 
@@ -94,7 +94,9 @@ def capabilities_of(backend: object) -> Capabilities:
     return _RECORDS[key]
 
 
-def capability(backend: object, protocol: Callable[..., T], *, if_has: Callable[..., object] | None = None) -> T | None:
+def capability[T](
+    backend: object, protocol: Callable[..., T], *, if_has: Callable[..., object] | None = None
+) -> T | None:
     """Return `backend` as a `protocol`, or None if it lacks a member that this protocol adds to its bases.
 
     With `if_has`, only that method of the protocol is required. The answer is cached like a field of `Capabilities`.
@@ -139,7 +141,7 @@ def trouble_of(lookup: object) -> str:
     return str(getattr(lookup, "trouble", "") or "")
 
 
-LookupGauge: TypeAlias = Literal["latency_s", "lease_left_s", "shard_states"]
+LookupGauge = Literal["latency_s", "lease_left_s", "shard_states"]
 
 
 @overload

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Literal, Protocol, TypeAlias, runtime_checkable
+from typing import Literal, Protocol, runtime_checkable
 
-Database: TypeAlias = Literal["redis", "postgres"]
+Database = Literal["redis", "postgres"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.errors import DbgrainsError, OverloadedError, StorageError, StorageUnavailableError
 from dbgrains.logger import get_logger
@@ -22,14 +22,10 @@ RESPONSES_PER_STEP: Final = 64
 """Results delivered per event-loop iteration. Each may activate a grain."""
 
 
-Item = TypeVar("Item")
-
-Response = TypeVar("Response")
-
 log = get_logger(__name__)
 
 
-class Batcher(Generic[Item, Response]):
+class Batcher[Item, Response]:
     """Collects items, passes them to `perform` in batches, and delivers a result for each item.
 
     Items added during one event-loop iteration are sent together, in at most `CALLS_MAX` concurrent calls of up to

@@ -144,7 +144,7 @@ class ProcessLock:
         """Return the incarnation that locked this very file, or None if that is uncertain."""
         try:
             content = msgspec.json.decode(os.pread(descriptor, _CONTENT_MAX, 0), type=_Content)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
             return None
         status = os.fstat(descriptor)
         is_original = content.boot == self._boot and content.file == (status.st_dev, status.st_ino)

@@ -24,7 +24,7 @@ def reason_of(
     error = innermost(error)
     try:
         plain = parse(stored)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         plain = stored
     text = _masked(text_of(error) or type(error).__name__, set(_texts_in(plain, field_keys)))
     return " ".join(text.split())[:ERROR_LENGTH_MAX]

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.membership.member_list import TopologyChanged
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.event_stream import Subscription
     from dbgrains.core.cluster.cluster import CoreCluster
 
-_Fields: TypeAlias = dict[str, list[Default | None]]
+type _Fields = dict[str, list[Default | None]]
 """By stored key, the default that a field has in each recorded schema."""
 
 log = get_logger(__name__)

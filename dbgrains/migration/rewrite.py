@@ -60,7 +60,7 @@ class _Rewrite:
         stored, value = state.payload_in(self._locked.stored), self._locked.current_value(state)
         try:
             payload = self._encode(state, value, stored)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             if stored is None:
                 return  # a default that the type does not allow, such as None, stays unstored
             raise

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from dbgrains.model.types import (
     NAME_LIMIT,
@@ -27,7 +27,7 @@ from dbgrains.model.types import (
     with_limits,
 )
 
-_Schema: TypeAlias = Mapping[str, Any]
+type _Schema = Mapping[str, Any]
 
 JSON_TYPES: Final[Mapping[str, Scalar]] = {
     "null": Scalar.NONE, "boolean": Scalar.BOOL, "integer": Scalar.INT, "number": Scalar.FLOAT, "string": Scalar.STR,

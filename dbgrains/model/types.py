@@ -12,7 +12,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import StrEnum
 from functools import cached_property, partial
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -104,9 +104,9 @@ class Object(_Compound, frozen=True, dict=True, tag="object"):
         return [found for field in self.fields for found in references_in(field.type, f".{field.name}")]
 
 
-Type: TypeAlias = Scalar | Choice | Items | Entries | Union | Limited | Reference | Object
+type Type = Scalar | Choice | Items | Entries | Union | Limited | Reference | Object
 
-Classes: TypeAlias = Mapping[str, Object]
+type Classes = Mapping[str, Object]
 """What each `Reference` stands for."""
 
 

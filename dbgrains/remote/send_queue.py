@@ -504,10 +504,9 @@ def _grain_of(delivery: Delivery) -> tuple[str, str] | None:
     return None if delivery.call is None else delivery.call.grain
 
 
-Row = TypeVar("Row", bound=tuple[Any, ...])
-
-
-def take_rows(queue: list[Row], count_max: int, bytes_max: int, payload_at: int) -> tuple[list[Row], int]:
+def take_rows[Row: tuple[Any, ...]](
+    queue: list[Row], count_max: int, bytes_max: int, payload_at: int
+) -> tuple[list[Row], int]:
     """Remove the first rows within both limits, but at least one. Returns them and the size of their payloads."""
     taken = queue[:count_max]
     size = sum(map(len, map(itemgetter(payload_at), taken)))

@@ -12,14 +12,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
-from typing import TypeAlias
 
 from dbgrains.actor.cells.watching import may_be_of_one_process
 from dbgrains.actor.messages import Terminated, TerminatedWhy, Unwatch
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Process
 
-PeerKey: TypeAlias = tuple[str, str]
+type PeerKey = tuple[str, str]
 """(address, member ID). An empty ID means whichever incarnation is at the address."""
 
 

@@ -11,7 +11,7 @@ import operator
 import typing
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Annotated, Any, TypeAlias
+from typing import Annotated, Any
 
 import msgspec
 
@@ -24,7 +24,7 @@ from dbgrains.serialization.records import Record
 from dbgrains.serialization.writer_source import ABSENT
 from dbgrains.util.failure_text import summary_of
 
-Step: TypeAlias = Callable[[Any], Any]
+type Step = Callable[[Any], Any]
 """Takes a value, and returns it or a replacement."""
 
 

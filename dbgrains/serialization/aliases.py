@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container
 from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any
 
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.models import DEFAULTS, Model
@@ -18,10 +18,10 @@ from dbgrains.serialization.records import Field, Record
 from dbgrains.serialization.union_members import input_keys, members_for
 from dbgrains.serialization.writer_source import put
 
-FieldId: TypeAlias = tuple[type, str]
+type FieldId = tuple[type, str]
 """A class, and the name of one of its fields."""
 
-Change: TypeAlias = Callable[[Node, Node, Any], Any]
+type Change = Callable[[Node, Node, Any], Any]
 """Gets a position's node, the member of its union that reads the data there, and that data. Returns the new data."""
 
 

@@ -14,7 +14,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final, Self, TypeAlias
+from typing import Any, Final, Self
 
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.aliases import (
@@ -31,13 +31,13 @@ from dbgrains.serialization.nodes import NODES_MAX, Node
 from dbgrains.serialization.records import Field, Record
 from dbgrains.serialization.writer_source import put
 
-Read: TypeAlias = Callable[[Callable[[object], object]], object]
+type Read = Callable[[Callable[[object], object]], object]
 """Validates a new copy of the data, after it has passed through the given function."""
 
-_Edit: TypeAlias = Callable[[dict[Any, Any], type, Field], None]
+type _Edit = Callable[[dict[Any, Any], type, Field], None]
 """Mutates the data of one object, which has this field of this class by name."""
 
-_Values: TypeAlias = Mapping[object, list[object]]
+type _Values = Mapping[object, list[object]]
 """The values that one reading has for each key."""
 
 _READINGS: Final = 5

@@ -35,7 +35,7 @@ def trailer_of(document: bytes) -> bytes | None:
     try:
         compressed = int(digits.translate(_TO_BASE_4), 4).to_bytes(len(digits) // 4)
         data = decompressor.decompress(compressed, _DATA_BYTES_MAX)
-    except (ValueError, OverflowError, zlib.error):
+    except ValueError, OverflowError, zlib.error:
         raise ValueError("the trailer of the JSON document is corrupt") from None
     if not decompressor.eof:
         raise ValueError(f"the trailer of the JSON document is truncated, or exceeds {_DATA_BYTES_MAX} bytes")

@@ -14,7 +14,7 @@ import types
 import typing
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -22,7 +22,7 @@ from dbgrains.serialization.annotations import field_types
 from dbgrains.serialization.msgpack_parts import PART_BYTES, first_item, header_of, split, with_header
 from dbgrains.serialization.stored_names import stored_names
 
-DecoderOf: TypeAlias = Callable[[Any], Callable[[bytes | memoryview], Any]]
+type DecoderOf = Callable[[Any], Callable[[bytes | memoryview], Any]]
 """Returns the function that decodes a whole value of a type. It should cache its results."""
 
 LEVELS_MAX: Final = 64

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, compress, repeat
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.changes import Cause, changes, warn_of_changes
@@ -24,7 +24,7 @@ from dbgrains.serialization.pydantic_api import EXTRA, VALIDATORS, is_incomplete
 from dbgrains.serialization.times import needs_text
 from dbgrains.util.introspection import items_in
 
-TrialCheck: TypeAlias = Callable[[object, bytes], None]
+type TrialCheck = Callable[[object, bytes], None]
 """Takes a value and its bytes."""
 
 _CONTAINERS: Final = frozenset({dict, list, tuple, set, frozenset})

@@ -83,7 +83,7 @@ def decode_with_object_keys(decode: Callable[[Any], Any], payload: bytes | msgsp
     """Call the untyped `decode`, or take the value apart if a map has maps as keys, which are not hashable."""
     try:
         return decode(payload)
-    except (msgspec.DecodeError, TypeError):  # which of them depends on msgspec's version
+    except msgspec.DecodeError, TypeError:  # which of them depends on msgspec's version
         view = memoryview(payload)
         header = header_of(view) if view else None
         if header is None:

@@ -7,14 +7,14 @@ old value raises, because a save would otherwise store the default in its place,
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Set
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from dbgrains.serialization.aliases import FieldId, fields_with_only_name, has_aliases, rewritten, with_aliases
 from dbgrains.serialization.conversions import Trial, classes_below_validators
 from dbgrains.serialization.nodes import Node
 from dbgrains.serialization.records import Field
 
-Validate: TypeAlias = Callable[[object], object]
+type Validate = Callable[[object], object]
 
 
 class Reading(NamedTuple):

@@ -123,7 +123,7 @@ def packed(plain: object, hook: Callable[[Any], Any]) -> bytes:
     """Encode any plain form as msgpack."""
     try:
         return msgspec.msgpack.encode(plain, enc_hook=hook)
-    except (OverflowError, UnicodeEncodeError):
+    except OverflowError, UnicodeEncodeError:
         return msgspec.msgpack.encode(exact(plain, hook))
 
 

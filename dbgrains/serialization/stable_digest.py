@@ -19,7 +19,7 @@ from functools import lru_cache, partial
 from hashlib import blake2b
 from itertools import chain, repeat, starmap
 from types import FunctionType
-from typing import Any, Final, NamedTuple, TypeAlias, get_origin
+from typing import Any, Final, NamedTuple, get_origin
 
 import msgspec
 from msgspec import NODEFAULT
@@ -61,7 +61,7 @@ def stable_digest(
     try:
         try:
             encoded = _CanonicalForm(ignores_generated, opaque, _encode).of_arguments(typed)
-        except (OverflowError, UnicodeEncodeError):  # a large int or a lone surrogate
+        except OverflowError, UnicodeEncodeError:  # a large int or a lone surrogate
             encoded = _CanonicalForm(ignores_generated, opaque, partial(packed, hook=dump)).of_arguments(typed)
     except Exception:  # noqa: BLE001  a cycle, or an object that only the application's serializer can read
         return b""
@@ -116,7 +116,7 @@ class _CanonicalForm:
         return cls is type(field.default) and self.encoded(value) == self.encoded(field.default)
 
 
-_ContentOf: TypeAlias = Callable[[_CanonicalForm, Any], object]
+type _ContentOf = Callable[[_CanonicalForm, Any], object]
 
 
 @lru_cache(maxsize=4096)

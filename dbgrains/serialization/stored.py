@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import msgspec
 
 from dbgrains.errors import StorageCorruptError
 
-T = TypeVar("T")
 
-
-def decode_stored(decoder: msgspec.msgpack.Decoder[T] | msgspec.json.Decoder[T], data: bytes, what: str) -> T:
+def decode_stored[T](decoder: msgspec.msgpack.Decoder[T] | msgspec.json.Decoder[T], data: bytes, what: str) -> T:
     """Raises StorageCorruptError, which names the record as `what`, if it is damaged."""
     try:
         return decoder.decode(data)

@@ -14,7 +14,7 @@ import types
 import uuid
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.message_copy import is_row
@@ -23,9 +23,9 @@ from dbgrains.serialization.models import METADATA, Model
 from dbgrains.serialization.nodes import Leaf, Node, Union
 from dbgrains.serialization.times import with_zone
 
-TypeCheck: TypeAlias = Callable[[object], bool]
+type TypeCheck = Callable[[object], bool]
 
-_Schema: TypeAlias = Mapping[str, Any]
+type _Schema = Mapping[str, Any]
 
 _FAIL: Final = ["return False"]
 

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from dbgrains.config.durability import Durability
 from dbgrains.core.cluster.extensions import core_cluster
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 SHARD_PAGE: Final = 8
 """Extra entries that a search reads from each shard, so that it rarely needs a second round."""
 
-_ReadShard: TypeAlias = Callable[[int, Index, KeyRange, int], Awaitable[Sequence[bytes] | None]]
+type _ReadShard = Callable[[int, Index, KeyRange, int], Awaitable[Sequence[bytes] | None]]
 
 
 class ReplicatedStorage(Protocol):

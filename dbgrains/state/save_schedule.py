@@ -9,9 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Iterator
 from math import exp, inf
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 TICK_S: Final = 0.1
 """The resolution of the schedule. Saves of the same tick start together, so that the store can batch them."""
@@ -23,7 +21,7 @@ SMOOTHING_S: Final = 1.0
 """The time constant of the rate's moving average."""
 
 
-class SaveSchedule(Generic[T]):
+class SaveSchedule[T]:
     """Grains by the tick in which their saves are due. Iteration yields them in the order in which they were added."""
 
     def __init__(self) -> None:

@@ -9,7 +9,7 @@ import inspect
 import re
 from collections.abc import Awaitable, Callable, Container
 from functools import partial, wraps
-from typing import Final, TypeAlias, cast
+from typing import Final, cast
 
 from dbgrains.config import check_flag
 from dbgrains.core.activation.turns.turn import method_turn
@@ -26,7 +26,7 @@ from dbgrains.state.session import session_of
 from dbgrains.state.transaction import Transaction
 from dbgrains.util.introspection import original_name
 
-_Method: TypeAlias = Callable[..., Awaitable[object]]
+type _Method = Callable[..., Awaitable[object]]
 
 _INTERLEAVED: Final = frozenset({"readonly", "reentrant"})
 

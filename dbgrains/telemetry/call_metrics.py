@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal
 
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.management.member.call_meter import Measured
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from dbgrains.core.activation.typed_cell import TypedCell
     from dbgrains.core.grains.method import GrainMethod
 
-Outcome: TypeAlias = Literal["ok", "error", "cancelled"]
+Outcome = Literal["ok", "error", "cancelled"]
 
 _LABELS: Final[dict[CallOutcome, Outcome]] = {
     CallOutcome.OK: "ok",
@@ -35,7 +35,7 @@ _LABELS: Final[dict[CallOutcome, Outcome]] = {
     CallOutcome.CANCELLED: "cancelled",
 }
 
-Listener: TypeAlias = Callable[[str, float, str], None]
+type Listener = Callable[[str, float, str], None]
 """Called after each call with the method (`cart/add`), the duration in seconds, and the error type or ""."""
 
 BOUNDS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0)
@@ -65,7 +65,7 @@ class DurationHistogram:
         self.sum_s += duration_s
 
 
-_Outcomes: TypeAlias = defaultdict[Outcome, DurationHistogram]
+type _Outcomes = defaultdict[Outcome, DurationHistogram]
 
 
 class CallMetrics:

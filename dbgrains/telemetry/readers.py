@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TypeAlias
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.operations import OperationCounts
@@ -24,7 +23,7 @@ from dbgrains.telemetry.call_metrics import CallMetrics, DurationHistogram
 from dbgrains.util.process_memory import tightest_limit
 from dbgrains.workflows.runs.hosting import Workflows
 
-Sample: TypeAlias = tuple[Mapping[str, str], float | DurationHistogram]
+type Sample = tuple[Mapping[str, str], float | DurationHistogram]
 """The labels and value of one time series."""
 
 

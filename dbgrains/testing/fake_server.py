@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-from typing import Any, Final, Literal, Self, TypeAlias
+from typing import Any, Final, Literal, Self
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from dbgrains.interfaces.plugins import ClusterProvider
 
-Trouble: TypeAlias = Literal["", "silent", "failing", "read-only", "proxy"]
+Trouble = Literal["", "silent", "failing", "read-only", "proxy"]
 
 SILENCE_S: Final = 3600.0
 

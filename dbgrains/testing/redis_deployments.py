@@ -276,7 +276,7 @@ def _until(condition: Callable[[], bool], timeout_s: float, what: str) -> None:
         try:
             if condition():
                 return
-        except (OSError, KeyError, ValueError):
+        except OSError, KeyError, ValueError:
             pass
         if time.monotonic() > deadline:
             raise RedisServerError(f"{what} within {timeout_s:g} s")

@@ -20,7 +20,7 @@ import itertools
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 EPOCH_S = 1_700_000_000.0
 """Unix time at which virtual time starts."""
@@ -30,10 +30,8 @@ NEVER: Final = float("inf")
 RESOLUTION_S: Final = 1e-9
 """Timers due within this interval run immediately."""
 
-T = TypeVar("T")
 
-
-def run(story: Coroutine[Any, Any, T], *, start_at: float = 0.0) -> T:
+def run[T](story: Coroutine[Any, Any, T], *, start_at: float = 0.0) -> T:
     """Run the coroutine `story` in virtual time and return its result. Cancels leftover tasks, like `asyncio.run`."""
     with asyncio.Runner(loop_factory=lambda: VirtualEventLoop(start_at)) as runner:
         return runner.run(story)

@@ -44,5 +44,5 @@ def _source_of(condition: Callable[[], object]) -> str:
     """Return the condition's source code, for the failure message."""
     try:
         return " ".join(source_text(condition).split())
-    except (OSError, TypeError):
+    except OSError, TypeError:
         return repr(condition)

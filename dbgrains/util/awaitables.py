@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Coroutine
 from types import CoroutineType
-from typing import Any, TypeGuard, TypeVar
-
-T = TypeVar("T")
+from typing import Any, TypeGuard
 
 
 def is_awaitable(result: object) -> TypeGuard[Awaitable[Any]]:
@@ -18,7 +16,7 @@ def as_coroutine(awaitable: Any) -> Coroutine[Any, Any, Any]:
     return awaitable if type(awaitable) is CoroutineType else _awaiting(awaitable)
 
 
-async def _awaiting(awaitable: Awaitable[T]) -> T:
+async def _awaiting[T](awaitable: Awaitable[T]) -> T:
     return await awaitable
 
 

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def batched(items: Iterable[T], count: int) -> Iterator[list[T]]:
+def batched[T](items: Iterable[T], count: int) -> Iterator[list[T]]:
     """Yield lists of `count` items. The last one may be shorter."""
     rest = iter(items)
     while batch := list(islice(rest, count)):

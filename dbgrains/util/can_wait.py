@@ -15,9 +15,7 @@ import inspect
 from collections.abc import Callable
 from enum import Enum
 from types import CodeType, FunctionType
-from typing import Final, TypeVar
-
-F = TypeVar("F", bound=Callable[..., object])
+from typing import Final
 
 _WAITING: Final = frozenset(
     {
@@ -82,13 +80,13 @@ def handling_of(handler: Callable[..., object]) -> Handling:
     return Handling.PLAIN
 
 
-def may_wait(function: F) -> F:
+def may_wait[F: Callable[..., object]](function: F) -> F:
     """Decorate a plain `def` that may return an awaitable, so that it is run like an `async def`."""
     function._may_suspend = True  # type: ignore[attr-defined]
     return function
 
 
-def cannot_wait(function: F) -> F:
+def cannot_wait[F: Callable[..., object]](function: F) -> F:
     """Decorate an `async def` that only awaits coroutines which never suspend. This is not checked.
 
     Awaiting such a coroutine takes half the time of `step_to_end`.

@@ -11,11 +11,9 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeAlias, TypeVar, cast
+from typing import cast
 
-T = TypeVar("T")
-
-_Call: TypeAlias = tuple[Callable[[], object], Future[object]]
+type _Call = tuple[Callable[[], object], Future[object]]
 
 
 class DaemonThreads:
@@ -54,7 +52,7 @@ class DaemonThreads:
             return self._queued.popleft()
 
 
-async def in_new_thread(function: Callable[[], T], name: str) -> T:
+async def in_new_thread[T](function: Callable[[], T], name: str) -> T:
     """Like `asyncio.to_thread`, but without waiting for the default executor, which the application may keep busy."""
     result: Future[object] = Future()
     threading.Thread(target=run_into, args=(function, result), name=name, daemon=True).start()

@@ -11,38 +11,33 @@ from __future__ import annotations
 
 import gc
 import inspect
-import sys
 import textwrap
 import typing
+from annotationlib import Format, call_annotate_function, get_annotations
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from types import CellType, CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
-if sys.version_info >= (3, 14):
-    from annotationlib import Format, call_annotate_function, get_annotations
 
-    def signature(function: Callable[..., object]) -> inspect.Signature:
-        """Like `inspect.signature`, but undefined names in annotations are no error."""
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
+def signature(function: Callable[..., object]) -> inspect.Signature:
+    """Like `inspect.signature`, but undefined names in annotations are no error."""
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
-    def annotations_of(owner: Any) -> dict[str, Any]:
-        """The annotations that a function or class itself declares. They may contain forward references."""
-        annotate = getattr(owner, "__annotate__", None)
-        if not isinstance(annotate, FunctionType) or "__classdict__" not in annotate.__code__.co_freevars:
-            return get_annotations(owner, format=Format.FORWARDREF)
-        # The compiler passes the class namespace in this closure cell. Evaluating the annotations as strings instead
-        # would lose the other cells: the local variables of enclosing functions.
-        closure = tuple(
-            CellType(class_scope(cell.cell_contents)) if name == "__classdict__" else cell
-            for name, cell in zip(annotate.__code__.co_freevars, annotate.__closure__ or (), strict=True)
-        )
-        scoped = FunctionType(annotate.__code__, annotate.__globals__, closure=closure)
-        return call_annotate_function(scoped, Format.FORWARDREF, owner=owner)
 
-else:
-    signature = inspect.signature
-    annotations_of = inspect.get_annotations
+def annotations_of(owner: Any) -> dict[str, Any]:
+    """The annotations that a function or class itself declares. They may contain forward references."""
+    annotate = getattr(owner, "__annotate__", None)
+    if not isinstance(annotate, FunctionType) or "__classdict__" not in annotate.__code__.co_freevars:
+        return get_annotations(owner, format=Format.FORWARDREF)
+    # The compiler passes the class namespace in this closure cell. Evaluating the annotations as strings instead
+    # would lose the other cells: the local variables of enclosing functions.
+    closure = tuple(
+        CellType(class_scope(cell.cell_contents)) if name == "__classdict__" else cell
+        for name, cell in zip(annotate.__code__.co_freevars, annotate.__closure__ or (), strict=True)
+    )
+    scoped = FunctionType(annotate.__code__, annotate.__globals__, closure=closure)
+    return call_annotate_function(scoped, Format.FORWARDREF, owner=owner)
 
 
 def class_scope(namespace: Mapping[str, object]) -> dict[str, Any]:

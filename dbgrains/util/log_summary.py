@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.bugs import RecentBugs, is_bug, is_deliberate
@@ -26,7 +26,7 @@ INTERVAL_MIN_S: Final = 1.0
 INTERVAL_MAX_S: Final = 60.0
 """The longest interval between two summaries of one event."""
 
-_Key: TypeAlias = tuple[object, ...]
+type _Key = tuple[object, ...]
 
 
 @dataclass(slots=True)

@@ -23,7 +23,7 @@ def resident_bytes() -> int:
     """The resident memory of the process. 0 on platforms without /proc."""
     try:
         pages = int(_STATM.read_text(encoding="ascii").split()[1])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0
     return pages * os.sysconf("SC_PAGE_SIZE")
 
@@ -40,7 +40,7 @@ def _malloc_trim() -> Callable[[int], int] | None:
         import ctypes
 
         function = ctypes.CDLL(None).malloc_trim
-    except (ImportError, OSError, AttributeError):
+    except ImportError, OSError, AttributeError:
         return None
     function.argtypes = [ctypes.c_size_t]
     return function

@@ -5,11 +5,8 @@ from __future__ import annotations
 import heapq
 import itertools
 import math
-from typing import Generic, TypeVar
 
 from dbgrains.config import ActivationBudgetConfig, check_count, check_positive
-
-T = TypeVar("T")
 
 
 class LogThrottle:
@@ -94,7 +91,7 @@ def budget_of(config: ActivationBudgetConfig) -> TokenBucket:
     return TokenBucket(config.rate_per_s, config.burst)
 
 
-class DemandQueue(Generic[T]):
+class DemandQueue[T]:
     """Items by identity, those with the highest demand first. Among equals, the first to reach that demand is first.
 
     When demand rises, the heap gets another entry for the identity. The entries left behind are skipped later.

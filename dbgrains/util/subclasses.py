@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def subclasses_of(cls: type[T]) -> Iterator[type[T]]:
+def subclasses_of[T](cls: type[T]) -> Iterator[type[T]]:
     yield cls
     for subclass in type.__subclasses__(cls):
         yield from subclasses_of(subclass)

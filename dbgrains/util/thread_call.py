@@ -14,14 +14,11 @@ import threading
 from collections.abc import Coroutine
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from dbgrains.util.tasks import new_task
 
-T = TypeVar("T")
 
-
-class ThreadCall(Generic[T]):
+class ThreadCall[T]:
     """One coroutine that one thread may wait for. Only the event loop touches its task."""
 
     __slots__ = ("_ended", "_error", "_is_cancelled", "_is_done", "_loop", "_result", "_task", "_work")

@@ -11,9 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 SLICE_S: Final = 0.005
 """How long one time slice may block the event loop."""
@@ -28,7 +26,7 @@ TURNS_PER_STEP: Final = 32
 """Items per event-loop iteration if each may run a turn, as an activation or a deactivation does."""
 
 
-async def paced(items: Iterable[T], per_step: int = ITEMS_PER_STEP) -> AsyncIterator[T]:
+async def paced[T](items: Iterable[T], per_step: int = ITEMS_PER_STEP) -> AsyncIterator[T]:
     """Yield `items`, and let the event loop run one iteration after every `per_step` of them."""
     for number, item in enumerate(items, 1):
         yield item

@@ -6,7 +6,7 @@ They look up their asynchronous counterparts for each call, because a fork or `c
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from dbgrains.workflows.run import WorkflowRun, WorkflowStatus
 
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from dbgrains.api.cluster import Cluster
     from dbgrains.workflows.method import BoundWorkflow
 
-R = TypeVar("R")
 T = TypeVar("T")
 
 
@@ -53,7 +52,7 @@ class SyncWorkflow:
         return self.start(*args, **kwargs).result()
 
 
-class SyncRun(Generic[R]):
+class SyncRun[R]:
     """A `WorkflowRun` whose methods block."""
 
     def __init__(self, cluster: BlockingCluster, run: WorkflowRun[R]) -> None:

@@ -28,7 +28,7 @@ class Update:
     alerts: list[EnteredZone]
 
 
-async def watch(cluster: Cluster, area: Area) -> AsyncGenerator[Update, None]:
+async def watch(cluster: Cluster, area: Area) -> AsyncGenerator[Update]:
     """Yield the changes in an area until the generator is closed. The first update comes after subscribing."""
     viewer = Viewer(area)
     async with AsyncExitStack() as subscriptions:

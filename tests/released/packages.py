@@ -54,7 +54,7 @@ def has_history() -> bool:
     """False in a shallow clone that lacks a release, in a copy without `.git`, and without git itself."""
     try:
         _git("rev-list", "--no-walk", *COMMITS.values())
-    except (FileNotFoundError, subprocess.CalledProcessError):
+    except FileNotFoundError, subprocess.CalledProcessError:
         return False
     return True
 

@@ -117,7 +117,7 @@ def random_record(draw, depth=2):
     make = draw.choice([random_model] * 3 + [random_dataclass] * 2 + [random_struct, random_typed_dict])
     try:
         return make(draw, fields)
-    except (ValueError, TypeError):  # the library rejects this class or value
+    except ValueError, TypeError:  # the library rejects this class or value
         return random_record(draw, depth)
 
 

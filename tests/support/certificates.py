@@ -79,7 +79,7 @@ async def break_off(host: str, port: int, config: TlsConfig, draw: random.Random
         try:
             async with asyncio.timeout(draw.uniform(0.0, PATIENCE_S)):
                 _, writer = await asyncio.open_connection(host, port, ssl=context)
-        except (OSError, TimeoutError, RuntimeError, ssl.SSLError):  # asyncio's TLS may find its transport closed
+        except OSError, TimeoutError, RuntimeError, ssl.SSLError:  # asyncio's TLS may find its transport closed
             pass
         else:
             writer.transport.abort()

@@ -7,7 +7,7 @@ import random
 from collections.abc import Callable, Coroutine, Iterable
 from datetime import timedelta
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 from dbgrains import ActorSystem, Cluster, ClusterConfig, Topics, TopicsConfig
@@ -15,8 +15,6 @@ from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.testing import cluster_fixture, virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.simulation.simulation import SimulatedClient, SimulatedMember, Simulation, Stage
-
-T = TypeVar("T")
 
 
 def plain_stage(*kinds: Any) -> Stage:
@@ -51,7 +49,7 @@ async def start_with_client(
     return await sim.add_client(client)
 
 
-def run_on_member(
+def run_on_member[T](
     work: Callable[[Cluster], Coroutine[Any, Any, T]],
     stage: Stage,
     *,

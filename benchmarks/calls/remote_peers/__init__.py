@@ -17,7 +17,7 @@ import itertools
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final
 
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target, report_skipped
@@ -46,10 +46,10 @@ BLOCKING: Final = ("thespian",)
 VIRTUAL: Final = (*OURS, "casty")
 """Libraries whose actors start with their first call. Their `connect` reaches any number of counters."""
 
-Increment: TypeAlias = Callable[[int], Awaitable[object]]
+type Increment = Callable[[int], Awaitable[object]]
 """Increment the counter with this number; its new value."""
 
-Connect: TypeAlias = Callable[[int], AbstractAsyncContextManager[Increment]]
+type Connect = Callable[[int], AbstractAsyncContextManager[Increment]]
 """Reach the counters of the process that listens on this port."""
 
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeAlias
 
 from benchmarks.harness.report import Extra, Row, Target, ratio_of, ratio_text
 from benchmarks.harness.runner import Result
 from benchmarks.http.durable_http.systems import ON_POSTGRES, ON_REDIS, RESTATE
 
-BySystem: TypeAlias = Mapping[str, Result]
+type BySystem = Mapping[str, Result]
 
 
 def compare(title: str, results: BySystem, baseline: str, *, ratio_target: float | None = None) -> list[Row]:

@@ -12,7 +12,7 @@ import urllib.request
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple
 
 import structlog
 import uvicorn
@@ -39,7 +39,7 @@ SHARED_PORT: Final = "BENCHMARK_SHARED_PORT"
 _NO_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-RequestName: TypeAlias = Literal["increment", "hot", "place", "change", "read", "batch", "group"]
+RequestName = Literal["increment", "hot", "place", "change", "read", "batch", "group"]
 """`hot` is an increment that a system tunes for a hot key. `place` stores the `PlaceOrder` in its body, and `change`
 one line of it. `batch` increments one counter as `examples/sale` does, and `group` with shared commits. All but
 `read` add one to `stored_total`.
@@ -100,7 +100,7 @@ class Service:
     """The paths of the further requests that the system serves."""
 
 
-Start: TypeAlias = Callable[[Setup], AbstractAsyncContextManager[Service]]
+type Start = Callable[[Setup], AbstractAsyncContextManager[Service]]
 
 
 @asynccontextmanager

@@ -9,7 +9,7 @@ same address.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 from dbgrains.actor.dead_letter import DeadLetterProcess
 from dbgrains.actor.messages import Terminated, TerminatedWhy
@@ -18,7 +18,7 @@ from dbgrains.actor.pid import PID
 if TYPE_CHECKING:
     from dbgrains.actor.process_registry import ProcessRegistry
 
-ActorKey: TypeAlias = tuple[str, str]
+type ActorKey = tuple[str, str]
 """The canonical address and ID of an actor. The address is empty for a local actor."""
 
 

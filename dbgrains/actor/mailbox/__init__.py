@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.messages import PoisonPill
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 NO_HEADERS: Final[Headers] = MappingProxyType({})
 
-Queued: TypeAlias = tuple[object, Sender, Headers | None, float | None]
+type Queued = tuple[object, Sender, Headers | None, float | None]
 """A mailbox item: (message, sender, headers, deadline). A plain tuple, because every queued message needs one."""
 
 
@@ -252,7 +252,7 @@ class WaitingMailbox(BoundedMailbox):
         self._line = line
 
 
-MailboxFactory: TypeAlias = Callable[[], Mailbox]
+type MailboxFactory = Callable[[], Mailbox]
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
 from math import inf
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 from dbgrains.config import WaitingLineConfig
 from dbgrains.errors import DbgrainsError, OverloadedError, QueueTimeoutError
@@ -55,7 +55,7 @@ class FullQueue(NamedTuple):
     advice: str = "Increase the timeout of these calls, or send fewer concurrently"
 
 
-class WaitingLine(Generic[Item]):
+class WaitingLine[Item]:
     """The wait queue in front of one bounded queue."""
 
     __slots__ = ("_count", "_describe", "_entries", "_lines", "_on_rejected", "_waits_until")
@@ -232,7 +232,7 @@ class WaitingLines:
         entry.end_deadline()
 
 
-class WaitEntry(Generic[Item]):
+class WaitEntry[Item]:
     """One call in a wait queue."""
 
     __slots__ = ("admitted", "due", "item", "line", "since", "size", "until")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from dbgrains.actor.pid import PID
 from dbgrains.config import check_function
@@ -18,7 +18,7 @@ from dbgrains.model.placement import Rendezvous
 from dbgrains.model.topology import Member
 from dbgrains.util.failure_text import repr_of
 
-HashKey: TypeAlias = str | bytes | int
+type HashKey = str | bytes | int
 
 
 class Routees:

@@ -32,7 +32,7 @@ class Load:
 
 
 @coroutine
-def yield_to_other_writes() -> Generator[None, None, None]:
+def yield_to_other_writes() -> Generator[None]:
     """Yield to the event loop once, as `asyncio.sleep(0)` does. Await this only if `Load.writes_overlap`.
 
     Each write yields before it is sent, and each transaction before its method, so that many calls pass one stage in a

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Iterator
 from contextvars import Context
 from types import CoroutineType
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from dbgrains.actor.cells.status import MAY_WAIT, RUNNING
 from dbgrains.actor.cells.turns import TurnCell
@@ -20,14 +20,11 @@ from dbgrains.actor.scheduler.workers import WAITS
 from dbgrains.util.awaitables import is_awaitable, returned_awaitable
 from dbgrains.util.tasks import is_cancelled
 
-SenderT = TypeVar("SenderT", bound=ReplyTo)
-
-
 _NEEDS_NEW_CONTEXT: Final = object()
 """A turn has set a context variable or cancelled its Task, which must not affect the next turn."""
 
 
-class Series(Generic[SenderT]):
+class Series[SenderT: ReplyTo]:
     """Runs one inline turn after another. They share one sender, one `contextvars.Context` and one Task, because
     entering these costs more than a turn. This is a hot path, so it has no helper methods.
 

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable
 from enum import Enum
 from functools import partial
 from itertools import islice
-from typing import Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 from dbgrains.actor.scheduler.turn_context import StartContext, WaitingTurnRunner
 from dbgrains.util.clock import CoarseClock
@@ -50,7 +50,7 @@ class Begun(Enum):
 WAITS: Final = Begun.WAITS
 """Returned by `begin` if the turn is waiting."""
 
-Waiting: TypeAlias = Awaitable[object]
+type Waiting = Awaitable[object]
 """The rest of a turn that has started and is waiting. Await it for the turn's result."""
 
 

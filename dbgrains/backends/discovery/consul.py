@@ -13,7 +13,7 @@ import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, urlsplit
 
 import msgspec
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:8500"
 
-Token: TypeAlias = str | Callable[[], str]
+type Token = str | Callable[[], str]
 """An ACL token, or a non-blocking function that returns the current token for each request."""
 
 

@@ -7,7 +7,7 @@ import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection, HTTPException
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -27,8 +27,6 @@ TASKS_PER_CALL: Final = 100
 
 ENDED: Final = ("DEPROVISIONING", "STOPPED", "DELETED")
 """The values of a task's `lastStatus` in which its containers have exited."""
-
-T = TypeVar("T")
 
 
 class TaskMetadata:
@@ -142,7 +140,7 @@ class Ecs:
         return await asyncio.wrap_future(done)
 
 
-def _translated(call: Callable[[], T], cluster: str) -> T:
+def _translated[T](call: Callable[[], T], cluster: str) -> T:
     """Run a call, translating botocore errors to StorageErrors."""
     from botocore import exceptions
 

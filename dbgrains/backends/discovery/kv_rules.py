@@ -34,7 +34,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 from types import MappingProxyType
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -280,7 +280,7 @@ class Duplicate:
     """Another process has registered with this member's id."""
 
 
-RegistrationChange: TypeAlias = LateWrite | DataLoss | Removed | Duplicate
+type RegistrationChange = LateWrite | DataLoss | Removed | Duplicate
 
 
 def used_twice(member: Member) -> str:

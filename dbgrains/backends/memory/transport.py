@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import MutableMapping
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import Any, Final
 
 from dbgrains.errors import ConfigError, ConnectionLostError, UnreachableError
 from dbgrains.remote.transport import Accept, Arrivals, Connection, Listener
@@ -22,8 +22,6 @@ from dbgrains.util.tasks import new_task
 
 FRAMES_MAX: Final = 16
 """In-flight frames per direction before backpressure applies."""
-
-OwnerT = TypeVar("OwnerT")
 
 
 class MemoryNetwork:
@@ -148,7 +146,7 @@ class MemoryStream:
             streams.pop(self, None)
 
 
-Streams: TypeAlias = dict[MemoryStream, None]
+type Streams = dict[MemoryStream, None]
 
 
 class MemoryEnd(Arrivals):
@@ -229,7 +227,7 @@ class MemoryEnd(Arrivals):
         return other
 
 
-class MemoryListener(Generic[OwnerT]):
+class MemoryListener[OwnerT]:
     """A bound address of `owner`, in `listeners` until it is stopped. Runs the handlers of accepted connections."""
 
     def __init__(self, listeners: Listeners[OwnerT], owner: OwnerT, host: str, port: int, accept: Accept) -> None:
@@ -267,5 +265,5 @@ class MemoryListener(Generic[OwnerT]):
             await asyncio.wait(list(self._running))
 
 
-Listeners: TypeAlias = MutableMapping[str, MemoryListener[OwnerT]]
+type Listeners[OwnerT] = MutableMapping[str, MemoryListener[OwnerT]]
 """The listeners of one network, by address."""

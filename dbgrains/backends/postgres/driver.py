@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     import asyncpg
     from asyncpg.pool import PoolConnectionProxy
 
-    PooledConnection: TypeAlias = PoolConnectionProxy[asyncpg.Record]
-    Connection: TypeAlias = asyncpg.Connection[asyncpg.Record] | PooledConnection
+    type PooledConnection = PoolConnectionProxy[asyncpg.Record]
+    type Connection = asyncpg.Connection[asyncpg.Record] | PooledConnection
 else:
     PooledConnection = Connection = object  # for `typing.get_type_hints`
 

@@ -46,7 +46,7 @@ class Primary:
 
         try:
             found = await connection.fetchval(self._timeline_query)
-        except (FeatureNotSupportedError, ObjectNotInPrerequisiteStateError, SyntaxOrAccessError):
+        except FeatureNotSupportedError, ObjectNotInPrerequisiteStateError, SyntaxOrAccessError:
             self._timeline_query = _START_TIME
             found = await connection.fetchval(_START_TIME)
         self.timeline.observe(found)

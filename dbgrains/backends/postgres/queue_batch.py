@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
 from dbgrains.backends.postgres.plans import PLAN_IS_CURRENT
@@ -66,7 +66,7 @@ kept AS (
     WHERE {_IS_EXPECTED}
 )"""
 
-_DueRows: TypeAlias = "tuple[int, Sequence[Record]]"
+type _DueRows = "tuple[int, Sequence[Record]]"
 """The time of a read, and its rows."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
 from dbgrains.backends.postgres.maps import GrainKey
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from dbgrains.backends.postgres.driver import Connection
     from dbgrains.backends.postgres.state import PostgresStateStore
 
-T = TypeVar("T")
 
 KEYS_MAX: Final = 256
 
@@ -45,11 +44,11 @@ LATERAL (
 ) AS stored WHERE {PLAN_IS_CURRENT}
 """
 
-_Keys: TypeAlias = Sequence[tuple[str | bytes, ...]]
+type _Keys = Sequence[tuple[str | bytes, ...]]
 """Primary keys, without the cluster."""
 
 
-class ReadBatches(Generic[T]):
+class ReadBatches[T]:
     """Collects the reads of one table into batches. `decode` converts a row of `query`."""
 
     def __init__(self, states: PostgresStateStore, query: str, decode: Callable[[Record], T]) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from dbgrains.backends.group_commit import Batch, GroupCommit, can_batch
 from dbgrains.backends.redis.client.client import as_text
@@ -37,7 +37,7 @@ _SAVE_RETRY_S: Final = 0.02
 _SAVE_DEADLINE_S: Final = 1.0
 """Time after which a write stops retrying while its slot is migrating."""
 
-_Call: TypeAlias = tuple[Sequence[str | bytes], Sequence[str | bytes | int]]
+type _Call = tuple[Sequence[str | bytes], Sequence[str | bytes | int]]
 """The keys and the arguments of a script."""
 
 

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO, Final, Self, TypeVar
+from typing import Any, BinaryIO, Final, Self
 
 import msgspec
 
@@ -44,8 +44,6 @@ _OPEN_FLAGS: Final = os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0)
 _OWNER_ONLY: Final = 0o600
 
 _TOPIC_START: Final = b'{"topic":'
-
-T = TypeVar("T")
 
 
 class Head(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -326,10 +324,10 @@ def _normalized(line: bytes) -> bytes:
     return line.rstrip() + b"\n"
 
 
-def _decoded(line: bytes, cls: type[T]) -> T | None:
+def _decoded[T](line: bytes, cls: type[T]) -> T | None:
     try:
         return msgspec.json.decode(line, type=cls)
-    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeError, RecursionError:
         return None
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final
 
 from dbgrains.cli.backup.databases import ExportBackend
 from dbgrains.cli.backup.throttle import throttled
@@ -23,7 +23,7 @@ PAGE_SIZE: Final = 200
 _FIRST_PAGE_SIZE: Final = 20
 """The first pages of a whole batch are in memory together."""
 
-Page: TypeAlias = Sequence[tuple[bytes, bytes]]
+type Page = Sequence[tuple[bytes, bytes]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def throttled(work: Awaitable[T]) -> T:
+async def throttled[T](work: Awaitable[T]) -> T:
     """Await `work`, then sleep for as long as it took."""
     loop = asyncio.get_running_loop()
     began = loop.time()

@@ -15,7 +15,6 @@ from dataclasses import dataclass, field
 from itertools import chain, groupby
 from math import inf
 from pathlib import Path
-from typing import TypeVar
 
 from dbgrains.backends.topic_database import TopicDatabase, started
 from dbgrains.cli.backup.file_format import MB, ExportedBatch, ExportedTopic, ExportWriter, read_topics
@@ -25,8 +24,6 @@ from dbgrains.pubsub.engine.cursors import FAILED_PREFIX, NEW_PREFIX
 from dbgrains.pubsub.engine.publish_keys import keys_to_index
 from dbgrains.pubsub.message_log import KEY_KEEP_S, Changed, LogSummary, MessageLog, StoredBatch
 from dbgrains.pubsub.rules import Position
-
-T = TypeVar("T")
 
 
 async def export_topics(database: TopicDatabase, writer: ExportWriter) -> None:
@@ -64,7 +61,7 @@ async def _parts(database: TopicDatabase, name: str, active: Collection[str]) ->
             yield ExportedTopic(name, epoch, batches=batches)
 
 
-def _of_grains(by_subscriber: Mapping[str, T]) -> dict[str, T]:
+def _of_grains[T](by_subscriber: Mapping[str, T]) -> dict[str, T]:
     """Omit actors and functions, whose subscriptions end with their process."""
     prefixes = tuple(f"{prefix}grain:" for prefix in ("", NEW_PREFIX, FAILED_PREFIX))
     return {key: value for key, value in by_subscriber.items() if key.startswith(prefixes)}

@@ -112,7 +112,7 @@ def _position(start: str) -> str:
     try:
         is_position = start == FIRST or start[:5].isdecimal()  # a timestamp has a dash after its four-digit year
         return start_text(start if is_position else datetime.fromisoformat(start))
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         raise typer.BadParameter(
             f"--from: got {start!r}; expected 'first', 'now', a position, or a timestamp with a time zone"
         ) from None

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
-from typing import Annotated, Final, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Final, NamedTuple
 
 import msgspec
 import typer
@@ -36,8 +36,6 @@ from dbgrains.workflows.listing.search import CAUSES, FILTERS, STATES, Filter, s
 from dbgrains.workflows.operations.client import ALARMS, RunInspector
 from dbgrains.workflows.operations.messages import PAGE_RUNS, Command, RunRow, Timeline
 from dbgrains.workflows.operations.selection import Selection
-
-T = TypeVar("T")
 
 _REPLIES: Final[dict[Command, tuple[str, str]]] = {
     "retry": ("Retrying {}.", "{} is not blocked, paused or in a backoff. For a failed run, add --state failed."),
@@ -69,7 +67,7 @@ class _Report(NamedTuple):
     has_problem: bool
 
 
-_Work: TypeAlias = Callable[[RunInspector], Awaitable[_Report]]
+type _Work = Callable[[RunInspector], Awaitable[_Report]]
 
 
 @inspects_cluster()
@@ -218,7 +216,7 @@ def _parse_data(data: str) -> object:
         raise typer.BadParameter(f"""--data: {error}; expected JSON, such as true or '"text"'""") from None
 
 
-async def _connected(address: Address, work: Callable[[RunInspector], Awaitable[T]]) -> T:
+async def _connected[T](address: Address, work: Callable[[RunInspector], Awaitable[T]]) -> T:
     async with observing(address) as observer:
         if not observer.members:
             raise ClusterStateError(f"cluster {address.cluster!r} has no members: is its name right?")

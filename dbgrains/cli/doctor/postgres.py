@@ -74,7 +74,7 @@ async def examine_program_postgres(program: Cluster) -> list[Finding]:
     try:
         async with program.states.pool.inspecting() as connection:
             return await _examine_server(connection)
-    except (StorageError, StateError):  # `examine_stores` reports an unavailable database
+    except StorageError, StateError:  # `examine_stores` reports an unavailable database
         return []
 
 

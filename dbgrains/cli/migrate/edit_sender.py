@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from itertools import count
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.pid import PID
 from dbgrains.cli.observer import Observer
@@ -32,10 +32,8 @@ RETRY_FOR_S: Final = 90.0
 
 RETRY_S: Final = 0.5
 
-T = TypeVar("T")
 
-
-async def ask(observer: Observer, member: Member, request: object, reply: type[T], *, extra_s: float = 0.0) -> T:
+async def ask[T](observer: Observer, member: Member, request: object, reply: type[T], *, extra_s: float = 0.0) -> T:
     """Send a request to a member's migration service. `extra_s` is added to the command's timeout."""
     service = PID(member.address, MIGRATION_SERVICE, member.id)
     found = await observer.cluster.system.root.request_async(service, request, observer.timeout_s + extra_s)

@@ -84,7 +84,7 @@ async def _query(port: int | None, query: str, timeout_s: float) -> bytes | None
             with closing(writer):
                 writer.write(f"{query}\n".encode())
                 return msgspec.msgpack.decode(await reader.read(), type=bytes)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

@@ -7,7 +7,7 @@ A queue only orders and counts its requests. Each request times out at its own d
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from dbgrains.actor.mailbox.backpressure import held_bytes
 from dbgrains.errors import OverloadedError
@@ -15,8 +15,6 @@ from dbgrains.errors import OverloadedError
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ClusterConfig
-
-T = TypeVar("T")
 
 
 class QueueLimit:
@@ -58,7 +56,7 @@ class QueueLimit:
         )
 
 
-class RequestQueue(Generic[T]):
+class RequestQueue[T]:
     """A FIFO queue with constant-time removal. Requests are compared by identity, so they need not be hashable.
 
     `add` does not enforce the limit, because a request that was accepted once must not be rejected when it is queued

@@ -32,7 +32,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from math import inf
-from typing import TYPE_CHECKING, Final, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Final, TypeGuard
 
 from dbgrains.actor.cells.queries import has_begun_to_stop
 from dbgrains.actor.cells.status import RUNNING
@@ -57,7 +57,6 @@ if TYPE_CHECKING:
     from dbgrains.core.activation.protocols import ActivationHost
     from dbgrains.core.grains.context import StoreSession
 
-T = TypeVar("T")
 
 STORE_LIMIT_S: Final = 5.25
 """Five seconds without the database, and the time to reconnect. Longer waits would pile calls up in a web service."""
@@ -224,7 +223,7 @@ def _outage_of(turn: Turn) -> TurnOutage:
     return turn.outage
 
 
-async def resend(
+async def resend[T](
     cell: GrainCell,
     error: StorageUnavailableError,
     request: Callable[[], Awaitable[T]],
@@ -260,7 +259,7 @@ async def resend(
     raise failure
 
 
-async def resending(
+async def resending[T](
     cell: GrainCell,
     request: Callable[[], Awaitable[T]],
     *,
@@ -274,7 +273,7 @@ async def resending(
         return await resend(cell, error, request, accepts=accepts, only_if_unsent=only_if_unsent)
 
 
-async def read_again(turn: Turn, error: StorageUnavailableError, method: Callable[[], Awaitable[T]]) -> T:
+async def read_again[T](turn: Turn, error: StorageUnavailableError, method: Callable[[], Awaitable[T]]) -> T:
     """Run a `@readonly` method again if `error` is the outage of one of its requests. Otherwise raise `error`."""
     while turn.outage and error in turn.outage.failed_reads and is_outage(error) and await wait_for_store(turn.cell):
         try:

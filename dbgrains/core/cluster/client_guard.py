@@ -284,5 +284,5 @@ def _starts_without_parent(arguments: bytes | None) -> bool:
     """True if the arguments of a run's start name no other run, which the new run would call."""
     try:
         return msgspec.msgpack.decode(arguments or b"", type=tuple[_Parent]) == (_Parent(),)
-    except (msgspec.DecodeError, ValueError, RecursionError):
+    except msgspec.DecodeError, ValueError, RecursionError:
         return False

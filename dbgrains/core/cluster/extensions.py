@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 EXTENSION_SHARE: Final = 0.25
 """Fraction of `shutdown_timeout_s` that each extension gets to stop, and that queued calls get to start."""
 
-T = TypeVar("T")
 
 log = get_logger(__name__)
 
@@ -88,7 +87,7 @@ class NodePlugin:
 
 
 @dataclass(frozen=True, eq=False)
-class Slot(Generic[T]):
+class Slot[T]:
     """A typed key for an object of which a cluster has at most one, such as its reminders."""
 
     name: str

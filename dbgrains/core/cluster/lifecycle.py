@@ -107,7 +107,7 @@ class OneTimeEvent:
     def is_reached(self) -> bool:
         return self._event.is_set() and self._error is None
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         yield from self._event.wait().__await__()
         if self._error is not None:
             raise self._error

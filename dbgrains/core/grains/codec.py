@@ -367,7 +367,7 @@ def shape_of(annotation: object) -> Shape:
     try:
         schema = msgspec.json.schema(annotation, schema_hook=_schema_of_class)
         _apply_stored_names(schema, annotation)
-    except (TypeError, ValueError, RecursionError):  # serializable, but without a JSON schema
+    except TypeError, ValueError, RecursionError:  # serializable, but without a JSON schema
         return json.dumps({"type": name_of(annotation)})
     return json.dumps(_without_prose(schema), sort_keys=True, separators=(",", ":"))
 
@@ -518,7 +518,7 @@ def _fields_test(cls: type, value: str, names: dict[str, object], within: tuple[
         return None  # a field with `init=False` may be unset
     try:
         hints = type_hints(cls)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return None
     tests = [sharing_test(hints[name], f"{value}.{name}", names, within) for name in _fields_of(cls)]
     return tests if all(tests) else None

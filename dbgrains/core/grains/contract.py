@@ -203,7 +203,7 @@ class ContractReader:
             _warn_if_override_is_hidden(cls, name, function)
         try:
             self._contract = self._read()
-        except (NameError, OpenTypeError):
+        except NameError, OpenTypeError:
             pass  # a forward reference, or a type variable that a subclass binds
         else:
             self._names = None

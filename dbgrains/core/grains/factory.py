@@ -13,7 +13,7 @@ import types
 import typing
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.context import Context
@@ -32,10 +32,10 @@ class ResourceStack(Protocol):
     async def enter_in_own_task(self, manager: AbstractAsyncContextManager[object]) -> object: ...
 
 
-MakeLater: TypeAlias = Callable[[ResourceStack], Awaitable[GrainBase]]
+type MakeLater = Callable[[ResourceStack], Awaitable[GrainBase]]
 """Constructs a grain asynchronously, and enters its context managers on the given stack."""
 
-Make: TypeAlias = Callable[[ActivationContext], GrainBase | MakeLater]
+type Make = Callable[[ActivationContext], GrainBase | MakeLater]
 
 _EMPTY: Final = inspect.Parameter.empty
 
@@ -218,7 +218,7 @@ def _argument_count(kind: str, factory: Callable[..., object]) -> int:
     """The number of leading arguments of `(context, identity)` that a factory is called with."""
     try:
         parameters = list(signature(factory).parameters.values())
-    except (TypeError, ValueError):  # compiled code without a signature
+    except TypeError, ValueError:  # compiled code without a signature
         return 2
     if any(p.kind is p.KEYWORD_ONLY and p.default is _EMPTY for p in parameters):
         raise ConfigError(f"kind {kind!r}: its factory is called with (context, identity), both by position")

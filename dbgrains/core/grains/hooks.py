@@ -10,13 +10,11 @@ import functools
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from difflib import get_close_matches
-from typing import Final, TypeVar
+from typing import Final
 
 from dbgrains.core.grains.class_errors import reject, warn
 from dbgrains.util.can_wait import handling_of
 from dbgrains.util.introspection import signature
-
-T = TypeVar("T")
 
 HOOKS: Final = ("on_started", "on_stopping", "on_stopped", "on_receive")
 
@@ -57,7 +55,7 @@ def awaitable(function: Callable[..., object]) -> Callable[..., Awaitable[object
     return call
 
 
-def any_parameter_names(hook: Callable[..., T]) -> Callable[..., T]:
+def any_parameter_names[T](hook: Callable[..., T]) -> Callable[..., T]:
     """Hide the parameters of a hook from type checkers, so that an override may rename them.
 
     Positional-only parameters would allow that too, but break calls by keyword. `read_hooks` checks their number.

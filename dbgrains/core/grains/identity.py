@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TypeAlias, cast
+from typing import cast
 from uuid import UUID
 
 from dbgrains.model.identity import exact_name
 
-Identity: TypeAlias = str | int | UUID
+type Identity = str | int | UUID
 """The ID of a grain. `7` and `"7"` name the same grain."""
 
 

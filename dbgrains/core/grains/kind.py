@@ -19,7 +19,6 @@ from typing import (
     Literal,
     NoReturn,
     Protocol,
-    TypeAlias,
     TypedDict,
     Union,
     Unpack,
@@ -51,12 +50,12 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.contract import GrainContract
     from dbgrains.core.grains.host import HostCluster
 
-Guarantee: TypeAlias = Literal["strict", "available"]
+Guarantee = Literal["strict", "available"]
 """The behavior of an activation while its lease cannot be confirmed. `"strict"` suspends it, so an identity never has
 two activations. `"available"` keeps it running, so there may be two.
 """
 
-SpawnPredicate: TypeAlias = Callable[[str], bool | Awaitable[bool]]
+type SpawnPredicate = Callable[[str], bool | Awaitable[bool]]
 """Returns False for an identity that must not exist. Called before the identity is claimed."""
 
 

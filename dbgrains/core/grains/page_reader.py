@@ -22,7 +22,7 @@ T = TypeVar("T")
 class PageReader(AsyncIterator[T]):
     """Iterates over the items of all pages. After an error, every `anext` raises StreamLostError."""
 
-    def __init__(self, what: str, pages: AsyncGenerator[Sequence[T], None]) -> None:
+    def __init__(self, what: str, pages: AsyncGenerator[Sequence[T]]) -> None:
         """`what` names the items in errors."""
         self._what = what
         self._pages = pages
@@ -77,6 +77,6 @@ class PageReader(AsyncIterator[T]):
                 self._fetch.get_loop().call_soon_threadsafe(self._fetch.cancel)
 
 
-async def _next(pages: AsyncGenerator[Sequence[T], None]) -> Sequence[T]:
+async def _next[T](pages: AsyncGenerator[Sequence[T]]) -> Sequence[T]:
     """Fetch the next page. Not a method, so that its task does not keep a dropped reader alive."""
     return await anext(pages)

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Generic, Protocol, TypeAlias, TypeVar, overload
+from typing import Any, Final, Protocol, TypeVar, overload
 from urllib.parse import unquote
 
 from msgspec.structs import replace
@@ -36,7 +36,7 @@ CURSOR_LENGTH_MAX: Final = 16_384
 
 
 @dataclass(frozen=True)
-class Page(Generic[G]):
+class Page[G]:
     """One page of the results of `cluster.find`."""
 
     items: list[G]
@@ -46,7 +46,7 @@ class Page(Generic[G]):
 
 
 @dataclass(frozen=True)
-class ValuePage(Page[G], Generic[G, V]):
+class ValuePage[G, V](Page[G]):
     """A page with a stored value of each grain, from `page(..., values=...)`."""
 
     values: list[V]
@@ -59,7 +59,7 @@ class StateOf(Protocol[V_co]):
     def _stored_value(self, stored: StoredValues, caller: object, *, has_single_state: bool) -> V_co: ...
 
 
-_ValuesOf: TypeAlias = Callable[[object], Callable[[Sequence[bytes]], Awaitable[list[tuple[str, Any]]]]]
+type _ValuesOf = Callable[[object], Callable[[Sequence[bytes]], Awaitable[list[tuple[str, Any]]]]]
 
 
 class Search(AsyncIterator[G]):
@@ -145,18 +145,18 @@ class Search(AsyncIterator[G]):
         raise ConfigError(f"page: after is {cursor!r:.80}; expected the `next` cursor of a page of the same search")
 
 
-def _grain_at(grain: Callable[[str], G], entry: bytes) -> G:
+def _grain_at[G](grain: Callable[[str], G], entry: bytes) -> G:
     return grain(unquote(identity_in(entry)))
 
 
-async def read_batches(
+async def read_batches[G](
     run: Callable[[FindGrains], Awaitable[FoundGrains]],
     query: FindGrains,
     left: int | None,
     item: Callable[[bytes], G],
     *,
     batch_size: int | None = None,
-) -> AsyncGenerator[list[G], None]:
+) -> AsyncGenerator[list[G]]:
     """Read up to `left` entries. A method would form a reference cycle, and keep a dropped search running."""
     batch_size = batch_size or BATCH
     while left is None or left > 0:

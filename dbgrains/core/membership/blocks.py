@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from heapq import nsmallest
-from typing import Final, TypeAlias
+from typing import Final
 
 GOSSIPED_MAX: Final = 500
 """Only this many of the newest entries are published. Older ones have reached all members by then."""
@@ -50,9 +50,9 @@ class BlockEntry:
         return self.version, self.blocked, -self.since, self.reason, self.by
 
 
-Blocks: TypeAlias = Mapping[str, BlockEntry]
+type Blocks = Mapping[str, BlockEntry]
 
-Changes: TypeAlias = list[tuple[str, BlockEntry]]
+type Changes = list[tuple[str, BlockEntry]]
 
 
 def blocked(blocks: Blocks, member_id: str, *, reason: str, by: str, wall: float, after: int = 0) -> Blocks:

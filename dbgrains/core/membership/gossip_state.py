@@ -20,7 +20,7 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
-from typing import Final, TypeAlias
+from typing import Final
 
 from dbgrains.config import GossipConfig
 
@@ -47,7 +47,7 @@ class OwnerEntries:
     entries: Mapping[str, StateEntry] = field(default_factory=lambda: MappingProxyType({}))
 
 
-State: TypeAlias = Mapping[str, OwnerEntries]
+type State = Mapping[str, OwnerEntries]
 
 NO_ENTRIES: Final = OwnerEntries()
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from dbgrains.core.membership.blocks import BlockEntry
 from dbgrains.core.membership.failure_detector import Contact
@@ -112,7 +111,7 @@ class BlockedByOthers:
     reason: str
 
 
-Step: TypeAlias = (
+type Step = (
     Exchange
     | Push
     | ProbeIndirectly

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, TypeVarTuple
+from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.future import Future
@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.host import HostCluster
     from dbgrains.core.messaging.dispatcher import Dispatcher
 
-Ts = TypeVarTuple("Ts")
 
 _NOTHING_CACHED: Final[Mapping[str, Mapping[str, object]]] = {}
 
@@ -317,8 +316,8 @@ def _headers_for(system: ActorSystem, message: object, headers: Headers | None, 
     return own
 
 
-async def _or_none(send: Callable[[*Ts], Awaitable[object]], *request: *Ts) -> object:
+async def _or_none[*Ts](send: Callable[[*Ts], Awaitable[object]], *request: *Ts) -> object:
     try:
         return await send(*request)
-    except (RequestTimeoutError, NoReplyError):
+    except RequestTimeoutError, NoReplyError:
         return None

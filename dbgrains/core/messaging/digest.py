@@ -15,7 +15,7 @@ from enum import Enum
 from functools import lru_cache, partial
 from hashlib import sha256
 from types import BuiltinMethodType, MappingProxyType, MethodType
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgspec
 from google.protobuf.message import Message
@@ -31,7 +31,7 @@ from dbgrains.serialization.pydantic_api import is_model
 from dbgrains.serialization.stored_names import stored_names
 from dbgrains.serialization.tree import dump
 
-_Serialize: TypeAlias = Callable[[Any], bytes]
+type _Serialize = Callable[[Any], bytes]
 """Encodes a protobuf message."""
 
 log = get_logger(__name__)
@@ -187,5 +187,5 @@ def _state_of(value: Any) -> object:
 def _encoded(plain: object) -> bytes:
     try:
         return msgspec.msgpack.encode(plain)
-    except (OverflowError, UnicodeEncodeError):
+    except OverflowError, UnicodeEncodeError:
         return msgspec.msgpack.encode(exact(plain, dump))

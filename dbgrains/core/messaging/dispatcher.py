@@ -25,7 +25,7 @@ import itertools
 from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from dbgrains.actor.fence import rejection
 from dbgrains.actor.scheduler.budget import Slices
@@ -63,9 +63,7 @@ if TYPE_CHECKING:
 
 _NO_MEMBERS: Final[frozenset[str]] = frozenset()
 
-RejectionHook: TypeAlias = Callable[
-    [ClusterCall, DbgrainsError, tuple[str, ...]], Coroutine[object, None, "Member"] | None
-]
+type RejectionHook = Callable[[ClusterCall, DbgrainsError, tuple[str, ...]], Coroutine[object, None, "Member"] | None]
 """Gets a call that did not start, its error, and the members that have rejected it (the latest last). Returns a
 coroutine that finds another member for the call, or None to leave the call to the retry rules."""
 

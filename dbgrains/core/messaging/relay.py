@@ -15,7 +15,7 @@ from __future__ import annotations
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.process import Headers, Process, Sender
 from dbgrains.errors import ConnectionLostError, NotHereError, RequestError, RequestTimeoutError, UnreachableError
@@ -37,7 +37,7 @@ RETRY_DIRECT_S: Final = 2.0
 DIRECT_TIMEOUT_FRACTION: Final = 0.25
 """The fraction of the timeout that such a direct attempt may use."""
 
-Send: TypeAlias = Callable[[Member, Member | None, str, object, float], Awaitable[object]]
+type Send = Callable[[Member, Member | None, str, object, float], Awaitable[object]]
 """Sends one attempt through a relay, or directly (None). The other arguments are those of `MemberRequests.ask`."""
 
 

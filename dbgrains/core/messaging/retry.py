@@ -32,7 +32,7 @@ This module only decides. `Dispatcher.failed` applies `may_retry`, and `target_s
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Final, TypeAlias
+from typing import Final
 
 from dbgrains.errors import (
     ActivationFailedError,
@@ -131,7 +131,7 @@ class Raise:
     """True if the call would have been retried with more time."""
 
 
-Step: TypeAlias = Follow | Relay | Relocate | Wait | Raise
+type Step = Follow | Relay | Relocate | Wait | Raise
 
 
 def next_step(error: DbgrainsError, attempt: Attempt, *, retry_min_s: float, retry_max_s: float) -> Step:

@@ -33,7 +33,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
 from dbgrains.actor.mailbox.backpressure import held_bytes
@@ -75,9 +75,9 @@ its probes and time out.
 PROBE_CALLERS_MAX: Final = 1_000
 """Limit for the callers that a probe lists. More would exceed the header limit."""
 
-_Grain: TypeAlias = tuple[str, str]
+type _Grain = tuple[str, str]
 
-_Outcome: TypeAlias = tuple[object, Exception | None]
+type _Outcome = tuple[object, Exception | None]
 
 log = get_logger(__name__)
 

@@ -7,7 +7,7 @@ import sys
 import weakref
 from collections.abc import Callable
 from contextvars import Context, ContextVar, copy_context
-from typing import Final, TypeVar
+from typing import Final
 
 from dbgrains.actor.process import Headers
 from dbgrains.core.cluster.cluster import CoreCluster
@@ -16,7 +16,6 @@ from dbgrains.logger import get_logger
 STEP_TASK: Final = ContextVar[weakref.ref[asyncio.Task[object]] | None]("dbgrains_step_task", default=None)
 """The task of an async step, whose tasks share its session. A strong reference would be a cycle."""
 
-T = TypeVar("T")
 
 log = get_logger(__name__)
 
@@ -38,7 +37,7 @@ def headers_of_blocking_call() -> Headers | None:
     return turns.headers_of_blocking_call()
 
 
-def run_and_close(step: Callable[[], T]) -> T:
+def run_and_close[T](step: Callable[[], T]) -> T:
     """Run a synchronous step. Ignores `CONN_MAX_AGE`, or each of the many step threads would keep a connection."""
     try:
         return step()

@@ -10,7 +10,7 @@ from concurrent.futures import Executor, Future
 from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeVar
 
 from dbgrains.actor.process import Headers
 from dbgrains.actor.system import ActorSystem
@@ -35,7 +35,7 @@ BACKGROUND: Final = 0
 _INHERITED: Final = ContextVar[Session | None]("dbgrains_query_session", default=None)
 """Passes a session on to new tasks in code without a `Turn`, such as a plain actor."""
 
-_Task: TypeAlias = asyncio.Task[Any]
+type _Task = asyncio.Task[Any]
 
 T = TypeVar("T")
 

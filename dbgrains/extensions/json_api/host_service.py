@@ -7,7 +7,7 @@ Capabilities register a handler for each request type, such as `CallWithJson` or
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from dbgrains.config import Action, Right
 from dbgrains.core.cluster.internals import internals
@@ -25,8 +25,6 @@ WORK_MAX: Final = 100
 
 HOSTS_ASKED_MAX: Final = 3
 """The number of members to try in turn, because some may be leaving or have crashed."""
-
-T = TypeVar("T")
 
 
 class HostRequest(Protocol):
@@ -58,7 +56,7 @@ class HostService(TaskService):
         return None if action is None else Right(action, getattr(message, "kind", ""))
 
 
-async def ask_host(
+async def ask_host[T](
     cluster: CoreCluster,
     request: HostRequest,
     reply: type[T],

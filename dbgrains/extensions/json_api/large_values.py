@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from google.protobuf.message import Message
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.method import CallMessage
     from dbgrains.extensions.json_api.method import JsonMethod
 
-T = TypeVar("T")
 
 PROTOBUF_QUICK_BYTES_MAX: Final = 4096
 """Messages up to this size take a few milliseconds at most, and are converted inline."""
@@ -59,5 +58,5 @@ async def write_response(method: JsonMethod, value: object) -> bytes:
     return await _in_thread(lambda: method.encode_response(value))
 
 
-async def _in_thread(work: Callable[[], T]) -> T:
+async def _in_thread[T](work: Callable[[], T]) -> T:
     return await asyncio.wrap_future(_Thread.executor.submit(work))

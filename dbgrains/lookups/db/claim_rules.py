@@ -14,7 +14,6 @@ A claim is one round trip. Every retry uses up an attempt, so the sequence ends 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from dbgrains.config import LeaseConfig
 from dbgrains.errors import DbgrainsError, StorageCorruptError, StorageUnavailableError
@@ -74,7 +73,7 @@ class FailCallers:
     error: DbgrainsError
 
 
-ClaimStep: TypeAlias = Grant | SendElsewhere | AskLater | RenewFirst | ClaimAgain | ClaimWithNewRequest | FailCallers
+type ClaimStep = Grant | SendElsewhere | AskLater | RenewFirst | ClaimAgain | ClaimWithNewRequest | FailCallers
 
 
 @dataclass(frozen=True, slots=True)

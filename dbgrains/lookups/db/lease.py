@@ -54,7 +54,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -170,7 +170,7 @@ class Corrupt:
     detail: str
 
 
-ClaimReply: TypeAlias = Claimed | Held | Quarantined | NoLease | StaleRequest | Corrupt
+type ClaimReply = Claimed | Held | Quarantined | NoLease | StaleRequest | Corrupt
 
 
 class ReassertCode(Enum):
@@ -225,7 +225,7 @@ class Forfeited:
     reason: str
 
 
-Ownership: TypeAlias = Confirmed | Unconfirmed | Busy | Unverified | Forfeited
+type Ownership = Confirmed | Unconfirmed | Busy | Unverified | Forfeited
 
 
 @dataclass(frozen=True, slots=True)
@@ -458,7 +458,7 @@ class Lost:
     reason: str
 
 
-Action: TypeAlias = Rejoin | Restore | Verify | DropAll | Lost
+type Action = Rejoin | Restore | Verify | DropAll | Lost
 
 
 @dataclass(frozen=True, slots=True)

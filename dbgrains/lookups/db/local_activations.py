@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import TypeAlias
 
 from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.fence import Fence
@@ -12,7 +11,7 @@ from dbgrains.interfaces.plugins import Activation, ClusterServices
 from dbgrains.util.tasks import TaskSet
 from dbgrains.util.time_slice import SCANS_PER_STEP, paced
 
-ActivationsByFence: TypeAlias = Mapping[Fence, Sequence[Activation]]
+type ActivationsByFence = Mapping[Fence, Sequence[Activation]]
 """A snapshot of activations by the strict fence of their era. Each may have stopped or changed its era since."""
 
 

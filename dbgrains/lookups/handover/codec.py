@@ -58,7 +58,7 @@ def identities_from_wire(wire: Identities) -> Sequence[HeldIdentity]:
             HeldIdentity(kinds[row], name, token)
             for row, name, token in zip(wire.kind_rows, wire.names, wire.tokens, strict=True)
         ]
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         raise SerializationError(
             f"a message of the identity lookup is malformed: {len(wire.kind_rows)} kinds, {len(wire.names)} names, "
             f"{len(wire.tokens)} tokens; rows name up to {max(wire.kind_rows, default=0)} of {len(kinds)} kinds"

@@ -37,7 +37,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -282,7 +282,7 @@ class Finished:
     """The receiver has the whole report."""
 
 
-NextStep: TypeAlias = SendChunk | SendAll | Resend | Finished
+type NextStep = SendChunk | SendAll | Resend | Finished
 
 
 def next_step(verdict: Verdict, number: int, expected: int, *, last: bool) -> NextStep:

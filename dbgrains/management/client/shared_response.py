@@ -6,15 +6,12 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Generic, TypeVar
 
 from dbgrains.errors import DbgrainsError
 from dbgrains.util.tasks import new_task
 
-T = TypeVar("T")
 
-
-class SharedResponse(Generic[T]):
+class SharedResponse[T]:
     """Runs the query at most once in `fresh_s`. Errors are not cached, and go only to the viewer that ran it."""
 
     def __init__(self, ask: Callable[[], Awaitable[T]], fresh_s: float) -> None:

@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -57,7 +57,7 @@ TELLERS_MAX: Final = 3
 START_METHODS: Final = ("start", "start_and_wait")
 """The methods of a run's own grain that start the run."""
 
-Response: TypeAlias = ActivityReport | DbgrainsError
+type Response = ActivityReport | DbgrainsError
 
 
 class MemberView(msgspec.Struct, frozen=True, kw_only=True):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import Final, TypeAlias
+from typing import Final
 
 import msgspec
 
@@ -34,7 +34,7 @@ class FindingWithCommands(Finding):
     """A finding whose remedy has several lines. In any other, a line break comes from user input, and is escaped."""
 
 
-_Confirmed: TypeAlias = dict[tuple[Subject, str, Cause], Finding]
+type _Confirmed = dict[tuple[Subject, str, Cause], Finding]
 """By subject, path and cause."""
 
 

@@ -246,7 +246,7 @@ def _parsed(cls: type, text: Any) -> Any:
     parse, expected = _PARSERS[cls]
     try:
         return parse(text)
-    except (ValueError, TypeError, AttributeError):  # their messages quote the text
+    except ValueError, TypeError, AttributeError:  # their messages quote the text
         raise ValueError(f"expected {expected}") from None
 
 
@@ -254,7 +254,7 @@ def _from_msgpack(text: str) -> Any:
     data = b64decode(text, validate=True)
     try:
         return unpacked(data)
-    except (TypeError, ValueError):  # it has objects as keys, or its class will reject it
+    except TypeError, ValueError:  # it has objects as keys, or its class will reject it
         return msgspec.Raw(data)
 
 

@@ -12,7 +12,7 @@ import math
 from base64 import b64encode
 from collections.abc import Hashable, Mapping, Sequence
 from decimal import Decimal
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 
@@ -22,7 +22,7 @@ from dbgrains.migration.json_state.zoned_times import text_of_stored, text_of_ti
 from dbgrains.serialization.plain import packed
 from dbgrains.serialization.tree import dump
 
-Json: TypeAlias = Any
+type Json = Any
 """Dicts with string keys, lists and scalars. A number with a fraction is a `Decimal` if it was parsed."""
 
 MASK: Final = "**********"

@@ -166,7 +166,7 @@ class ValueConverter:
         codec = self._state.codec
         try:
             return with_written_keys(codec.node, codec.unpack_plain(payload))
-        except (ValueError, TypeError, RecursionError):  # it is damaged, or has objects as keys
+        except ValueError, TypeError, RecursionError:  # it is damaged, or has objects as keys
             _, body = split_version(payload)
             return msgspec.Raw(body)
 

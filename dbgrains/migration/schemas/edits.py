@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
 
 from dbgrains.migration.schemas.schema import Form, Layout, Role, Schema, Subject
 from dbgrains.model.type_edits import Edit, FieldAdded, FieldRemoved, KeyChanged, edits_between
 from dbgrains.model.types import UNKNOWN_DEFAULT, Default, Field, Scalar, Type, without_limits
 
-Edits: TypeAlias = Mapping[Subject, Sequence[Edit]]
+type Edits = Mapping[Subject, Sequence[Edit]]
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ may have been meant to go there. Then it is a finding if the two look related, a
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 from dbgrains.migration.schemas.edits import AddedByUpgrade, Edits, RemovedByUpgrade, StateAdded, StateRemoved
 from dbgrains.migration.schemas.risks import Cause, Risk, conversion_advice, rename_risk
@@ -15,7 +15,7 @@ from dbgrains.migration.schemas.schema import Role, Schema, Subject
 from dbgrains.model.type_edits import FieldAdded, FieldRemoved, can_read, sort_of
 from dbgrains.model.types import Choice, Classes, Field, Scalar, Type, classes_used_by, members_of, without_limits
 
-Removal: TypeAlias = FieldRemoved | RemovedByUpgrade
+Removal = FieldRemoved | RemovedByUpgrade
 
 ADDITIONS_NAMED_MAX: Final = 3
 

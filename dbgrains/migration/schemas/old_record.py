@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from hashlib import sha256
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -201,7 +201,7 @@ class _Enclosing(NamedTuple):
     type: OldType
 
 
-_Ancestors: TypeAlias = Mapping[str, _Enclosing]
+type _Ancestors = Mapping[str, _Enclosing]
 """The objects around a type, by their paths."""
 
 

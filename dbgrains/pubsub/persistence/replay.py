@@ -124,7 +124,7 @@ async def replay(
     on_gap: Callable[[TopicGap], None],
     *,
     for_web: bool = False,
-) -> AsyncGenerator[Sequence[KeptMessage | TopicGap | Position], None]:
+) -> AsyncGenerator[Sequence[KeptMessage | TopicGap | Position]]:
     """Yield batches of messages from `start` on, indefinitely, by long polling.
 
     `start` is a position such as "3-17", "first", a timestamp as "@<milliseconds>", or "" for only new messages.

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
 from weakref import WeakSet
 
 from dbgrains.actor.fence import with_header
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from dbgrains.core.messaging.client import Requests
     from dbgrains.pubsub.runtime import TopicRuntime
 
-WaitFor: TypeAlias = Literal["accepted", "delivered"]
+WaitFor = Literal["accepted", "delivered"]
 
 MESSAGE_OVERHEAD_BYTES: Final = 16
 """Maximum overhead per message in a batch."""

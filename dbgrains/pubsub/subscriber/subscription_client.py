@@ -262,7 +262,7 @@ class SubscriptionClient:
         try:
             async with asyncio.timeout(min(STORE_WAIT_S, ticket.left_s / 2)):
                 missing = await self._find_missing(topic, either)
-        except (DbgrainsError, TimeoutError):
+        except DbgrainsError, TimeoutError:
             self._queries_store_at = now() + STORE_BACKOFF_S
             return None
         return next((one.guarantee for one in either if one not in missing), None)

@@ -11,7 +11,7 @@ import inspect
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, TypeAlias, TypeGuard, get_origin
+from typing import TYPE_CHECKING, TypeGuard, get_origin
 
 from dbgrains.actor.callback import Callback
 from dbgrains.actor.cells.cell import Cell
@@ -137,7 +137,7 @@ def plain_actor(system: ActorSystem, local_id: str) -> Cell | None:
     return actor if isinstance(actor, Cell) and not isinstance(actor, GrainCell) else None
 
 
-_Name: TypeAlias = tuple[str, Hashable]
+type _Name = tuple[str, Hashable]
 
 
 class HandlerActors:

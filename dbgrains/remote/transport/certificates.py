@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final
 
 from dbgrains.config import TlsConfig
 from dbgrains.errors import ConfigError
@@ -49,7 +49,7 @@ READS_MAX: Final = 50
 
 _HANDSHAKE_ROUNDS: Final = 3
 
-Stamps: TypeAlias = tuple[tuple[int, int, int], ...]
+type Stamps = tuple[tuple[int, int, int], ...]
 """Each file's modification time, size and inode, to detect a replacement."""
 
 log = get_logger(__name__)

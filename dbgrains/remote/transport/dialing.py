@@ -21,7 +21,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 LOOKUPS_MAX: Final = 32
 """The limit for concurrent lookups of different names, and so for threads."""
@@ -31,7 +31,7 @@ _CACHE_S: Final = 1.0
 _ABANDONED_AFTER_S: Final = 30.0
 """A lookup that takes longer is considered stuck, and the next caller starts another."""
 
-Address: TypeAlias = tuple[socket.AddressFamily, Any]
+type Address = tuple[socket.AddressFamily, Any]
 """An address family and a socket address with a numeric host."""
 
 

@@ -64,7 +64,7 @@ def text_of_copy(cls: type[BaseException], failure: Failure) -> str | None:
     return None
 
 
-def copy_with_text(cls: type[E], failure: Failure) -> E:
+def copy_with_text[E: BaseException](cls: type[E], failure: Failure) -> E:
     """A copy that prints exactly `failure.text`. If necessary, that text replaces its arguments or its `__str__`."""
     copier = _Copier(uses_printed=False)
     for args in (failure.args, [failure.text]):
@@ -255,7 +255,7 @@ def _is_printable(error: BaseException, failure: Failure) -> bool:
     return failure.details is None or cut_text(text) == failure.text
 
 
-def _new(cls: type[E], args: list[Any], *, needs_init: bool) -> E:
+def _new[E: BaseException](cls: type[E], args: list[Any], *, needs_init: bool) -> E:
     """The class's own constructor may take other arguments than `args`, so that of its built-in base is used."""
     builtin: Any = next(base for base in cls.__mro__ if base.__module__ == "builtins")
     error: E = builtin.__new__(cls, *args)

@@ -36,7 +36,7 @@ def with_kept_class(plain: GrainError, record: bytes) -> GrainError:
         return plain
     try:
         failure = msgspec.msgpack.decode(record, type=Failure)
-    except (ValueError, msgspec.DecodeError, RecursionError):
+    except ValueError, msgspec.DecodeError, RecursionError:
         return plain
     fields = vars(plain) | {"outcome": plain.outcome, "retry_after_s": plain.retry_after_s}
     for name in failure.classes:

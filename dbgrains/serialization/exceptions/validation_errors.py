@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
-from typing import Any, Final, TypeVar
-
-E = TypeVar("E", bound=BaseException)
+from typing import Any, Final
 
 INPUT_LENGTH_MAX: Final = 1000
 
@@ -34,7 +32,7 @@ def is_pydantic_error(cls: type) -> bool:
     return _is_subclass(cls, "pydantic_core")
 
 
-def new_pydantic_error(cls: type[E], attributes: dict[str, Any]) -> E:
+def new_pydantic_error[E: BaseException](cls: type[E], attributes: dict[str, Any]) -> E:
     """Build the error from its `other_attributes`. Its data is in an extension module, and cannot be assigned."""
     custom_error = sys.modules["pydantic_core"].PydanticCustomError
     lines = [

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from hashlib import sha256
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any
 
 from dbgrains.interfaces.state_store import KEYS, OWNER, UNNAMED, StoredValues
 from dbgrains.state.declaration import Declaration, check_unnamed, declarations_of, storage_key_of
@@ -16,10 +16,8 @@ from dbgrains.state.list import StateList
 from dbgrains.state.map import StateMap
 from dbgrains.state.value import State
 
-D = TypeVar("D", bound=Declaration[Any])
 
-
-class _Declared(Generic[D]):
+class _Declared[D: Declaration[Any]]:
     def __init__(self, declaration: D) -> None:
         self._declaration = declaration
         self.name = declaration.name
@@ -86,7 +84,7 @@ class DeclaredList(_Declared[StateList[Any]]):
         return self._declaration._maxlen
 
 
-DeclaredState: TypeAlias = DeclaredValue | DeclaredMap | DeclaredList
+type DeclaredState = DeclaredValue | DeclaredMap | DeclaredList
 
 
 @lru_cache(maxsize=1024)

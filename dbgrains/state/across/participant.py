@@ -98,7 +98,7 @@ class HoldProcess(Process):
                 if self.release is None:  # it has no state, and so nothing to hand over
                     self.asker.reply(Prepared())
                     await self.next_request()
-        except (TimeoutError, TransactionAbortedError):
+        except TimeoutError, TransactionAbortedError:
             self.asker.fail(self._no_longer_held())
         except Exception as error:  # noqa: BLE001 - such as an invalid value, which fails the coordinator's commit
             if self.release is None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import gc
 from collections.abc import Collection, Iterable
 from functools import lru_cache
-from typing import Final, TypeAlias
+from typing import Final
 
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.reference import GrainReference
 from dbgrains.serialization.message_copy import SCALAR_TYPES
 
-Name: TypeAlias = tuple[str, str]
+type Name = tuple[str, str]
 """The kind and identity of a grain."""
 
 _RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_fields_set__")

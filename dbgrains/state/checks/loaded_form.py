@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from inspect import getattr_static
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotations import field_names
@@ -40,7 +40,7 @@ DECODED_BYTES_MAX: Final = 256_000
 
 _MISSING: Final = object()
 
-Stored: TypeAlias = tuple["VersionedCodec", object]
+type Stored = tuple["VersionedCodec", object]
 
 
 class Difference(NamedTuple):

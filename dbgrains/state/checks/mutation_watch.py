@@ -7,14 +7,14 @@ limits the cost of a scan.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.state.commit.object_graph import is_mutable
 
 if TYPE_CHECKING:
     from dbgrains.state.encoding.versioned import VersionedCodec
 
-Entry: TypeAlias = tuple["VersionedCodec", bytes, object]
+type Entry = tuple["VersionedCodec", bytes, object]
 """An object of a map, with the codec of that map and its key."""
 
 READS_MAX: Final = 100

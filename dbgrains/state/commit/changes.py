@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -297,10 +297,7 @@ class Changes:
             callback()
 
 
-C = TypeVar("C", MapChange, ListChange)
-
-
-def _merge_by_name(earlier: dict[str, C], later: dict[str, C]) -> None:
+def _merge_by_name[C: (MapChange, ListChange)](earlier: dict[str, C], later: dict[str, C]) -> None:
     for name, change in later.items():
         if name in earlier:
             earlier[name].add(change)

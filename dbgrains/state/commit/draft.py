@@ -13,7 +13,7 @@ So `ValueInMemory` always holds what the code outside the transaction may see.
 from __future__ import annotations
 
 from contextlib import nullcontext
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.reentrancy import TurnMode
@@ -23,8 +23,6 @@ from dbgrains.state.commit.value_encoding import Encoded
 from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind, ValueSave
 from dbgrains.state.commit.value_uses import begin_draft, end_draft, keeping_holders, read
-
-T = TypeVar("T")
 
 _EXACT: Final = (int, str, bool)
 """Two values of one of these types have the same bytes if they are equal. That is not so for 0.0 and -0.0."""
@@ -37,7 +35,7 @@ class _Cleared(NamedTuple):
     snapshot: bytes | None
 
 
-class CheckedDraft(NamedTuple, Generic[T]):
+class CheckedDraft[T](NamedTuple):
     """A draft's value that can be stored, and what it takes to return to it."""
 
     value: T
@@ -48,7 +46,7 @@ class CheckedDraft(NamedTuple, Generic[T]):
     cleared: _Cleared | None
 
 
-class Draft(Generic[T]):
+class Draft[T]:
     """One state value as an open transaction sees it. `value` starts as the live object, `memory.current`, which the
     transaction mutates directly. A *snapshot* is an object's encoded form: it reveals mutations, and can undo them.
     A *plain save* is a `save()` outside the transaction, such as one by a concurrent call of a reentrant grain.

@@ -20,7 +20,7 @@ from decimal import Decimal
 from enum import Enum
 from functools import lru_cache, partial
 from itertools import chain, repeat
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 import msgspec
@@ -50,7 +50,7 @@ _LEAD_EVERYWHERE: Final = (
 _ONLY_PARENT: Final = max(map(sys.getrefcount, list[object]([[]]))) + 1
 """The reference count that `_find_suspects` sees for a part to which only its parent refers."""
 
-_Column: TypeAlias = tuple[Node | None, list[Any]]
+type _Column = tuple[Node | None, list[Any]]
 """The objects at one position of a type, such as the `tags` of all lines. None stands for an untyped position."""
 
 

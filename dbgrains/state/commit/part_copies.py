@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Set
 from functools import partial
-from typing import TypeAlias, TypeVar, cast
+from typing import cast
 
 import msgspec
 
@@ -13,13 +13,11 @@ from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.pydantic_api import is_model
 from dbgrains.state.commit.object_graph import find_reachable, frozen_fields, has_parts
 
-T = TypeVar("T")
-
-_Child: TypeAlias = tuple[object, object, Callable[[object], None]]
+type _Child = tuple[object, object, Callable[[object], None]]
 """A child, its counterpart in the copy, and the function that assigns another child in its place."""
 
 
-def replace_parts(value: T, ids: Set[int], copy: T) -> T:
+def replace_parts[T](value: T, ids: Set[int], copy: T) -> T:
     """Mutate `value`, so that the objects with these `ids` give way to their counterparts in `copy`, an equal value.
 
     Returns `value`, or `copy` if `value` itself must go: it has one of the ids, or contains one and is immutable.

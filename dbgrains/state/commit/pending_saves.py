@@ -8,7 +8,6 @@ applied, and so comes after the changes until then. docs/design/transactions.md 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from dbgrains.core.activation.turns.effects import record_effect
 from dbgrains.core.activation.turns.turn import responsible_turns
@@ -24,10 +23,8 @@ from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind, ValidForm
 from dbgrains.state.commit.value_watch import UNKNOWN, watch_of
 
-T = TypeVar("T")
 
-
-def request_save(value: ValueInMemory[T]) -> None:
+def request_save[T](value: ValueInMemory[T]) -> None:
     """Record a `save_later`. Raises if its change could not be stored, and then undoes that change."""
     session, history = value.session, value.history
     value.detach()
@@ -54,7 +51,7 @@ def request_save(value: ValueInMemory[T]) -> None:
     session.context.hosted.states_saved_later.add(value.storage_key)
 
 
-def _conflict_of(value: ValueInMemory[T]) -> DbgrainsError | None:
+def _conflict_of[T](value: ValueInMemory[T]) -> DbgrainsError | None:
     """The error for a `save_later` if a commit that is already sent may replace the value's object."""
     session = value.session
     if (doubt := session.in_doubt) is not None and doubt.was_sent and doubt.changes.will_replace(value):

@@ -6,7 +6,7 @@ A save writes the value as it is when `save` is called. Mutations during the wri
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.object_graph import is_mutable
@@ -17,13 +17,11 @@ from dbgrains.state.commit.value_save import SaveKind, ValidForm, ValueSave
 from dbgrains.state.commit.value_uses import find_holders, record_use, running_turn, user_of
 from dbgrains.state.commit.value_watch import UNKNOWN, Use, watch_of
 
-T = TypeVar("T")
-
 UNCHANGED: Final[Any] = object()
 """The default argument of `save`: the current value, with its mutations."""
 
 
-def start_save(memory: ValueInMemory[T], value: T) -> Changes:
+def start_save[T](memory: ValueInMemory[T], value: T) -> Changes:
     """Number and encode a `save(value)`.
 
     The kind of save records whether concurrent calls see the change, and so include it in their own saves:
@@ -47,12 +45,12 @@ def start_save(memory: ValueInMemory[T], value: T) -> Changes:
     return memory.changes(save, encode_save(save))
 
 
-def start_clear(memory: ValueInMemory[T]) -> Changes:
+def start_clear[T](memory: ValueInMemory[T]) -> Changes:
     save = _start_replacement(memory, memory.make_default())
     return memory.changes(save, memory.encode_default(save.value))
 
 
-def start_repair(memory: ValueInMemory[T], payload: bytes | None) -> Changes:
+def start_repair[T](memory: ValueInMemory[T], payload: bytes | None) -> Changes:
     """Replace the value by an operator's. The caller holds the write lock.
 
     The grain sees the new object before the write, so that a `save_later` during the write changes that object.
@@ -67,7 +65,7 @@ def start_repair(memory: ValueInMemory[T], payload: bytes | None) -> Changes:
     return memory.changes(save, encoded)
 
 
-def start_in_place(memory: ValueInMemory[T], kind: SaveKind, *, is_encoded: bool = True) -> ValueSave[T]:
+def start_in_place[T](memory: ValueInMemory[T], kind: SaveKind, *, is_encoded: bool = True) -> ValueSave[T]:
     """Start a save of `current`, which takes the changes of all calls until now."""
     if not is_mutable(memory.current):
         if memory.watch is not None:
@@ -82,7 +80,7 @@ def start_in_place(memory: ValueInMemory[T], kind: SaveKind, *, is_encoded: bool
     return save
 
 
-def _start_replacement(memory: ValueInMemory[T], value: T) -> ValueSave[T]:
+def _start_replacement[T](memory: ValueInMemory[T], value: T) -> ValueSave[T]:
     save = memory.new_save(value)
     if is_mutable(value):
         watch_of(memory)
@@ -93,7 +91,7 @@ def _start_replacement(memory: ValueInMemory[T], value: T) -> ValueSave[T]:
     return save
 
 
-def encode_save(save: ValueSave[T]) -> Encoded:
+def encode_save[T](save: ValueSave[T]) -> Encoded:
     """Encode the saved object now, because the grain may mutate it while the save waits for earlier writes.
 
     If another state field holds the same object, `save` gets a copy. That happens in `archive.save(cart.value)`, after
@@ -121,7 +119,7 @@ def encode_save(save: ValueSave[T]) -> Encoded:
     return encoded
 
 
-def is_held_by_other_state(memory: ValueInMemory[T], value: object) -> bool:
+def is_held_by_other_state[T](memory: ValueInMemory[T], value: object) -> bool:
     """True if `value`, or one of its direct items, is the mutable object of another state field of the grain."""
     held_ids: set[int] = set()
     for other in memory.session.values:

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from dbgrains.state.checks.mutation_watch import Entry
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.object_graph import has_submessages, is_frozen, is_mutable, referenced_parts
 from dbgrains.state.encoding.versioned import VersionedCodec
-
-T = TypeVar("T")
 
 EVICTION_BYTES: Final = 1_000_000
 """The size of a map's tracked entries at which the first ones are dropped."""
@@ -25,7 +23,7 @@ _ENTRY_BYTES: Final = 500
 
 
 @dataclass(slots=True)
-class Tracked(Generic[T]):
+class Tracked[T]:
     value: T
     snapshot: bytes | None
     stored: bytes | None = None
@@ -36,7 +34,7 @@ class Tracked(Generic[T]):
         return len(self.snapshot or b"") + _ENTRY_BYTES
 
 
-class TrackedEntries(Generic[T]):
+class TrackedEntries[T]:
     """The identity map of one `StateMap`: one object for each encoded key."""
 
     def __init__(self, codec: VersionedCodec, encode: Callable[[dict[bytes, Tracked[T]]], Changes]) -> None:
@@ -84,7 +82,7 @@ class TrackedEntries(Generic[T]):
         self._bytes_until_eviction = max(EVICTION_BYTES, sum(entry.size for entry in self.by_key.values()))
 
 
-class TrackedItems(Generic[T]):
+class TrackedItems[T]:
     """The items of one `StateList`. The transaction reads copies, so that a mutation cannot reach the list."""
 
     def __init__(self, codec: VersionedCodec) -> None:

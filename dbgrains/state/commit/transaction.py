@@ -16,7 +16,7 @@ Start with `Transaction.__aexit__`. docs/design/transactions.md has the races th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextvars import Token
 from enum import Enum
 from functools import cached_property
@@ -86,7 +86,7 @@ class Transaction:
     """True for the block of a `@group_commit` method."""
     _direct_effect_rule: ClassVar[str] = ""
     """The error message for a direct `{effect}`, if the block may have none."""
-    _held_grains: Collection[tuple[str, str]] = ()
+    _held_grains: Sequence[tuple[str, str]] = ()
     _has_encoded_reply = False
     """True once a call in a group no longer needs its result."""
     _new_keys: Collection[str] = ()

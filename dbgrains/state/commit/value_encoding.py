@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from dbgrains.state.search.index import IndexCodec
     from dbgrains.state.session import StateSession
 
-T = TypeVar("T")
 
 NO_METADATA: Final[Mapping[str, bytes]] = MappingProxyType({})
 
@@ -76,7 +75,7 @@ class ValueSpec(msgspec.Struct, frozen=True):
         return keys
 
 
-class ValueEncoding(Generic[T]):
+class ValueEncoding[T]:
     """The stored side of one value of an active grain. `ValueInMemory` adds the object that the grain sees."""
 
     __slots__ = ("_has_unknown_fields", "_metadata", "_stored", "session", "spec", "storage_key")

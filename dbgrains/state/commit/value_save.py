@@ -7,15 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 
 if TYPE_CHECKING:
     from dbgrains.state.commit.value_in_memory import ValueInMemory
     from dbgrains.state.commit.value_watch import Other, Use
-
-T = TypeVar("T")
 
 
 class SaveKind(Enum):
@@ -56,7 +54,7 @@ class ValidForm(msgspec.Struct, gc=False):
     index_keys: Mapping[str, bytes | None]
 
 
-class ValueSave(msgspec.Struct, Generic[T], eq=False):
+class ValueSave[T](msgspec.Struct, eq=False):
     """One save of a value, from the `save` call until its outcome is known."""
 
     of: ValueInMemory[T]

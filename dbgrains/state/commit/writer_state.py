@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeVar
 
 from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.errors import (
@@ -93,7 +93,7 @@ class Ended:
     error: StateError
 
 
-WriterState: TypeAlias = Clean | InDoubt | Settling | Ended
+type WriterState = Clean | InDoubt | Settling | Ended
 
 CLEAN: Final = Clean()
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from functools import reduce
-from typing import Final, NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -18,8 +18,8 @@ from dbgrains.core.cluster.extensions import Slot
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.serialization.models import NOT_SET
 
-_Path: TypeAlias = tuple[Hashable, ...]
-_Object: TypeAlias = dict[Hashable, object]
+type _Path = tuple[Hashable, ...]
+type _Object = dict[Hashable, object]
 
 
 class Dropped(NamedTuple):

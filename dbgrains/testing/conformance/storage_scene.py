@@ -7,7 +7,7 @@ import itertools
 import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import pytest
 
@@ -26,7 +26,6 @@ from dbgrains.lookups.db.storage import (
 )
 
 LONG_S = 3600.0
-T = TypeVar("T")
 
 
 class StorageFactory(Protocol):
@@ -158,7 +157,7 @@ class Rules:
         return Scene(storage_factory)
 
 
-async def patiently(operation: Callable[[], Awaitable[T]], timeout_s: float = 10.0) -> T:
+async def patiently[T](operation: Callable[[], Awaitable[T]], timeout_s: float = 10.0) -> T:
     """Retry `operation` while the database is unavailable, as it is briefly after a restart."""
     async with asyncio.timeout(timeout_s):
         while True:

@@ -15,12 +15,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from dbgrains.model.identity import key_form
 from dbgrains.testing.simulation.history import Call, History, Interval, Model, Operation, Violation, is_linearizable
 
-Checker: TypeAlias = Callable[[History], Iterable[Violation]]
+type Checker = Callable[[History], Iterable[Violation]]
 
 _SAME_INSTANT_S: Final = 1e-7
 """Tolerance for rounding errors in conversions between process time and true time."""

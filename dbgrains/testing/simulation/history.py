@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import Outcome, RequestError
@@ -278,7 +278,7 @@ class Model:
     step: Callable[[Any, Any], tuple[Hashable, Any]]
 
 
-_State: TypeAlias = tuple[int, Hashable]
+type _State = tuple[int, Hashable]
 
 
 def is_linearizable(operations: Sequence[Operation], model: Model) -> bool | None:

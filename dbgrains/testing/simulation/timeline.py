@@ -343,7 +343,7 @@ class ProcessLoop(RoundLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return _NumberedFuture(loop=self)
 
-    def create_task(self, coro: Coroutine[Any, Any, T], **named: Any) -> asyncio.Task[T]:  # type: ignore[override]
+    def create_task(self, coro: Coroutine[Any, Any, T], **named: Any) -> asyncio.Task[T]:
         task: asyncio.Task[T] = _NumberedTask(coro, loop=self, **named)
         self._tasks.append(weakref.ref(task))
         return task

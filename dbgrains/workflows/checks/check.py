@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 import msgspec
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from dbgrains.workflows.names import RunName
     from dbgrains.workflows.replay.execution import Execution
 
-CheckOutcome: TypeAlias = Literal[
+CheckOutcome = Literal[
     "blocks", "missing", "unreadable", "stays_blocked", "ends", "fires_timer", "resumes", "continues"
 ]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
 
 import msgspec
 
@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from dbgrains.reminders.rules import Plan
     from dbgrains.reminders.store import StoredReminder
 
-EntryOutcome: TypeAlias = Literal["missing", "started", "has_steps", "unhosted"]
-Role: TypeAlias = Literal["reminder", "job", "failure handler"]
+EntryOutcome = Literal["missing", "started", "has_steps", "unhosted"]
+Role = Literal["reminder", "job", "failure handler"]
 
 _NO_RECORDS: Final = JobRecords()
 

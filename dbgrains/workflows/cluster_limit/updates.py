@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final, TypeAlias, TypeVar
+from typing import Final
 
 from dbgrains.backends.group_commit import FILL_ROUNDS
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
@@ -21,8 +21,6 @@ from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import FencedError, Outcome, StateFencedError
 from dbgrains.reminders.calls import SKIPS_DUPLICATES, CallId, mark_acknowledged
 from dbgrains.workflows.records import Ticket
-
-F = TypeVar("F")
 
 UPDATES_MAX: Final = 200
 """The updates in one transaction."""
@@ -47,7 +45,7 @@ class Update:
     is_committed: bool = False
 
 
-_Apply: TypeAlias = Callable[[Sequence[Update]], Awaitable[None]]
+type _Apply = Callable[[Sequence[Update]], Awaitable[None]]
 
 
 class UpdateQueue:
@@ -99,7 +97,7 @@ class UpdateQueue:
             self._is_idle.set()
 
 
-def repeatable_job(method: F) -> F:
+def repeatable_job[F](method: F) -> F:
     """Make a queue repeat this method's job if the database may have lost its commit, as for a `@transaction`."""
     setattr(method, SKIPS_DUPLICATES, True)
     return method

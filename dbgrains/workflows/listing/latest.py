@@ -142,7 +142,7 @@ class LatestRuns:
             time_us = _record_in(await self._reader_of(run).stored()).listed_us
         return encode_time(time_us) + END_OF_VALUE + encoded(run.identity).encode()
 
-    def _batches(self, query: FindGrains, size: int) -> AsyncGenerator[list[bytes], None]:
+    def _batches(self, query: FindGrains, size: int) -> AsyncGenerator[list[bytes]]:
         find = partial(find_within, self._cluster, self._via, [query])
         return read_batches(find, query, None, bytes, batch_size=size)
 

@@ -27,9 +27,9 @@ class RunSearch(Search[G]):
         return PageReader(f"search for {self._query.kind}", _without_repeats(batches, self._grain_at))
 
 
-async def _without_repeats(
-    batches: AsyncGenerator[list[bytes], None], run_at: Callable[[bytes], G]
-) -> AsyncGenerator[list[G], None]:
+async def _without_repeats[G](
+    batches: AsyncGenerator[list[bytes]], run_at: Callable[[bytes], G]
+) -> AsyncGenerator[list[G]]:
     read_without_time: set[str] = set()
     async with aclosing(batches):
         async for batch in batches:

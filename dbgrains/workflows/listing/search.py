@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, Final, get_args
 
 from msgspec.structs import replace
 
@@ -33,10 +33,10 @@ STATES: Final[tuple[RunState, ...]] = get_args(RunState)
 CAUSES: Final[dict[Cause, tuple[RunState, ...]]] = {"failing": ("running", "waiting"), "declined": ("failed",)}
 """The states in which a run can have each cause, in the order of the index."""
 
-Filter: TypeAlias = RunState | Cause
+type Filter = RunState | Cause
 FILTERS: Final[tuple[Filter, ...]] = (*STATES, *CAUSES)
 
-Counts: TypeAlias = dict[str, int]
+type Counts = dict[str, int]
 """The number of runs by `Filter`. A workflow without a host has only `unhosted`."""
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias, get_args
+from typing import TYPE_CHECKING, Final, Literal, get_args
 
 import msgspec
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 PAGE_RUNS: Final = 50
 """The most runs in one reply. Reading a run's status activates its grain."""
 
-Command: TypeAlias = Literal["retry", "retry_failed", "cancel", "terminate", "delete"]
+Command = Literal["retry", "retry_failed", "cancel", "terminate", "delete"]
 
 
 class CountRuns(msgspec.Struct, frozen=True):

@@ -56,7 +56,7 @@ class Selection:
             return False  # a member that cannot sort the runs ignores `since`
         return self.started_before is None or (row.started_at is not None and row.started_at < self.started_before)
 
-    async def _candidates(self, runs: RunInspector, search: ListRuns) -> AsyncGenerator[RunRow, None]:
+    async def _candidates(self, runs: RunInspector, search: ListRuns) -> AsyncGenerator[RunRow]:
         while True:
             page = await runs.page(search)
             if page.is_sorting:

@@ -9,9 +9,9 @@
 
 from __future__ import annotations
 
-from typing import Final, Literal, NamedTuple, TypeAlias
+from typing import Final, Literal, NamedTuple
 
-FindingKind: TypeAlias = Literal[
+FindingKind = Literal[
     "changed_arguments",
     "changed_wait",
     "unordered_loop",

@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import Context, copy_context
 from types import FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
 
 from dbgrains.errors import ConfigError
 from dbgrains.logger import get_logger
@@ -30,8 +30,6 @@ from dbgrains.workflows.replay.shields import Shield
 from dbgrains.workflows.replay.task import GroupExit, WorkflowTask, current_task
 from dbgrains.workflows.replay.timers import Timers
 from dbgrains.workflows.replay.wait_for import Waiter
-
-T = TypeVar("T")
 
 CALLBACKS_MAX: Final = 200_000
 """Callbacks after one input: enough for a full journal of concurrent steps. More means a busy loop."""
@@ -72,7 +70,7 @@ class WorkflowLoop(_EventLoop):
         self.tasks: dict[WorkflowTask, Context] = {}
         """The unfinished tasks, in order of creation."""
         self._numbers = itertools.count()
-        self.generators: deque[tuple[AsyncGenerator[object, None], Context]] = deque()
+        self.generators: deque[tuple[AsyncGenerator[object], Context]] = deque()
         """The async generators that have started. Garbage collection must not close them: it differs in a replay."""
         self.is_stopped = False
         """Once it is set, no further callback runs."""
@@ -266,7 +264,7 @@ class WorkflowLoop(_EventLoop):
         if isinstance(error := context.get("exception"), Exception):
             log.warning("a task of a workflow has failed, and was never awaited", **failure_fields(error))
 
-    def _hold_generator(self, generator: AsyncGenerator[object, None]) -> None:
+    def _hold_generator(self, generator: AsyncGenerator[object]) -> None:
         self.generators.append((generator, copy_context()))
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
@@ -291,7 +289,7 @@ class WorkflowLoop(_EventLoop):
         return cast("asyncio.AbstractEventLoop", self)
 
 
-def call_outside_task(loop: asyncio.AbstractEventLoop, function: Callable[[], T]) -> asyncio.Future[T]:
+def call_outside_task[T](loop: asyncio.AbstractEventLoop, function: Callable[[], T]) -> asyncio.Future[T]:
     """Schedule `function` as a callback of the real event loop, with an empty context. The future gets its result.
 
     Code that runs a `WorkflowLoop` needs this, because asyncio cannot enter one task from within another. It also

@@ -93,7 +93,7 @@ class Driver:
                 raise self._deactivating_error()
             try:
                 yield self._store.record
-            except (GrainError, InvalidValue, GeneratorExit):
+            except GrainError, InvalidValue, GeneratorExit:
                 raise  # the request was rejected, or its coroutine is being closed
             except BaseException as error:
                 # The execution may have handled an input that the journal lacks. Only a fresh replay can undo that.

@@ -229,7 +229,7 @@ class StepSlot:
         is_cancelled = False
         try:
             yield
-        except (asyncio.CancelledError, GeneratorExit):
+        except asyncio.CancelledError, GeneratorExit:
             is_cancelled = True
             raise
         finally:

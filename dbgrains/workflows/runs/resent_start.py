@@ -8,15 +8,13 @@ delay, and rejects the resend if in doubt. The caller has the exact time, and so
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.core.grains.idempotency_key import unsure_since
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import GrainError, Outcome, RequestError
 from dbgrains.reminders.calls import job_of
-
-T = TypeVar("T")
 
 _MAY_HAVE_EXPIRED: Final = "run_may_have_expired"
 
@@ -44,7 +42,7 @@ def check_cannot_have_expired(run_id: str, keep_s: float, now: float, *, is_chil
     raise GrainError(text, code=_MAY_HAVE_EXPIRED, details={"keep_s": keep_s})
 
 
-async def send_start(send: Callable[[], Awaitable[T]], now: Callable[[], float]) -> T:
+async def send_start[T](send: Callable[[], Awaitable[T]], now: Callable[[], float]) -> T:
     """Send a start. If its host finds no run within `keep` of the first attempt, there was none, so send it again."""
     first_sent_at = now()
     while True:

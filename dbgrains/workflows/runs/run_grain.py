@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from msgspec.structs import replace
 
@@ -36,7 +36,6 @@ from dbgrains.workflows.runs.store import Change, StoredRun
 if TYPE_CHECKING:
     from dbgrains.api.grain import GrainCell
 
-F = TypeVar("F", bound=Callable[..., object])
 
 WATCHERS_MAX: Final = 1000
 """The runs that one write notifies of an ending. Further ones back off and ask again."""
@@ -55,7 +54,7 @@ HOLDERS_TIMEOUT_S: Final = 1.0
 _IN_PROGRESS: Final = ("running", "waiting", "paused")
 
 
-def _request(method: F) -> F:
+def _request[F: Callable[..., object]](method: F) -> F:
     return internal(idempotent(reentrant(method)))
 
 

@@ -196,7 +196,7 @@ class RunStore:
                 break
         return found
 
-    async def batches(self) -> AsyncGenerator[dict[int, Entry], None]:
+    async def batches(self) -> AsyncGenerator[dict[int, Entry]]:
         """The whole journal, by entry number."""
         first = 0
         while first < self.record.entries:
@@ -392,7 +392,7 @@ def _keys_of(generation: int) -> StateMap[str, bool]:
     return StoredRun.odd_input_keys if generation % 2 else StoredRun.input_keys
 
 
-def _put(target: StateMap[K, V], entries: Mapping[K, V], *, clears: bool = False) -> MapWrite:
+def _put[K, V](target: StateMap[K, V], entries: Mapping[K, V], *, clears: bool = False) -> MapWrite:
     encoded = {target._key_codec.encode(key): target._codec.encode(value) for key, value in entries.items()}
     return MapWrite(encoded, clears=clears)
 

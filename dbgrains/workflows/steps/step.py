@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -24,8 +24,6 @@ from dbgrains.workflows.replay.shields import Shield
 from dbgrains.workflows.replay.task import current_task
 from dbgrains.workflows.replay.timers import BACKOFF
 
-R = TypeVar("R")
-
 _FINAL: Final = ("done", "failed", "unusable")
 """The outcomes after which a step makes no further attempt."""
 
@@ -33,7 +31,7 @@ _WITHOUT_SUCCESS: Final = ("retry", "failed", "unsent")
 """The outcomes of an attempt that has raised, or has not run."""
 
 
-async def run_step(execution: Execution, action: Action, decode: Callable[[AttemptEnded], R]) -> R:
+async def run_step[R](execution: Execution, action: Action, decode: Callable[[AttemptEnded], R]) -> R:
     """Run a step with its retries. Return its result, or raise its final failure.
 
     A cancellation waits for a running attempt: if that has charged a card, the workflow needs the result to refund it.
@@ -64,7 +62,7 @@ def check_renames(execution: Execution, name: str, payload: bytes, value: object
         execution.findings.add(Finding("renamed_field", name))
 
 
-async def _result_or_block(
+async def _result_or_block[R](
     execution: Execution, name: str, ended: AttemptEnded, decode: Callable[[AttemptEnded], R]
 ) -> R:
     """Decode a step's result, or else block the run until it is repaired.

@@ -118,7 +118,7 @@ def _return_annotation(function: Callable[..., object], what: str) -> object:
         return function
     try:
         return resolve(annotations_of(function).get("return", Any), inspect.unwrap(function))
-    except (TypeError, AttributeError):  # a mock, or a callable that is written in C
+    except TypeError, AttributeError:  # a mock, or a callable that is written in C
         return Any
     except NameError as error:
         raise ConfigError(

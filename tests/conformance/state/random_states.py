@@ -13,7 +13,7 @@ import itertools
 import random
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from dbgrains import (
     Grain,
@@ -27,8 +27,6 @@ from dbgrains import (
 )
 from dbgrains.interfaces.state_store import SaveReply, StateStore, Write
 from dbgrains.state.store_selection import declared_state_store
-
-T = TypeVar("T")
 
 LAST_MAX = 4
 KEYS = "abc"
@@ -218,9 +216,9 @@ class Program:
         try:
             async with asyncio.timeout(patience_s(self.random)):
                 await self._transaction(change, 0) if is_transaction else await self._one(change)
-        except (StorageUnavailableError, TimeoutError):
+        except StorageUnavailableError, TimeoutError:
             outcome = "unknown"
-        except (ValueError, StateConflictError):  # the latter: this call has read a state that was outdated
+        except ValueError, StateConflictError:  # the latter: this call has read a state that was outdated
             outcome = "refused"
         self.events.append(Event(change, outcome, is_transaction))
 
@@ -372,7 +370,7 @@ async def note_together(notebook: Notebook, faults: FaultyStates, keys: Sequence
     assert await notebook.look() == seen, "the next activation sees something else"
 
 
-async def failing(faults: FaultyStates, calls: Awaitable[T]) -> T:
+async def failing[T](faults: FaultyStates, calls: Awaitable[T]) -> T:
     """Await `calls` while some writes fail."""
     faults.share = faults.random.choice([0.0, 0.2, 0.5])
     try:

@@ -81,7 +81,7 @@ class Ledger(Grain, transactional=False):
                     await self._change(rng, attempt, depth=0)
                     attempt.result = Result.UNKNOWN
                 attempt.result = Result.COMMITTED
-            except (StorageUnavailableError, TimeoutError, ValueError):
+            except StorageUnavailableError, TimeoutError, ValueError:
                 pass
             except StateError:
                 if attempt is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.errors import StorageUnavailableError
@@ -12,7 +12,6 @@ from dbgrains.lookups.db.storage import LeaseTerms
 from dbgrains.testing.redis_server import RedisServer
 from tests.support.waiting import until
 
-T = TypeVar("T")
 OPEN = LeaseTerms(ttl_s=3600, gap_s=3600, quarantine_s=0)
 """No quarantine, and no expiry or gap during a test."""
 
@@ -32,7 +31,7 @@ async def storage_on(
         await storage.stop()
 
 
-async def once_available(operation: Callable[[], Awaitable[T]], timeout_s: float = 10.0) -> T:
+async def once_available[T](operation: Callable[[], Awaitable[T]], timeout_s: float = 10.0) -> T:
     """Retry while the server is unavailable."""
 
     async def tried() -> tuple[T] | None:

@@ -102,7 +102,7 @@ class Proxy:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(self._pump(reader, upstream, is_reply=False))
                     group.create_task(self._pump(upstream_reader, writer, is_reply=True))
-            except* (OSError, ConnectionError):
+            except* OSError, ConnectionError:
                 pass
             finally:
                 self._writers.discard(upstream)

@@ -9,7 +9,6 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from itertools import takewhile
-from typing import TypeVar
 
 from dbgrains.testing.member_process import MemberProcess
 from tests.long.chaos.deployment import NODES, Deployment
@@ -19,10 +18,8 @@ from tests.long.chaos.proxy import Way
 from tests.long.chaos.row import Outcome, Row
 from tests.support.certificates import write
 
-T = TypeVar("T")
 
-
-def rounds(deployment: Deployment, faults: list[T], draw: random.Random) -> Iterator[T]:
+def rounds[T](deployment: Deployment, faults: list[T], draw: random.Random) -> Iterator[T]:
     """Faults in random order until the time is up, each at least once."""
     end = now() + 60 * deployment.minutes
     yield from draw.sample(faults, len(faults))

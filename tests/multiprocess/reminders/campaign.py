@@ -24,7 +24,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 
@@ -32,8 +32,6 @@ from dbgrains import Cluster, RequestError
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.reminders.member import LOG, Alarm, cluster_of
-
-T = TypeVar("T")
 
 TIMES: Final = 2
 
@@ -192,7 +190,7 @@ def _counts(identity: str) -> bool:
     return int(identity) % 2 == 1
 
 
-async def _answered(call: Callable[[], Awaitable[T]]) -> T:
+async def _answered[T](call: Callable[[], Awaitable[T]]) -> T:
     """Retry until there is a response. Setting a reminder again with the same arguments changes nothing."""
     async with asyncio.timeout(TIMEOUT_S):
         while True:

@@ -203,7 +203,7 @@ class Meter(Grain, transactional=False):
         try:
             async with asyncio.timeout(limit_s):
                 await self._add("x")
-        except (StorageUnavailableError, TimeoutError):
+        except StorageUnavailableError, TimeoutError:
             await mailer_of(self).send("spooled")
             return "spooled"
         return "stored"

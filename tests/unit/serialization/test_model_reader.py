@@ -5,7 +5,7 @@ import typing
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeAliasType, TypeVar
 
 import msgspec
 import pytest
@@ -21,7 +21,6 @@ from pydantic import (
     create_model,
     field_validator,
 )
-from typing_extensions import TypeAliasType
 
 from dbgrains.extensions.json_api.method import to_json
 from dbgrains.serialization.codec import AnnotationCodec

@@ -19,7 +19,7 @@ def outcome(way, *names):
     with capture_logs() as logs:
         try:
             came = way(*made)
-        except (TypeError, ValueError, DbgrainsError):
+        except TypeError, ValueError, DbgrainsError:
             return "refused"
     if seen(came, offsets=way is as_result) == seen(made[1], offsets=way is as_result):
         return "warned for nothing" if logs else "same"

@@ -7,7 +7,7 @@ import re
 import typing
 from collections import OrderedDict, deque
 from collections.abc import Sequence
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeAliasType, TypeVar
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -28,7 +28,7 @@ from pydantic import (
     field_serializer,
     field_validator,
 )
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import TypedDict
 
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown

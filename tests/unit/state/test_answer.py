@@ -79,7 +79,7 @@ def translated(method):
     async def run(self, error):
         try:
             return await method(self, error)
-        except (KeyError, StorageUnavailableError):
+        except KeyError, StorageUnavailableError:
             raise declined() from None
 
     return run

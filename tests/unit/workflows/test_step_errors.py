@@ -124,7 +124,7 @@ async def test_group_of_step_fails_run(cluster):
         raise ExceptionGroup("carriers", [ConnectionError("down"), KeyError("zone")])
 
     async def script(_):
-        try:
+        try:  # noqa: SIM105 - `except*` is the subject
             await workflow.options(attempts=1).step("ship", ship)
         except* KeyError:
             pass

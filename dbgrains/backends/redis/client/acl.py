@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Final, TypeAlias
+from typing import Final
 
-Version: TypeAlias = tuple[int, int]
+type Version = tuple[int, int]
 
 OLDEST: Final[Version] = (6, 2)
 NEWEST: Final[Version] = (7, 2)

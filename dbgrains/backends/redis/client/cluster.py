@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from redis import exceptions as redis_errors
 from redis.crc import key_slot
@@ -42,7 +42,7 @@ _ACL_RETRY_S: Final = 60.0
 
 _KNOWN_RESPONSES_MAX: Final = 64
 
-Address: TypeAlias = tuple[str, int]
+type Address = tuple[str, int]
 
 NO_ENDPOINTS: Final[Mapping[str, Address]] = MappingProxyType({})
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from redis import exceptions as redis_errors
 from redis.asyncio import Redis
@@ -41,7 +41,7 @@ _BYTES_PER_S: Final = 10_000_000
 
 _ASKING: Final = ("ASKING",)
 
-ClientFactory: TypeAlias = Callable[[], Redis]
+type ClientFactory = Callable[[], Redis]
 """Creates a new redis-py client with at most one connection and no retries."""
 
 log = get_logger(__name__)

@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from urllib.parse import SplitResult, parse_qsl, quote, unquote, urlencode, urlsplit
 
 from dbgrains.backends.redis.client.url_options import (
@@ -52,7 +52,7 @@ _SECRET_LENGTH_MIN: Final = 4
 _PROGRAMMING_ERRORS: Final = (AttributeError, ImportError, KeyError, NameError, TypeError)
 """Any other error of a password function may be an outage: each client of a secrets service has its own classes."""
 
-Password: TypeAlias = str | Callable[[], str]
+type Password = str | Callable[[], str]
 """A password, or a function that is called for each new connection, which allows rotation."""
 
 
@@ -249,7 +249,7 @@ class ClusterNodes:
         return f"the Redis Cluster of {_several(self.seeds)}"
 
 
-Deployment: TypeAlias = SingleServer | WatchedPrimary | ClusterNodes
+type Deployment = SingleServer | WatchedPrimary | ClusterNodes
 
 
 def parse_deployment(

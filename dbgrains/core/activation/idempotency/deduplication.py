@@ -22,7 +22,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
-from typing import Final, TypeAlias
+from typing import Final
 from weakref import WeakValueDictionary
 
 from dbgrains.actor.future import Future
@@ -37,7 +37,7 @@ REPLY_BYTES_MAX: Final = 8 * 1024 * 1024
 EVICTION_DELAY_MIN_S: Final = 0.01
 """The shortest time between removals by timer, so that keys which expire close together share one."""
 
-CallLater: TypeAlias = Callable[[float, Callable[[], None]], asyncio.TimerHandle]
+type CallLater = Callable[[float, Callable[[], None]], asyncio.TimerHandle]
 
 
 @dataclass(frozen=True, slots=True)

@@ -55,9 +55,7 @@ class CallChecks:
         with self.around(grain, attribute, key):
             return await call
 
-    async def stream(
-        self, grain: GrainBase | None, attribute: str, items: AsyncGenerator[T, None]
-    ) -> AsyncGenerator[T, None]:
+    async def stream(self, grain: GrainBase | None, attribute: str, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
         with self.around(grain, attribute):
             async with aclosing(items):
                 async for item in items:

@@ -10,7 +10,7 @@ import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, aclosing, nullcontext
 from functools import partial, reduce
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from dbgrains.actor.mailbox import NO_HEADERS
 from dbgrains.actor.process import Headers
@@ -31,7 +31,7 @@ class Request(Protocol):
         """Return an awaitable for the reply."""
 
 
-Around: TypeAlias = Callable[[Any, Headers], AbstractContextManager[object] | None]
+type Around = Callable[[Any, Headers], AbstractContextManager[object] | None]
 """`around(context, headers)` returns a context manager to run the method in, or None if it needs none. Filter the
 headers with `passed_on` before giving them to other calls, which would otherwise inherit the idempotency key.
 
@@ -136,7 +136,7 @@ async def _within(
 
 
 def _around_stream(invoke: Invoke, around: Around) -> Invoke:
-    async def run(context: ActivationContext, items: AsyncGenerator[object, None]) -> AsyncIterator[object]:
+    async def run(context: ActivationContext, items: AsyncGenerator[object]) -> AsyncIterator[object]:
         with around(context, context.headers) or nullcontext():
             async with aclosing(items):
                 async for item in items:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.hooks import awaitable
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from dbgrains.core.activation.methods.interceptor import Around
     from dbgrains.core.grains.method import CallMessage, GrainMethod
 
-Invoke: TypeAlias = Callable[[GrainBase, "CallMessage"], Any]
+type Invoke = Callable[[GrainBase, "CallMessage"], Any]
 """Calls a method. Returns a coroutine, a stream's generator, or a function that takes the callbacks for the reply."""
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.idempotency.outside_transaction import is_whole_transaction
@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.context import GrainBase, StateLoader
     from dbgrains.core.grains.method import CallMessage
 
-T = TypeVar("T")
 
 _DELAYS_S: Final = tuple(2**power / 1000 for power in range(10))
 """About a second in all. The other call may be a long poll, which never saves."""
@@ -51,7 +50,7 @@ def checked_on_receive(cell: GrainCell, grain: GrainBase) -> Callable[[object], 
     return lambda message: checking_saves(cell, grain.on_receive(message))
 
 
-async def checking_saves(cell: GrainCell, code: Awaitable[T]) -> T:
+async def checking_saves[T](cell: GrainCell, code: Awaitable[T]) -> T:
     """Await the grain's code in the running turn. Raises StateError if that has left a change unsaved."""
     mark_tasks()
     try:

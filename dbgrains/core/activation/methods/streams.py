@@ -41,7 +41,7 @@ class StreamSource:
     *reader*, takes them in batches with *fetches*, which are long polls.
     """
 
-    def __init__(self, context: TypedCell, method: GrainMethod, generator: AsyncGenerator[object, None], turn: Turn):
+    def __init__(self, context: TypedCell, method: GrainMethod, generator: AsyncGenerator[object], turn: Turn):
         # Random, because the next activation has the same PID: a reader must not get the items of another stream.
         self.id = context.system.random.getrandbits(62)
         self.is_over = False
@@ -95,7 +95,7 @@ class StreamSource:
             reader.fail(_lost(self._context))
         self._remove()
 
-    async def _run(self, generator: AsyncGenerator[object, None]) -> None:
+    async def _run(self, generator: AsyncGenerator[object]) -> None:
         """Move the generator's items into the buffer, and pause it while that is full.
 
         A failure is stored instead of raised, so that the reader gets it after the items that came before it.
@@ -194,7 +194,7 @@ class StreamSource:
         self._context.running_turns.end_stream(self)
 
 
-def open_stream(context: TypedCell, method: GrainMethod, generator: AsyncGenerator[object, None], turn: Turn) -> object:
+def open_stream(context: TypedCell, method: GrainMethod, generator: AsyncGenerator[object], turn: Turn) -> object:
     source = StreamSource(context, method, generator, turn)
     pid = context.self
     return StreamOpened(source.id, pid.address, pid.id, pid.member_id)

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
-from typing import Final, TypeVar
+from typing import Final
 
 from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.errors import GrainError
 from dbgrains.model.headers import TIMEOUT_HEADER
-
-T = TypeVar("T")
-
 
 SUSPENDED: Final = "job_suspended"
 """The code of the GrainError that tells the queue to count no failure, and to follow the job's entry."""
@@ -21,14 +18,14 @@ def is_suspension(error: BaseException) -> bool:
     return isinstance(error, GrainError) and error.code == SUSPENDED
 
 
-def run_attempt(turn: Turn, method: Awaitable[T]) -> Awaitable[T]:
+def run_attempt[T](turn: Turn, method: Awaitable[T]) -> Awaitable[T]:
     """The job's `method`, limited to the job's timeout."""
     turn.is_job = True
     timeout = (turn.headers or {}).get(TIMEOUT_HEADER)
     return _within(float(timeout), method) if timeout else method
 
 
-async def _within(timeout_s: float, method: Awaitable[T]) -> T:
+async def _within[T](timeout_s: float, method: Awaitable[T]) -> T:
     limit = asyncio.timeout(timeout_s)
     try:
         async with limit:

@@ -6,7 +6,7 @@ importing state.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextvars import ContextVar
 from typing import Any, Final, Protocol
 
@@ -22,7 +22,7 @@ class OpenTransaction(Protocol):
     _stored_jobs: Collection[object]
     """Jobs that are known to be stored, because the block shares its write with calls that have looked them up."""
 
-    _held_grains: Collection[tuple[str, str]]
+    _held_grains: Sequence[tuple[str, str]]
     """In a transaction across grains, the kinds and identities whose calls go to `_call_held`."""
 
     @property

@@ -14,9 +14,9 @@ from collections.abc import Callable
 from functools import partial
 from itertools import repeat
 from operator import attrgetter, is_
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
-Callback: TypeAlias = Callable[[str, dict[str, int]], object]
+type Callback = Callable[[str, dict[str, int]], object]
 """Gets the phase, which is "start" or "stop", and statistics."""
 
 EVENTS_MAX: Final = 10_000

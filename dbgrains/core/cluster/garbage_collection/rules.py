@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from dbgrains.config import LeaseConfig
 
-Thresholds: TypeAlias = tuple[int, int, int]
+type Thresholds = tuple[int, int, int]
 
 DEFAULT_THRESHOLDS: Final = frozenset({(700, 10, 10), (2_000, 10, 10), (2_000, 10, 0)})
 """The thresholds of CPython 3.11 to 3.15. The last is that of the incremental collector in early 3.14 releases."""

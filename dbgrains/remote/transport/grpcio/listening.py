@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeAlias
 
 import grpc
 import grpc.aio as aio
@@ -16,7 +15,7 @@ from dbgrains.remote.transport.certificates import CertificateFiles, Certificate
 from dbgrains.remote.transport.grpcio.tls_server import TlsServer, reserved
 from dbgrains.remote.transport.peer_names import uniform
 
-NewServer: TypeAlias = Callable[[bool], aio.Server]
+type NewServer = Callable[[bool], aio.Server]
 """Creates a server with its handlers, without starting it. The argument is True if the server shares its port with
 others in this process, and it must set `grpc.so_reuseport` accordingly.
 """

@@ -19,7 +19,7 @@ import struct
 from array import array
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final, TypeAlias
+from typing import Final
 
 import grpc.aio as aio
 
@@ -48,7 +48,7 @@ program returns, and becomes the first when another one joins it."""
 
 log = get_logger(__name__)
 
-Start: TypeAlias = Callable[[Certificates, int], Awaitable[aio.Server]]
+type Start = Callable[[Certificates, int], Awaitable[aio.Server]]
 """Starts a server with the given certificates on the shared port."""
 
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 import struct
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol, TypeAlias
+from typing import Final, Protocol
 
 import hpack
 
@@ -103,7 +103,7 @@ _pack_message: Final = _MESSAGE.pack
 _unpack_prefix: Final = struct.Struct(">BI").unpack_from
 _pack_prefix: Final = struct.Struct(">BI").pack
 
-HeaderList: TypeAlias = Sequence[tuple[bytes, bytes]]
+type HeaderList = Sequence[tuple[bytes, bytes]]
 
 
 def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:

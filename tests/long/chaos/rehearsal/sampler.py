@@ -60,7 +60,7 @@ async def _data_size(servers: BankRedis | BankPostgres) -> int | None:
     try:
         async with asyncio.timeout(TIMEOUT_S):
             return await (_redis_size(servers) if isinstance(servers, BankRedis) else _postgres_size(servers))
-    except (OSError, RedisError, asyncpg.PostgresError, asyncpg.InterfaceError):
+    except OSError, RedisError, asyncpg.PostgresError, asyncpg.InterfaceError:
         return None
 
 

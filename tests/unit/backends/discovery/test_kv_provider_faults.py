@@ -159,7 +159,7 @@ async def live(slot: int, server: MemoryRegistry, draw: random.Random) -> None:
         server.joining += 1
         try:
             await provider.start(services)  # type: ignore[arg-type]
-        except (StorageError, ConfigError):
+        except StorageError, ConfigError:
             await asyncio.sleep(draw.uniform(0.5, 2))
             continue
         finally:

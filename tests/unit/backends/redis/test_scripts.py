@@ -63,7 +63,14 @@ def test_script_is_complete_and_named_by_hash():
 def test_scripts_declare_first_emptied_key():
     declared = {script.name: script.empties_from for script in SCRIPTS if script.empties_from}
 
-    assert declared == {"add_to_indexes": 2, "forget": 2, "write": 3, "write_batch": 3, "write_several": 2, "write_when_full": 3}
+    assert declared == {
+        "add_to_indexes": 2,
+        "forget": 2,
+        "write": 3,
+        "write_batch": 3,
+        "write_several": 2,
+        "write_when_full": 3,
+    }
 
 
 @pytest.mark.parametrize("line", ["-- @read_only", "-- @empties_keys_from KEYS[3]", "  --@include other.lua"])

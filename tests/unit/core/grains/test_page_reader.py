@@ -21,7 +21,7 @@ class Source:
         self.has_begun = self.is_closed = False
         self.reader = PageReader("numbers", self._pages())
 
-    async def _pages(self) -> AsyncGenerator[list[int], None]:
+    async def _pages(self) -> AsyncGenerator[list[int]]:
         self.has_begun = True
         try:
             while (page := await self.coming.get()) is not None:

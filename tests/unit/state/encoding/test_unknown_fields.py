@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, TypeAliasType
 
 import msgspec
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType
 
 from dbgrains.state.encoding.codec import StateCodec
 
