@@ -299,7 +299,7 @@ class MessagingClient(Requests):
 def _marked(headers: Headers | None, block: OpenTransaction, message: object) -> Headers | None:
     """The headers for a call that `block` cannot roll back: see `calling_transaction`.
 
-    A one-way call is not marked, because its refusal would reach nobody.
+    A one-way call is not marked, because its caller would not learn of the refusal.
     """
     if IDEMPOTENCY_HEADER in (headers or ()) or (isinstance(message, CallMessage) and message.method.oneway):
         return headers

@@ -55,7 +55,7 @@ class HoldProcess(Process):
         return Right(Action.JOIN, "")
 
     def post_system(self, message: object) -> None:
-        """It cannot be stopped or watched."""
+        """Do nothing: a hold cannot be stopped or watched."""
 
     def post_user(
         self, message: object, sender: Sender = None, headers: Headers | None = None, deadline: float | None = None
