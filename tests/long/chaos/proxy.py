@@ -37,6 +37,9 @@ class Proxy:
         """By the server's port, ours."""
         self.way = Way.OPEN
         self.loss = 0.2
+        self.cuts_reply_to: bytes | None = None
+        """The next request with these bytes arrives, but its connection is reset instead of the reply. Then None."""
+        self._awaiting_cut: asyncio.Task[None] | None = None
         self._random = random.Random(seed)
         self._changed = asyncio.Event()
         self._servers: list[asyncio.Server] = []
@@ -100,8 +103,8 @@ class Proxy:
             self._writers.add(upstream)
             try:
                 async with asyncio.TaskGroup() as group:
-                    group.create_task(self._pump(reader, upstream, is_reply=False))
-                    group.create_task(self._pump(upstream_reader, writer, is_reply=True))
+                    group.create_task(self._pump(reader, upstream, task, is_reply=False))
+                    group.create_task(self._pump(upstream_reader, writer, task, is_reply=True))
             except* OSError, ConnectionError:
                 pass
             finally:
@@ -114,11 +117,22 @@ class Proxy:
             self._tasks.discard(task)
             writer.close()
 
-    async def _pump(self, source: asyncio.StreamReader, target: asyncio.StreamWriter, *, is_reply: bool) -> None:
+    async def _pump(
+        self,
+        source: asyncio.StreamReader,
+        target: asyncio.StreamWriter,
+        connection: asyncio.Task[None],
+        *,
+        is_reply: bool,
+    ) -> None:
         deaf = False
         while data := await source.read(65536):
             while self.way is Way.CUT or (self.way is Way.HOLDING and not is_reply):
                 await self._changed.wait()
+            if is_reply and self._awaiting_cut is connection:
+                raise ConnectionResetError
+            if not is_reply and self.cuts_reply_to is not None and self.cuts_reply_to in data:
+                self.cuts_reply_to, self._awaiting_cut = None, connection
             if self.way is Way.LOSING_REPLIES and is_reply and self._random.random() < self.loss:
                 deaf = True  # the rest of a stream cannot arrive when a part of it did not
             if not deaf and target not in self._forgotten:
