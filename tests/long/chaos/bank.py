@@ -1,8 +1,8 @@
 """A bank, written as the manual recommends: keyed deposits, transfers through the outbox, sagas, vouchers and a ledger.
 
 Each request moves an amount that no other request has, so an entry's amount identifies its request. The sagas are the
-sales of `make workflows`. `bank_audit` has the checks, and `bank_deployment` runs the bank on processes. The
-rehearsal also runs it on the previous release.
+sales of `make workflows`, and the transactions across grains are those of `tests.support.wallets`. `bank_audit` has the
+checks, and `bank_deployment` runs the bank on processes. The rehearsal also runs it on the previous release.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ from random import Random
 
 from pydantic import BaseModel
 
-from dbgrains import Cluster, Grain, GrainError, RequestError, State, StateMap, Topics, group_commit, readonly
+from dbgrains import Cluster, DbgrainsError, Grain, GrainError, State, StateMap, Topics, group_commit, readonly
 from tests.long.chaos.bank_audit import DELETING_KEY, RESULT_LOST, Answer, Audit, Entry, VoucherUse
 from tests.long.chaos.judge import Call
 from tests.long.chaos.member import now
 from tests.multiprocess.workflows import workflow_orders
 from tests.multiprocess.workflows.workflow_orders import Sale, Sales, decision_of
+from tests.support import wallets
 
 ACCOUNTS = 10
 PAGE_SIZE = 3
@@ -130,7 +131,7 @@ class Voucher(Grain, transactional=True):
 
 def kinds():
     accounts = [cls.kind(keep_keys=RETENTION) for cls in (Account, Fund)]  # the default of 0.10.0 is a minute
-    return [*accounts, Voucher.kind(idle_timeout_s=5), Ledger, Sale]
+    return [*accounts, Voucher.kind(idle_timeout_s=5), Ledger, Sale, *wallets.kinds()]
 
 
 def topics(**others: timedelta) -> Topics:
@@ -144,7 +145,8 @@ def account_of(number: int) -> str:
 class Customers(Sales):
     """One customer per account. Each retries a request with the same key until it is acknowledged.
 
-    `has_final_answers` is False if a member may run 0.10.0, which stores no rejections, and deletes keys with a grain.
+    `has_final_answers` is False if a member may run 0.10.0, which stores no rejections, deletes keys with a grain,
+    and has no transactions across grains.
     """
 
     def __init__(
@@ -160,6 +162,7 @@ class Customers(Sales):
         self._has_final_answers = has_final_answers
         self._draw, self._pause_s, self._reading_gifts = draw, pause_s, reading_gifts
         self._audit = Audit()
+        self._payers = wallets.Payers(client, timeout_s=TIMEOUT_S)
         self._is_open = True
         self._requests = [[] for _ in range(ACCOUNTS)]
         """For each customer, the requests that it has begun, with their numbers."""
@@ -221,6 +224,8 @@ class Customers(Sales):
             violations = self._audit.violations(balances, entries, ledger=ledger)
             fund = self._client.grain(Fund, "one", timeout=TIMEOUT_S)
             violations += self._audit.wrong_gifts(await self._retried(fund.read))
+            if self._has_final_answers:
+                violations += await self._retried(self._payers.violations)
             if len(violations) < fewest:
                 fewest, deadline = len(violations), clock() + timeout_s
             if not violations or clock() > deadline:
@@ -228,12 +233,12 @@ class Customers(Sales):
             await asyncio.sleep(5)
 
     def __str__(self) -> str:
-        return str(self._audit)
+        return f"{self._audit}; {self._payers}" if self._has_final_answers else str(self._audit)
 
     async def _send_duplicates(self) -> None:
         """Repeat the keyed requests, now that their grains have moved."""
-        others = [self._transfer, self._give, self._use_voucher] if self._has_final_answers else []
-        for request in (self._deposit, *others):
+        others = [self._transfer, self._give, self._use_voucher, self._payers.pay_with_key, self._payers.pay_as_job]
+        for request in (self._deposit, *(others if self._has_final_answers else ())):
             await self._each([number for one, number in itertools.chain(*self._requests) if one == request], request)
 
     async def _answer(self, number: int, key: str, call: Awaitable[object]) -> Answer:
@@ -255,7 +260,8 @@ class Customers(Sales):
         for number in itertools.takewhile(lambda _: self._is_open, itertools.count(first, ACCOUNTS)):
             choices = [[self._deposit], [self._transfer], [self._give], [self._place, self._decide]]
             if self._has_final_answers:
-                choices.append([self._use_voucher])
+                payers = self._payers
+                choices += [self._use_voucher], [payers.pay_with_key, payers.audit], [payers.pay_as_job, payers.audit]
             for request in self._draw.choice(choices):
                 self._requests[first].append((request, number))
                 await self._retried(partial(self._logged, request, number))
@@ -266,7 +272,7 @@ class Customers(Sales):
         begun = now()
         try:
             await request(number)
-        except RequestError as error:
+        except DbgrainsError as error:
             self.calls.append(Call(begun, now(), account_of(number), f"{type(error).__name__}:{error.outcome.value}"))
             self._audit.failed(error)
             raise

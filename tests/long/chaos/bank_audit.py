@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from dbgrains import GrainError, Outcome, RequestError
+from dbgrains import DbgrainsError, GrainError, Outcome
 from tests.multiprocess.workflows.workflow_orders import ENDINGS
 
 RESULT_LOST = "idempotency_result_lost"
@@ -89,7 +89,7 @@ class Audit:
         finally:
             self._allows_lost_runs = False
 
-    def failed(self, error: RequestError) -> None:
+    def failed(self, error: DbgrainsError) -> None:
         """Every request is valid and has a key, so no error may tell its customer to give up."""
         if self._allows_lost_runs and isinstance(error, GrainError) and error.code == "run_not_found":
             return

@@ -10,6 +10,7 @@ import pytest
 from dbgrains import Reminders, StorageUnavailableError, WorkflowRun
 from dbgrains.pubsub.message_log import MemoryMessageLog
 from dbgrains.pubsub.publishing.stored_publish import StoredPublisher
+from dbgrains.state.across.coordinator import AcrossTransaction
 from dbgrains.state.deletion import forgetting
 from dbgrains.state.group_commit.transactions import GroupTransaction
 from dbgrains.state.receipts.keyed_call import KeyReceipt
@@ -72,6 +73,10 @@ async def forget_with_keys(grain, forget=forgetting.forget, **_):
     await forget(grain, keeps_keys=False)
 
 
+async def commit_first_part(transaction, parts, request=AcrossTransaction._request):
+    return await request(transaction, parts[:1])
+
+
 ABLATIONS = {
     "storing mutated map entries": (
         "state.commit.tracked_objects.TrackedEntries.prepare_commit",
@@ -107,6 +112,11 @@ ABLATIONS = {
         "state.group_commit.transactions.CallTransaction._wait_for_write",
         do_nothing,
         {"gift lost"},
+    ),
+    "one commit across grains": (
+        "state.across.coordinator.AcrossTransaction._request",
+        commit_first_part,
+        {"audit saw another total", "payment halved or doubled"},
     ),
     "compensation": ("WorkflowRun.cancel", WorkflowRun.terminate, {"saga neither completed nor compensated"}),
     "signals": ("WorkflowRun.signal", do_nothing, {"saga not finished"}),
