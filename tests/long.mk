@@ -95,6 +95,7 @@ sim: $(VENV)/.dev  ## simulate 142,000 fault schedules and 15,000 workflows; ARG
 	nice $(BIN)/python -m tests.simulation.workflows.cancellation $(ARGS)
 	nice $(BIN)/python -m tests.simulation.state.keyed_calls $(ARGS)
 	DBGRAINS_RESTART_ROUNDS=10000 nice $(BIN)/python -m pytest -q tests/unit/workflows/test_restart.py -k storage
+	DBGRAINS_ACROSS_SEEDS=200 nice $(BIN)/python -m pytest -q tests/simulation/state/across/test_storm.py
 
 age: $(VENV)/.dev  ## look for leaks in two weeks of virtual time; HOURS=24 shortens each week
 	$(BIN)/python -m tests.long.soak.age $(HOURS)

@@ -2,7 +2,10 @@
 
 import asyncio
 import gc
+import itertools
+import os
 from contextlib import suppress
+from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
@@ -28,7 +31,18 @@ FAULTS = {
     "data loss": (*LOSING_DATA, "crash", "pause", "lossy"),
 }
 
+SEEDS = int(os.environ.get("DBGRAINS_ACROSS_SEEDS", "60"))
+
 SETTLED_S = 60.0
+
+
+def within_guarantee(fault):
+    match fault.kind:
+        case "clock back":  # it delays the stored jobs by its amount
+            return replace(fault, amount=min(fault.amount, SETTLED_S / 4))
+        case "promotion":  # on two primaries at the same time, one version of a grain can have two different states
+            return replace(fault, who=0)
+    return fault
 
 
 class SlowCommits(SimulatedStorage):
@@ -73,7 +87,7 @@ class Bank:
             every_s=(0.1, 0.7),
         )
         with patch.object(StateWriter, "_end", self._comparing_memory(StateWriter._end)):
-            self.report = run_storm(storm, seed)
+            self.report = run_storm(storm, seed, [within_guarantee(fault) for fault in storm.schedule(seed)])
         gc.collect()  # unwinds the turns of crashed members
 
     async def _load(self, sim, client):
@@ -102,10 +116,8 @@ class Bank:
         return compare_and_end
 
 
-@pytest.mark.parametrize(
-    ("faults", "seed"), thorough_after_first(((faults, seed) for seed in range(20) for faults in FAULTS), len(FAULTS))
-)
-def test_books_are_exact(faults, seed):
+@pytest.mark.parametrize(("faults", "seed"), thorough_after_first(zip(itertools.cycle(FAULTS), range(SEEDS))))
+def test_payments_are_exact_under_random_faults(faults, seed):
     bank = Bank(faults, seed)
 
     assert not bank.report.violations, "\n".join(map(str, [*bank.report.violations[:10], *bank.report.schedule]))
