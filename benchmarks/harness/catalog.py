@@ -18,7 +18,7 @@ SUBJECTS: Final = {
         "local_request", "many_calls", "remote_request", "transports", "remote_peers", "typed_calls", "members",
         "overload",
     ),
-    "http": ("gateway", "durable_http", "steady_state"),
+    "http": ("gateway", "durable_http", "transfers", "steady_state"),
     "workflows": ("workflows", "long_workflows", "backlog", "heavy_steps", "cluster_limit"),
     "jobs": ("reminders", "outbox", "delays", "cheap_jobs"),
     "state": ("states", "values", "scaling", "find", "list_page", "storage"),

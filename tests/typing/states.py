@@ -159,3 +159,17 @@ async def sell(cluster: Cluster) -> None:
     till = cluster.grain(Till, "front")
     assert_type(await till.sell(5), int)
     await till.sell("5")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+
+
+class Purse(Grain, transactional=True):
+    paid_at = State(datetime.datetime)
+
+    @transaction(across=True)
+    async def pay(self, to: Purse, amount: int) -> bool:
+        self.paid_at.value = self.context.now()
+        return amount > 0
+
+
+async def pay_across(purse: Purse) -> None:
+    assert_type(await purse.pay(purse, 1), bool)
+    await purse.pay(purse, "1")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]

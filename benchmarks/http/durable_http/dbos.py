@@ -21,16 +21,20 @@ from benchmarks.http.durable_http.service import (
     READY_S,
     RETENTION_S,
     STEPS,
+    TRANSFER_PATHS,
     WORKFLOW_PATH,
     Service,
     Setup,
+    payee_of,
     serve,
     serve_and_sweep,
     workers_of,
 )
-from benchmarks.http.durable_http.upsert import query
+from benchmarks.http.durable_http.upsert import TRANSFER, balances, create_accounts, query
 
 UPSERT: Final = text("INSERT INTO tally VALUES (:id, 1) ON CONFLICT (id) DO UPDATE SET n = tally.n + 1 RETURNING n")
+
+MOVE: Final = text(TRANSFER.replace("$1", ":payer").replace("$2", ":payee"))
 
 THREADS: Final = 6
 """The fastest of 1 to 40, for all workers together. Fewer leave the core idle during fsync."""
@@ -41,11 +45,13 @@ DISTANT_THREADS: Final = 16
 @asynccontextmanager
 async def start(setup: Setup) -> AsyncIterator[Service]:
     await query(setup.postgres, "CREATE TABLE tally (id int PRIMARY KEY, n bigint NOT NULL)")
+    await create_accounts(setup.postgres)
     threads = DISTANT_THREADS if setup.delay_s else THREADS
     async with workers_of(setup, __name__, setup.postgres, str(threads // setup.workers)) as workers:
         stored_total = partial(query, setup.postgres, "SELECT sum(n) FROM tally")
         has_retained = partial(query, setup.postgres, "SELECT 1 FROM dbos.workflow_status LIMIT 1")
-        yield Service(workers[0].announcement["port"], "/workflows/%d/increment", stored_total, has_retained)
+        port, totals = workers[0].announcement["port"], partial(balances, setup.postgres)
+        yield Service(port, "/workflows/%d/increment", stored_total, has_retained, totals, paths=TRANSFER_PATHS)
 
 
 def _add_approvals(app: FastAPI) -> None:
@@ -106,6 +112,15 @@ def main() -> None:
         key = request.headers.get("idempotency-key")
         with nullcontext() if key is None else SetWorkflowID(key):
             return int(increment(number))
+
+    @database.transaction(isolation_level="READ COMMITTED")
+    def move(payer: int, payee: int) -> None:
+        database.sql_session().execute(MOVE, {"payer": payer, "payee": payee})
+
+    @app.post("/accounts/{payer}/{request}")
+    @DBOS.workflow()
+    def pay(payer: int, request: str) -> None:
+        move(payer, payee_of(payer, request))
 
     @DBOS.step()
     def add_one(value: int) -> int:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 import uvloop
-from fastapi import FastAPI
+from fastapi import FastAPI, Request, Response
 
 from benchmarks.fixtures.counter import Chain, SavingCounter, add_one
 from benchmarks.fixtures.order import Cart
@@ -22,14 +22,16 @@ from benchmarks.http.durable_http.service import (
     READY_S,
     RETENTION_S,
     STEPS,
+    TRANSFER_PATHS,
     WORKFLOW_PATH,
     Service,
     Setup,
+    payee_of,
     post,
     serve,
     workers_of,
 )
-from dbgrains import Cluster, ClusterConfig, Grain, State, group_commit, readonly, workflow
+from dbgrains import Cluster, ClusterConfig, Grain, State, group_commit, readonly, transaction, workflow
 from dbgrains.asgi import cluster_lifespan, gateway
 from dbgrains.core.grains.idempotency_key import TRAVEL_TIME_MAX_S
 from dbgrains.state.receipts.stored_keys import BUCKETS_PER_RETENTION
@@ -78,10 +80,29 @@ class GroupedCounter(Grain, transactional=True, kind="grouped"):
         return self.count.value
 
 
+class Account(Grain, transactional=True):
+    """Pays another account in one transaction."""
+
+    coins = State(int, default=0)
+
+    async def deposit(self, amount: int) -> None:
+        self.coins.value += amount
+
+    @transaction(across=True)
+    async def pay(self, to: Account, amount: int) -> int:
+        self.coins.value -= amount
+        await to.deposit(amount)
+        return self.coins.value
+
+    @readonly
+    async def get(self) -> int:
+        return self.coins.value
+
+
 def new_cluster(url: str, *, expiring: bool = False) -> Cluster:
     counters = SavingCounter.kind(keep_keys=RETENTION_S if expiring else timedelta(days=1))
     config = ClusterConfig(idempotency_ttl_s=RETENTION_S) if expiring else ClusterConfig()
-    kinds = (counters, GroupedCounter, Cart, Sale, Chain, ExpiringChain, Approval)
+    kinds = (counters, GroupedCounter, Cart, Sale, Chain, ExpiringChain, Approval, Account)
     if url.startswith("redis"):
         return Cluster("on-redis", kinds=kinds, redis=url, config=config)
     return Cluster("on-postgres", kinds=kinds, postgres=url, config=config)
@@ -102,10 +123,21 @@ async def _start(url: str, setup: Setup) -> AsyncIterator[Service]:
         if setup.expiring:  # the load's short timeout would not outlast the quarantine of a new cluster
             await asyncio.to_thread(post, port, "/ready")
 
-        async def stored_total() -> int:
+        @asynccontextmanager
+        async def reloaded() -> AsyncIterator[Cluster]:
             for worker in workers:
-                await worker.terminate()  # so that a new member loads the counters from the database
+                await worker.terminate()  # so that a new member loads the grains from the database
             async with new_cluster(url) as cluster:
+                yield cluster
+
+        async def balances() -> tuple[int, int]:
+            async with reloaded() as cluster:
+                accounts = [cluster.grain(Account, number, timeout=READY_S) for number in range(2 * COUNTERS)]
+                coins = await asyncio.gather(*(account.get() for account in accounts))
+                return sum(coins[:COUNTERS]), sum(coins[COUNTERS:])
+
+        async def stored_total() -> int:
+            async with reloaded() as cluster:
                 counters = [cluster.grain(SavingCounter, str(number), timeout=READY_S) for number in range(COUNTERS)]
                 carts = [cluster.grain(Cart, str(number), timeout=READY_S) for number in range(COUNTERS)]
                 total = sum(await asyncio.gather(*(counter.get() for counter in counters)))
@@ -120,6 +152,7 @@ async def _start(url: str, setup: Setup) -> AsyncIterator[Service]:
             "/grains/saving/%d/increment",
             stored_total,
             has_retained,
+            balances,
             KEY_LIFETIME_S,
             paths={
                 "place": "/grains/cart/%d/place",
@@ -127,6 +160,7 @@ async def _start(url: str, setup: Setup) -> AsyncIterator[Service]:
                 "read": "/grains/cart/%d/customer",
                 "batch": "/sales/%%d",
                 "group": "/grains/grouped/%d/increment",
+                **TRANSFER_PATHS,
             },
         )
 
@@ -163,6 +197,12 @@ def main() -> None:
     async def buy(order: str) -> int:
         return await cluster.grain(Sale, "one").buy(order)
 
+    async def pay(request: Request) -> Response:
+        payer = request.path_params["payer"]
+        payee = cluster.grain(Account, payee_of(payer, request.path_params["request"]))
+        return Response(str(await cluster.grain(Account, payer).pay(payee, 1)), media_type="application/json")
+
+    app.add_route("/accounts/{payer:int}/{request}", pay, methods=["POST"])
     _add_approvals(app, cluster)
 
     @app.post("/ready")

@@ -31,6 +31,7 @@ from benchmarks.http.durable_http.service import (
     ApprovalPaths,
     Service,
     Setup,
+    payee_of,
     post,
 )
 from dbgrains.testing.member_process import MemberProcess, announce, parent_gone
@@ -61,6 +62,7 @@ APPROVAL: Final = ApprovalPaths(
 counter = restate.VirtualObject("Counter")
 chain = restate.Service("Chain")
 approval = restate.Workflow("Approval")
+bank = restate.Service("Bank")
 
 
 @counter.handler()
@@ -82,6 +84,19 @@ async def place(context: restate.ObjectContext, body: PlaceOrder) -> int:
 async def get(context: restate.ObjectSharedContext) -> int:
     value: int = await context.get("value") or 0
     return value
+
+
+@counter.handler()
+async def add(context: restate.ObjectContext, amount: int) -> None:
+    context.set("value", (await context.get("value") or 0) + amount)
+
+
+@bank.handler()
+async def pay(context: restate.Context) -> None:
+    payer, request = context.request().headers["x-restate-ingress-path"].partition("?")[2].split("-")
+    debit = context.object_call(add, key=payer, arg=-1)
+    credit = context.object_call(add, key=str(payee_of(int(payer), request)), arg=1)
+    await restate.gather(debit, credit)
 
 
 @chain.handler()
@@ -121,8 +136,13 @@ async def start(setup: Setup) -> AsyncIterator[Service]:
                 "/Counter/%d/increment",
                 stored_total,
                 has_retained,
+                partial(asyncio.to_thread, _balances, ingress),
                 approval=APPROVAL,
-                paths={"place": "/Counter/%d/place"},
+                paths={
+                    "place": "/Counter/%d/place",
+                    "transfer": "/Bank/pay?%d-transfer",
+                    "donate": "/Bank/pay?%d-donate",
+                },
             )
 
 
@@ -147,9 +167,15 @@ def _server(settings: str) -> Iterator[None]:
                 raise
 
 
-def _stored_total(ingress: int) -> int:
+def _stored_total(ingress: int, first: int = 0) -> int:
+    paths = (f"/Counter/{number}/get" for number in range(first, first + COUNTERS))
     with ThreadPoolExecutor(16) as pool:
-        return sum(pool.map(partial(post, ingress), (f"/Counter/{number}/get" for number in range(COUNTERS))))
+        return sum(pool.map(partial(post, ingress), paths))
+
+
+def _balances(ingress: int) -> tuple[int, int]:
+    """The counters serve as accounts."""
+    return _stored_total(ingress), _stored_total(ingress, first=COUNTERS)
 
 
 def _post_when_ready(port: int, path: str, body: object = None) -> None:
@@ -170,7 +196,7 @@ def _has_retained(admin: int) -> bool:
 
 
 async def main() -> None:
-    server = Server(restate.app([counter, chain, approval]), port=int(sys.argv[1]), interface=Interfaces.ASGINL)
+    server = Server(restate.app([counter, chain, approval, bank]), port=int(sys.argv[1]), interface=Interfaces.ASGINL)
     serving = asyncio.create_task(server.serve())
     announce()
     await parent_gone()

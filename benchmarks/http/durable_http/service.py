@@ -39,11 +39,21 @@ SHARED_PORT: Final = "BENCHMARK_SHARED_PORT"
 _NO_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-RequestName = Literal["increment", "hot", "place", "change", "read", "batch", "group"]
+RequestName = Literal["increment", "hot", "place", "change", "read", "batch", "group", "transfer", "donate"]
 """`hot` is an increment that a system tunes for a hot key. `place` stores the `PlaceOrder` in its body, and `change`
-one line of it. `batch` increments one counter as `examples/sale` does, and `group` with shared commits. All but
-`read` add one to `stored_total`.
+one line of it. `batch` increments one counter as `examples/sale` does, and `group` with shared commits. These add one
+to `stored_total`. `transfer` and `donate` move one coin from an account to its `payee_of`.
 """
+
+TRANSFER_PATHS: Final[Mapping[RequestName, str]] = {
+    "transfer": "/accounts/%d/transfer",
+    "donate": "/accounts/%d/donate",
+}
+
+
+def payee_of(payer: int, request: str) -> int:
+    """The payers are the accounts below `COUNTERS`, and as many payees follow them."""
+    return COUNTERS + (payer if request == "transfer" else 0)
 
 
 class ApprovalPaths(NamedTuple):
@@ -90,6 +100,9 @@ class Service:
 
     has_retained: Callable[[], Awaitable[object]]
     """Returns a true value while any key or run remains to be deleted."""
+
+    balances: Callable[[], Awaitable[tuple[int, int]]]
+    """Reads the total of the payers, and that of the payees."""
 
     key_lifetime_s: float = LIFETIME_S
     """The age by which an expiring system deletes a key."""

@@ -18,11 +18,14 @@ from fastapi import FastAPI, Request, Response
 
 from benchmarks.fixtures.order import Order, PlaceOrder
 from benchmarks.http.durable_http.service import (
+    COUNTERS,
     EXPIRING,
     RETENTION_S,
+    TRANSFER_PATHS,
     RequestName,
     Service,
     Setup,
+    payee_of,
     serve,
     serve_and_sweep,
     workers_of,
@@ -44,6 +47,8 @@ ORDER_UPSERT: Final = (
 ORDER_UPDATE: Final = "UPDATE counters SET n = n + 1, body = $3 WHERE id = $1 AND n = $2 RETURNING n"
 """An optimistic update needs two round trips, where `SELECT FOR UPDATE` in a transaction needs four."""
 
+TRANSFER: Final = "UPDATE accounts SET n = n + CASE id WHEN $1 THEN -1 ELSE 1 END WHERE id IN ($1, $2) RETURNING n"
+
 INCREMENT_PATH: Final = "/counters/%d/increment"
 PATHS: Final[dict[RequestName, str]] = {
     "hot": "/hot/%d/increment",
@@ -51,6 +56,7 @@ PATHS: Final[dict[RequestName, str]] = {
     "place": "/carts/%d/place",
     "change": "/carts/%d/change",
     "read": "/carts/%d/revision",
+    **TRANSFER_PATHS,
 }
 
 SWEEP: Final = f"DELETE FROM keys WHERE created < now() - interval '{RETENTION_S} s'"
@@ -68,6 +74,7 @@ async def start(setup: Setup) -> AsyncIterator[Service]:
     await query(url, "CREATE SCHEMA upsert")
     await query(url, "CREATE TABLE counters (id int PRIMARY KEY, n bigint NOT NULL, body text)")
     await query(url, "CREATE TABLE keys (key text PRIMARY KEY, n bigint NOT NULL)")
+    await create_accounts(url)
     if setup.expiring:
         await query(url, "ALTER TABLE keys ADD created timestamptz NOT NULL DEFAULT now()")
         await query(url, "CREATE INDEX ON keys (created)")
@@ -76,7 +83,17 @@ async def start(setup: Setup) -> AsyncIterator[Service]:
         stored_total = partial(query, url, "SELECT sum(n) FROM counters")
         has_retained = partial(query, url, "SELECT 1 FROM keys LIMIT 1")
         port = workers[0].announcement["port"]
-        yield Service(port, INCREMENT_PATH, stored_total, has_retained, paths=PATHS)
+        yield Service(port, INCREMENT_PATH, stored_total, has_retained, partial(balances, url), paths=PATHS)
+
+
+async def create_accounts(url: str) -> None:
+    await query(url, "CREATE TABLE accounts (id int PRIMARY KEY, n bigint NOT NULL)")
+    await query(url, f"INSERT INTO accounts SELECT generate_series(0, {2 * COUNTERS - 1}), 0")
+
+
+async def balances(url: str) -> tuple[int, int]:
+    payers = await query(url, f"SELECT sum(n) FROM accounts WHERE id < {COUNTERS}")
+    return payers, await query(url, f"SELECT sum(n) FROM accounts WHERE id >= {COUNTERS}")
 
 
 async def query(url: str, statement: str) -> int:
@@ -159,6 +176,8 @@ async def main() -> None:
         _route(app, PATHS["place"], place)
         _route(app, PATHS["change"], change)
         _route(app, PATHS["read"], read)
+        _route(app, PATHS["transfer"], lambda payer, _: pool.fetchval(TRANSFER, payer, payee_of(payer, "transfer")))
+        _route(app, PATHS["donate"], lambda payer, _: hot_pool.fetchval(TRANSFER, payer, payee_of(payer, "donate")))
         await (serve_and_sweep(app, partial(pool.execute, SWEEP)) if EXPIRING in sys.argv else serve(app))
 
 

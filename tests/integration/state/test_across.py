@@ -1,0 +1,185 @@
+"""A transaction across grains works through every interface, and its inner calls are observed like any others."""
+
+import asyncio
+from contextlib import nullcontext
+from datetime import UTC, datetime, timedelta
+
+import httpx
+import pytest
+from google.protobuf.wrappers_pb2 import Int32Value, StringValue
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import SpanKind
+
+from dbgrains import Cluster, Extension, Grain, GrainError, State, SyncCluster, readonly, transaction
+from dbgrains.asgi import gateway
+from dbgrains.telemetry.call_metrics import CallMetrics
+from dbgrains.telemetry.prometheus import page
+from dbgrains.telemetry.tracing import Tracing
+from dbgrains.testing import cluster_of
+from tests.simulation.support.tills import generated
+
+
+class Wallet(Grain, transactional=True):
+    coins = State(int, default=100)
+
+    async def add(self, amount: int) -> int:
+        self.coins.value += amount
+        if self.coins.value < 0:
+            raise GrainError("too few coins", code="too_few")
+        return self.coins.value
+
+    @transaction(across=True)
+    async def pay(self, to: Wallet, amount: int) -> int:
+        await to.add(amount)
+        return await self.add(-amount)
+
+    @transaction(across=True)
+    async def buy(self, till: generated.TillClient, price: int) -> int:
+        sold = await till.sell(StringValue(value="tea"))
+        await self.add(-price)
+        return sold.value
+
+    @readonly
+    async def balance(self) -> int:
+        return self.coins.value
+
+
+class Till(generated.TillBase, transactional=True):
+    sold = State(int, default=0)
+
+    async def sell(self, request):
+        self.sold.value += 1
+        return Int32Value(value=self.sold.value)
+
+    async def read(self, request):
+        return StringValue(value=str(self.sold.value))
+
+
+def test_sync_cluster():
+    with SyncCluster("bank", kinds=[Wallet]) as bank:
+        ada, bob = bank.grain(Wallet, "ada"), bank.grain(Wallet, "bob")
+        with pytest.raises(GrainError, match="too few"):
+            ada.pay(bob, 101)
+
+        assert (ada.pay(bob, 30), bob.balance()) == (70, 130)
+
+
+async def test_gateway_applies_a_key_once():
+    async with Cluster("bank", kinds=[Wallet]) as cluster:
+        transport = httpx.ASGITransport(gateway(cluster, kinds=[Wallet]))
+        async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as http:
+            for _ in range(2):
+                body = {"to": ["wallet", "bob"], "amount": 30}
+                assert (await http.post("/wallet/ada/pay", json=body, headers={"Idempotency-Key": "k"})).json() == 70
+            assert (await http.get("/openapi.json")).status_code == 200
+
+        assert await cluster.grain(Wallet, "bob").balance() == 130
+
+
+async def test_a_generated_grain_joins():
+    async with cluster_of(2, kinds=[Wallet, Till], client=True) as clusters:
+        for number in range(6):  # some of these pairs are on different members
+            wallet, till = clusters.client.grain(Wallet, number), generated.get_till(clusters.client, str(number))
+            with pytest.raises(GrainError, match="too few"):
+                await wallet.buy(till, 101)
+
+            assert (await wallet.buy(till, 30), await wallet.balance()) == (1, 70)
+
+
+async def test_an_interceptor_sees_both_sides_of_an_inner_call_and_can_refuse_it():
+    seen = []
+
+    class Auditor(Extension):
+        def around_request(self, request):
+            def send(identity, kind, message, timeout=None, headers=None):
+                return request(identity, kind, message, timeout, {**(headers or {}), "sent-to": identity})
+
+            return send
+
+        def around_method(self, method):
+            def around(context, headers):
+                seen.append((method.name, headers.get("sent-to")))
+                if context.identity == "frozen" and method.name == "add":
+                    raise GrainError("this wallet is frozen", code="frozen")
+                return nullcontext()
+
+            return around
+
+    async with cluster_of(2, kinds=[Wallet], client=True, extensions=lambda: [Auditor()]) as clusters:
+        ada = clusters.client.grain(Wallet, "ada")
+        await ada.pay(clusters.client.grain(Wallet, "bob"), 1)
+        assert seen == [("pay", "ada"), ("add", "bob")]
+
+        with pytest.raises(GrainError, match="frozen"):
+            await ada.pay(clusters.client.grain(Wallet, "frozen"), 1)
+        assert await ada.balance() == 99
+
+
+async def test_traces_and_metrics_have_the_inner_call():
+    exporter, traces = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
+    traces.add_span_processor(SimpleSpanProcessor(exporter))
+
+    async with Cluster("bank", kinds=[Wallet], extensions=[Tracing(traces), CallMetrics()]) as cluster:
+        await cluster.grain(Wallet, "ada").pay(cluster.grain(Wallet, "bob"), 1)
+        measured = page(cluster)
+
+    spans = {(span.name, span.kind): span for span in exporter.get_finished_spans()}
+    assert spans["wallet/add", SpanKind.SERVER].parent.span_id == spans["wallet/add", SpanKind.CLIENT].context.span_id
+    assert spans["wallet/add", SpanKind.CLIENT].parent.span_id == spans["wallet/pay", SpanKind.SERVER].context.span_id
+    assert any('method="add"' in line and line.endswith((" 1", " 1.0")) for line in measured.decode().splitlines())
+
+
+class Ledger(Grain, transactional=True):
+    async def run(self, statement: str) -> int | None:
+        async with transaction(self) as tx:
+            return await (await tx.connection()).fetchval(statement)
+
+    async def run_in(self, other: Ledger, statement: str) -> int | None:
+        return await other.run(statement)
+
+    @transaction(across=True)
+    async def run_across(self, other: Ledger, statement: str) -> int | None:
+        return await other.run(statement)
+
+
+async def test_the_sql_of_a_directly_called_grain_can_only_read(postgres_url):
+    async with Cluster("ledgers", kinds=[Ledger], postgres=postgres_url) as cluster:
+        first, second = cluster.grain(Ledger, "1"), cluster.grain(Ledger, "2")
+        await first.run("CREATE TABLE entries (number int)")
+        with pytest.raises(GrainError, match="across=True"):
+            await first.run_in(second, "INSERT INTO entries VALUES (1)")
+        with pytest.raises(GrainError, match="cannot run its own SQL"):
+            await first.run_across(second, "INSERT INTO entries VALUES (1)")
+        await asyncio.gather(*(second.run("INSERT INTO entries VALUES (2)") for _ in range(10)))
+
+        assert await first.run_in(second, "SELECT sum(number) FROM entries") == 20
+
+
+class Clock(Grain, transactional=True):
+    lateness = State(timedelta)
+    deadline = State(datetime)
+
+    async def start(self) -> datetime:
+        self.deadline.value = self.context.now() + timedelta(days=3)
+        await self.reminders.set("flag", self.flag, at=self.deadline.value)
+        return self.context.now()
+
+    async def flag(self) -> None:
+        self.lateness.value = self.context.now() - self.deadline.value
+
+    @readonly
+    async def read(self) -> timedelta | None:
+        return self.lateness.value
+
+
+@pytest.mark.parametrize("on_postgres", [False, True])
+async def test_now_is_the_time_of_reminders(postgres_url, on_postgres):
+    database = {"postgres": postgres_url} if on_postgres else {}
+    async with Cluster("clocks", kinds=[Clock], **database) as cluster:
+        clock, before = cluster.grain(Clock, "1"), datetime.now(UTC)
+        assert abs(await clock.start() - before) < timedelta(minutes=1)
+
+        await cluster.pass_time(timedelta(days=4))
+        assert timedelta(0) <= await clock.read() < timedelta(minutes=1)
