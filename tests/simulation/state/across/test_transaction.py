@@ -12,6 +12,7 @@ import pytest
 from dbgrains import (
     CallCycleError,
     ClusterConfig,
+    DbgrainsError,
     Grain,
     GrainError,
     Outcome,
@@ -485,6 +486,26 @@ def test_running_out_of_time_aborts_and_frees_the_grains(run, method):
         assert (raised.value.retryable, raised.value.outcome) == (True, Outcome.NOT_STARTED)
         assert await world.player(world.bob, timeout=0.2).balance() == 100
         assert await world.read() == [UNTOUCHED] * 2
+
+    run(work)
+
+
+@pytest.mark.parametrize("run", ["abc"], indirect=True)
+def test_coordinator_without_lease_stops_asking_for_holds(run):
+    """Its requests fail before they are sent. A loop of retries would block the event loop, and so the renewal."""
+
+    async def work(world):
+        sim = world.sim
+        coordinator = sim.owner(world.bob.cluster_identity.identity, "player")
+        sim.link(coordinator.name).is_cut = True
+        await asyncio.sleep(3)
+        calls = asyncio.gather(world.ada.hang(), world.bob.pay(world.ada, 1), return_exceptions=True)
+        await asyncio.sleep(2.1)  # the lease has expired, and the payment still waits for Ada
+        sim.owner("ada", "player").crash()
+
+        assert [isinstance(result, DbgrainsError) for result in await calls] == [True, True]
+        sim.link(coordinator.name).heal()
+        assert [await world.player(one, timeout=30).read() for one in (world.ada, world.bob)] == [UNTOUCHED] * 2
 
     run(work)
 
