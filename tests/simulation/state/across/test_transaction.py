@@ -418,9 +418,9 @@ def test_references_inside_records_join_and_the_coordinator_needs_no_state(run):
     async def work(world):
         carol = world.player("carol")
         exchange = world.cluster.grain(Exchange, "main", idempotency_key="order-1")
-        for _ in range(2):
+        for delay_s in (0, 2 * ClusterConfig().idempotency_ttl_s):  # then only the stored key is left
+            await asyncio.sleep(delay_s)
             await exchange.settle(Order(payer=world.ada), batch=Batch({"all": [Line(world.bob), Line(carol)]}))
-            await asyncio.sleep(3600)
 
         assert [await one.balance() for one in (world.ada, world.bob, carol)] == [80, 110, 110]
 
