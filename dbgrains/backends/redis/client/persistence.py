@@ -20,8 +20,11 @@ from dbgrains.errors import StorageConfigError
 _DISPOSABLE: Final = re.compile(r"/dbgrains-redis-[^/-]*/[^/]*\.conf$")
 """The configuration file of a `RedisServer`, unless its options set `appendonly`. Unlike a key, it survives a flush."""
 
-_DATA_KEY: Final = re.compile(r"\d+}:[SR]:|T:[^}]*}:M$")
-"""After `{dg:<cluster>:`, the state or the reminders of a grain, or the messages of a topic."""
+_DATA_KEY: Final = re.compile(r"\d+}:[SR]:|T:(?!dead-letters})[^}]*}:M$")
+"""After `{dg:<cluster>:`, the state or the reminders of a grain, or the messages of a topic.
+
+Dead letters are stored without this check, so they do not show that the loss was accepted.
+"""
 
 _SUBSCRIBERS_KEY: Final = re.compile(r"T:[^}]*}$")
 

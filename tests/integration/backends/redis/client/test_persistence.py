@@ -3,11 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import aclosing
 from datetime import timedelta
 
 import pytest
 
-from dbgrains import Cluster, ConfigError, Context, Grain, GrainError, State, StorageConfigError, Topics, workflow
+from dbgrains import (
+    Cluster,
+    ConfigError,
+    Context,
+    Grain,
+    GrainError,
+    State,
+    StorageConfigError,
+    Topics,
+    TopicsConfig,
+    workflow,
+)
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from tests.support.waiting import until
 
@@ -126,6 +138,29 @@ async def test_grains_without_data_and_subscribed_functions_need_nothing(stock):
         await cluster.publisher().publish("news", await cluster.grain(Greeter, "ada").greet())
 
         await until(lambda: received == ["hello"])
+
+
+async def test_a_dead_letter_does_not_let_a_member_store_state(stock):
+    async def refuse(context: Context) -> None:
+        raise ValueError(context.message)
+
+    topics = Topics(config=TopicsConfig(deliveries_max=1))
+    async with Cluster("shop", kinds=[Greeter], redis=stock.url, extensions=[topics]) as cluster:
+        await cluster.subscribe("news", refuse, guarantee="at_least_once")
+        await cluster.publisher().publish("news", "hello")
+        async with aclosing(cluster.messages("dead-letters", start="first")) as letters:
+            await anext(letters)
+
+    with pytest.raises(StorageConfigError, match=REFUSAL):
+        await deposit(stock.url)
+
+
+async def test_a_keyed_call_of_a_grain_without_data_needs_nothing_and_permits_nothing(stock):
+    async with Cluster("shop", kinds=[Greeter], redis=stock.url) as cluster:
+        assert await cluster.grain(Greeter, "ada", idempotency_key="first").greet() == "hello"
+
+    with pytest.raises(StorageConfigError, match=REFUSAL):
+        await deposit(stock.url)
 
 
 @pytest.mark.parametrize("store", [set_reminder, store_job, subscribe_grain])
