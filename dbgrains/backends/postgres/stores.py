@@ -28,7 +28,7 @@ class PostgresStores:
 
     def __init__(self, url: str, connections: int, options: Mapping[str, object] | None) -> None:
         if not check_text("postgres", url).strip():  # libpq's format would take it for the local server
-            raise ConfigError("postgres: got an empty string; expected a URL, or None")
+            raise ConfigError("postgres: got an empty string; expected postgresql://user:password@host/database")
         check_installed("Cluster(postgres=...)", "asyncpg", extra="postgres")
         parse_url(url, "postgres")
         for_topics = max(1, check_count("postgres_connections", connections, minimum=3) // 5)
