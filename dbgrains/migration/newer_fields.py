@@ -95,7 +95,7 @@ class NewerFields:
         hosted = node.activator.kinds[grain.kind]
         cell = None if hosted.is_activating(grain.identity) else hosted.cell(grain.identity)
         if cell is not None and newest.id != node.member.id:
-            node.activator.hand_over(cell, newest)
+            node.activator.hand_over(cell, newest, node.config.pid_cache_ttl_s)  # the retry may come minutes later
 
     # --- the record ---------------------------------------------------------------------------------------
 

@@ -70,6 +70,11 @@ async def first_line(cluster, identity="a"):
     return await inside(cluster, Cart, identity, lambda cart: vars(cart.lists.value["now"][0]))
 
 
+class PreferOldest:
+    def choose(self, request):
+        return min(request.hosts, key=lambda host: host.id)
+
+
 async def test_after_a_rollback_only_an_erasing_edit_fails(site):
     harmless = ["reorder", "remove", "insert", "append", "duplicate", "clear", "remove append"]
     await site.warnings_of(OldCart)
@@ -127,6 +132,33 @@ async def test_retry_reaches_a_member_that_has_started_later(site):
 
     assert raised.value.retryable
     assert line == {"sku": "tea", "count": 2, "discount": 30}
+
+
+@pytest.mark.gate
+async def test_late_retry_does_not_return_to_the_old_member(site):
+    served_by_new_code = []
+
+    async def retry(cart) -> None:
+        served_by_new_code.append(isinstance(cart, new_cart))
+
+    def kind_of(cls):
+        return cls.kind(member_strategy=PreferOldest())
+
+    old_cart, new_cart = (
+        grain_with("cart", lists=State(dict[str, list[line]], default={}), retry=retry) for line in (OldLine, Line)
+    )
+    await site.warnings_of(old_cart)
+    async with site.running(new_cart) as canary:
+        await inside(canary, new_cart, "a", lambda cart: cart.lists.value.update(now=[Line("tea", 1, 30)]))
+
+    async with site.running(kind_of(old_cart)) as old, site.running(kind_of(new_cart)):
+        await until(lambda: len(old.members) == 2)
+        with pytest.raises(GrainError, match="only newer code declares"):
+            await edit(old, cls=old_cart)
+        await old.outbox.call_later(4, old.grain(old_cart, "a").retry)  # as after a job's third failure
+        await until(lambda: served_by_new_code, 30)
+
+    assert served_by_new_code == [True]
 
 
 @pytest.mark.gate
