@@ -158,6 +158,7 @@ class HeldTransaction(JointTransaction):
         await super()._commit()
 
     async def _send(self, write: Write | None) -> SaveReply:
+        self._session.has_handed_over = True
         self._hold.asker.reply(Prepared(self._part(write)))
         await self._hold.next_request()
         release = self._hold.release or Release(Verdict.UNKNOWN)

@@ -1,6 +1,7 @@
 """A transaction across grains changes all of them or none. Each test runs with one member, and with one per grain."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import count
@@ -506,6 +507,28 @@ def test_coordinator_without_lease_stops_asking_for_holds(run):
         assert [isinstance(result, DbgrainsError) for result in await calls] == [True, True]
         sim.link(coordinator.name).heal()
         assert [await world.player(one, timeout=30).read() for one in (world.ada, world.bob)] == [UNTOUCHED] * 2
+
+    run(work)
+
+
+@pytest.mark.parametrize("run", ["abc"], indirect=True)
+def test_participant_on_old_primary_does_not_overwrite_its_credit_on_new_one(run):
+    async def work(world):
+        sim = world.sim
+        await world.bob.deposit(1)
+        sim.primary = sim.primary.promote()
+        sim.connect_to(sim.primary, [sim.owner("ada", "player")])
+        await world.ada.pay(world.bob, 10)
+
+        with pytest.raises(GrainError, match="StateLostError"):
+            await world.bob.deposit(0)
+        await world.bob.deposit(-1)  # Bob has the same version on both primaries again, but not the same state
+        with suppress(TransactionAbortedError):
+            await world.ada.pay(world.bob, 10)
+
+        sim.connect_to(sim.primary, sim.members)
+        await asyncio.sleep(10)
+        assert sum([await world.player(one, timeout=30).balance() for one in (world.ada, world.bob)]) == 201
 
     run(work)
 
