@@ -56,6 +56,8 @@ GRAINS_MAX: Final = 64
 BYTES_MAX: Final = 4_000_000
 """Largest commit. Any part of it fits into a message of the default size limit."""
 
+_WHY_NOT_HELD: Final = "which may be busy, or on a member that is down or runs an older release"
+
 
 class AcrossTransaction(JointTransaction):
     """Inside another transaction across grains, it is an ordinary nested one."""
@@ -144,7 +146,7 @@ class AcrossTransaction(JointTransaction):
             if self._must_move:
                 return self._moved()
             missing = ["/".join(name) for name in self._held_grains if name not in self._holds.pids]
-            doing = f"waiting for {', '.join(missing):.160}" if missing else "in its method"
+            doing = f"waiting for {', '.join(missing):.160}, {_WHY_NOT_HELD}" if missing else "in its method"
             return self._holds.aborted(f"it ran out of time after {self._holds.limit_s:.3g} s, {doing}")
         return None
 

@@ -168,6 +168,8 @@ class HeldTransaction(JointTransaction):
             return release.rejection
         if release.verdict is Verdict.ABORTED:
             raise self._aborted()
+        if write is not None:  # in a failover, its barrier may win on another primary than the commit
+            self._session.context.deactivate()
         raise StorageUnavailableError(f"the outcome of a transaction across grains is unknown to {self._session.what}")
 
     def _aborted(self) -> TransactionAbortedError:

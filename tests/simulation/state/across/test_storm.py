@@ -37,11 +37,8 @@ SETTLED_S = 60.0
 
 
 def within_guarantee(fault):
-    match fault.kind:
-        case "clock back":  # it delays the stored jobs by its amount
-            return replace(fault, amount=min(fault.amount, SETTLED_S / 4))
-        case "promotion":  # on two primaries at the same time, one version of a grain can have two different states
-            return replace(fault, who=0)
+    if fault.kind == "clock back":  # it delays the stored jobs by its amount
+        return replace(fault, amount=min(fault.amount, SETTLED_S / 4))
     return fault
 
 

@@ -533,6 +533,27 @@ def test_participant_on_old_primary_does_not_overwrite_its_credit_on_new_one(run
     run(work)
 
 
+@pytest.mark.parametrize("run", ["abc"], indirect=True)
+def test_participant_in_doubt_does_not_trust_its_barrier_on_old_primary(run):
+    async def work(world):
+        sim, coordinator = world.sim, world.sim.owner("ada", "player")
+        await world.bob.deposit(1)
+        sim.primary = sim.primary.promote()
+        sim.connect_to(sim.primary, [coordinator])
+        coordinator.link.deaf_to.add("write")
+        with pytest.raises(GrainError) as raised:
+            await world.ada.pay(world.bob, 10)
+        assert raised.value.outcome is Outcome.MAY_HAVE_RUN
+        coordinator.link.heal()
+        await world.bob.balance()
+
+        sim.connect_to(sim.primary, sim.members)
+        await asyncio.sleep(10)
+        assert [await world.player(one, timeout=30).balance() for one in (world.ada, world.bob)] == [90, 111]
+
+    run(work)
+
+
 def test_only_a_keyed_call_is_retried_after_an_abort(run):
     async def work(world):
         with pytest.raises(TransactionAbortedError):
