@@ -109,7 +109,7 @@ states: $(VENV)/.dev  ## compare each state store with a model in an hour of ran
 stops: $(VENV)/.dev | $(BIN)/uv  ## count lost saves in 20 stops under load, in Docker and under uv run; ARGS="--hosts uv"
 	$(BIN)/python -m tests.long.compose.stops $(ARGS)
 
-twins: $(VENV)/.dev  ## compare the Lua scripts with their in-memory twin in 20,000 random operations per server
+twins: $(VENV)/.dev | $(REDIS_62)  ## compare the Lua scripts with their in-memory twin in 20,000 random operations per server
 	DBGRAINS_TWIN_OPERATIONS=20000 nice $(BIN)/python -m pytest -q --timeout 3600 tests/conformance/lookups/test_storage_model.py $(ARGS)
 
 workflows: $(VENV)/.dev  ## run 10,000 workflows through kill -9 and a rolling deploy; ARGS="--store postgres" or --idle

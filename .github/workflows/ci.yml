@@ -1,5 +1,4 @@
-# The gate on the oldest supported Python, the linters and the README's test command on the others, and the short rows of
-# the version matrix.
+# The gate, and the short rows of the version matrix.
 name: CI
 
 on:
@@ -29,6 +28,7 @@ jobs:
           python-version: "3.15"
       - name: Check that the history has every release
         run: python3 -m tests.released.packages
+      - uses: mamba-org/setup-micromamba@v2 # for Redis 6.2
       - run: .ci/run
 
   matrix:

@@ -34,5 +34,6 @@ jobs:
           python-version: "3.15"
       - name: Check that the history has every release
         run: python3 -m tests.released.packages
+      - uses: mamba-org/setup-micromamba@v2 # for Redis 6.2
       - run: .ci/install
       - run: make test-nightly ARGS="${{ matrix.paths }}"

@@ -59,7 +59,7 @@ jobs:
         with:
           go-version: stable
           cache: false
-      - if: matrix.target == 'maintenance' # it installs a newer PostgreSQL
+      - if: contains(fromJSON('["maintenance", "twins"]'), matrix.target) # they install a newer PostgreSQL or Redis 6.2
         uses: mamba-org/setup-micromamba@v2
       - run: .ci/install
       - if: matrix.target != 'chaos'

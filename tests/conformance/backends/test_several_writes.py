@@ -32,12 +32,11 @@ from dbgrains.model.identity import ClusterIdentity, shard_of
 from dbgrains.state.database_store import PagedDatabaseStore
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.testing.cluster_fixture import open_storage
-from dbgrains.testing.redis_server import Redis62
 from tests.integration.support.redis_storage import OPEN
 from tests.support.claims import claim
 from tests.support.postgres_servers import new_postgres
 from tests.support.redis_replica import paused, replicated
-from tests.support.redis_servers import ALL_SERVERS
+from tests.support.redis_servers import ALL_SERVERS, Redis62
 from tests.support.waiting import until
 
 GRAINS = 6

@@ -17,10 +17,10 @@ from redis.asyncio import Redis
 
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.backends.redis.identity import RedisIdentityStorage
-from dbgrains.testing.redis_server import Redis62, RedisServer
+from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.lookups.storage_model import CLUSTER, TERMS, TwinDatabase, Twins
 from tests.conformance.support.storage_factories import OPERATION_TIMEOUT_S, FakeRedisFactory
-from tests.support.redis_servers import ALL_SERVERS, promote
+from tests.support.redis_servers import ALL_SERVERS, Redis62, promote
 
 pytestmark = pytest.mark.slow
 

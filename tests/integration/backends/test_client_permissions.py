@@ -13,9 +13,9 @@ from redis.exceptions import ResponseError
 
 from dbgrains import Cluster, ClusterConfig, Grain, State, workflow
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from dbgrains.testing.redis_server import DebianRedis, Redis62
+from dbgrains.testing.redis_server import DebianRedis
 from tests.multiprocess.support import commands
-from tests.support.redis_servers import ALL_SERVERS
+from tests.support.redis_servers import ALL_SERVERS, Redis62
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]

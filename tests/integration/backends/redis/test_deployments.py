@@ -29,10 +29,10 @@ from dbgrains.lookups.db.storage import (
 from dbgrains.model.identity import shard_of
 from dbgrains.reminders.store import ReminderChange
 from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
-from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, Redis62, RedisServer, embedded_binary
+from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, RedisServer, embedded_binary
 from tests.integration.support.redis_storage import OPEN, once_available, storage_on
 from tests.support.claims import claim, generation_of
-from tests.support.redis_servers import needs_redis, needs_redis_62
+from tests.support.redis_servers import Redis62, needs_redis, needs_redis_62
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.thorough]

@@ -23,10 +23,10 @@ from dbgrains.config import RemoteConfig
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
 from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseCode, ReassertCode, SaveCode
-from dbgrains.testing.redis_server import EmbeddedRedis, Redis62, RedisServer
+from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from tests.integration.support.redis_storage import storage_on
 from tests.support.claims import generation_of
-from tests.support.redis_servers import ALL_SERVERS
+from tests.support.redis_servers import ALL_SERVERS, Redis62
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough

@@ -32,10 +32,10 @@ from dbgrains.lookups.db.storage import Claimed, Corrupt, LeaseCode, NoLease, Re
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.pubsub.message_log import Changed
 from dbgrains.pubsub.subscription import TopicSubscription
-from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, Redis62, RedisServer, RedisServerError, free_port
+from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, RedisServer, RedisServerError, free_port
 from tests.integration.support.redis_storage import OPEN, storage_on
 from tests.support.claims import claim, generation_of
-from tests.support.redis_servers import ALL_SERVERS, needs_redis
+from tests.support.redis_servers import ALL_SERVERS, Redis62, needs_redis
 from tests.support.waiting import until
 
 
