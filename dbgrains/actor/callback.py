@@ -85,10 +85,6 @@ class Callback[E]:
                     if ends_task(error):
                         raise
                     self._failed(error)
-                # Reset the cancel count, which a failed TaskGroup in the handler leaves raised before Python 3.13. A
-                # CancelledError in a later handler would otherwise look like a cancellation of this task.
-                while self._task is not None and self._task.uncancel():
-                    pass
         finally:
             self._task = None
             self.give_up()  # after a normal exit the queue is empty, and this does nothing

@@ -7,8 +7,8 @@ written for any release, so everything beyond their first protocol is optional. 
 2. Assign the built-in backends to that protocol in `tests/typing/backends.py`, so that renaming the method fails there.
 3. List the feature that needs it in `docs/design/backends.md`.
 
-Do not check a store with `isinstance` and a runtime protocol. That is slow, and from Python 3.12 on it misses the
-methods that a wrapper forwards with `__getattr__`.
+Do not check a store with `isinstance` and a runtime protocol. That is slow, and it misses the methods that a wrapper
+forwards with `__getattr__`.
 """
 
 from __future__ import annotations

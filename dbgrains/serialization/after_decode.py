@@ -255,7 +255,7 @@ def _outermost(annotation: object) -> object:
     origin = typing.get_origin(annotation)
     if origin is Annotated:
         return _outermost(typing.get_args(annotation)[0])
-    if origin in hints.UNIONS:
+    if origin is typing.Union:
         return hints.with_parts(annotation, _outermost)
     return annotation if origin in (None, typing.Literal) else origin
 

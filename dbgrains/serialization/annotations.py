@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-import types
 import typing
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from dbgrains.serialization.pydantic_api import generic_parameters, is_model
 from dbgrains.util.introspection import annotations_of, type_hints
-
-UNIONS: Final = (typing.Union, types.UnionType)
 
 QUALIFIERS: Final = (typing.Required, typing.NotRequired, typing.Final, typing.ClassVar)
 
@@ -22,8 +19,8 @@ def is_typed_dict(cls: Any) -> bool:
 
 
 def is_alias(annotation: object) -> bool:
-    """True for the alias of a `type` statement, or a `TypeAliasType` from `typing_extensions`."""
-    return type(annotation).__name__ == "TypeAliasType"
+    """True for the alias of a `type` statement."""
+    return isinstance(annotation, typing.TypeAliasType)
 
 
 def name_of(annotation: object) -> str:
@@ -91,8 +88,7 @@ def with_parts(annotation: object, change: Callable[[Any], Any]) -> Any:
         changed = tuple(map(change, arguments))
     if all(new is old for new, old in zip(changed, arguments, strict=True)):
         return annotation
-    generic: Any = typing.Union if origin in UNIONS else origin
-    return generic[changed[0] if len(changed) == 1 else changed]
+    return origin[changed[0] if len(changed) == 1 else changed]
 
 
 def named_by(annotation: Any) -> Any:

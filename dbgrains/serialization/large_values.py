@@ -179,7 +179,7 @@ def _has_setter(cls: type, attribute: str) -> bool:
 
 
 def _without_none(annotation: object) -> object:
-    if typing.get_origin(annotation) in (typing.Union, types.UnionType):
+    if typing.get_origin(annotation) is typing.Union:
         others = [one for one in typing.get_args(annotation) if one is not types.NoneType]
         return others[0] if len(others) == 1 else annotation
     return annotation

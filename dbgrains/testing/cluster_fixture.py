@@ -295,7 +295,7 @@ class UnpluggableStorage:
     def __init__(self, storage: IdentityStorage) -> None:
         self._storage = storage
         self.is_unplugged = False
-        # Set real attributes: since Python 3.12, `isinstance(storage, ValueStorage)` ignores `__getattr__`.
+        # Set real attributes, because `isinstance(storage, ValueStorage)` ignores `__getattr__`.
         for name, _ in inspect.getmembers(type(storage), inspect.isfunction):
             if not name.startswith("_"):
                 setattr(self, name, self._wrap_method(name))

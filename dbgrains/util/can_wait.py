@@ -17,22 +17,10 @@ from enum import Enum
 from types import CodeType, FunctionType
 from typing import Final
 
-_WAITING: Final = frozenset(
-    {
-        "GET_AWAITABLE",
-        "GET_AITER",
-        "GET_ANEXT",
-        "BEFORE_ASYNC_WITH",
-        "END_ASYNC_FOR",
-        "SEND",
-        "YIELD_VALUE",
-        "YIELD_FROM",
-        "GET_YIELD_FROM_ITER",
-    }
+_WAITING_CODES: Final = frozenset(
+    dis.opmap[name] for name in ("GET_AWAITABLE", "GET_AITER", "GET_ANEXT", "END_ASYNC_FOR", "SEND", "YIELD_VALUE")
 )
 """The bytecode instructions at which a coroutine can suspend."""
-
-_WAITING_CODES: Final = frozenset(dis.opmap[name] for name in _WAITING if name in dis.opmap)
 
 _WRAPPERS_MAX: Final = 16
 """Limit on unwrapping a handler. A chain of `__call__` or `__wrapped__` attributes can be endless."""

@@ -1,6 +1,6 @@
-"""Read the annotations, signatures and code of user functions in the same way on every supported Python version.
+"""Read the annotations, signatures and code of user functions.
 
-Python 3.14 evaluates annotations when they are first read (PEP 649). That has two consequences:
+Python evaluates annotations when they are first read (PEP 649). That has two consequences:
 
 - An annotation may name a class that is defined later, or imported only for type checkers. `inspect.signature` and
   `__annotations__` then raise NameError. Here such a name becomes a `ForwardRef`, and only resolving it can fail.

@@ -51,7 +51,7 @@ def _parameters() -> Iterator[tuple[str, str, str]]:
 
 
 def _declared_types(function: Callable[..., object]) -> dict[str, str]:
-    """The `Seconds` parameters of a dataclass's `__init__`. Since Python 3.14, its signature shows `float`."""
+    """The `Seconds` parameters of a dataclass's `__init__`, whose signature shows `float`."""
     owner, _, name = function.__qualname__.rpartition(".")
     cls = getattr(sys.modules[function.__module__], owner, None)
     if name != "__init__" or not is_dataclass(cls):

@@ -140,7 +140,7 @@ def test_late_atexit_handler_may_call_and_close():
     """
     ended = run("notes.add([1])", before=handler)
 
-    assert ended.stdout.split() == ["[1]", "[2]"] or "at interpreter shutdown" in ended.stderr  # 3.12 has no threads
+    assert ended.stdout.split() == ["[1]", "[2]"], ended.stderr
 
 
 def test_call_too_late_in_exit_is_rejected():
@@ -182,7 +182,7 @@ def test_producer_flushes_when_joining_at_exit():
         ended = subprocess.run([sys.executable, "-c", program, redis.url], capture_output=True, text=True, timeout=60)
         shop.run(shop.cluster.publisher().publish("numbers", -1, wait_for="delivered"))
 
-    assert got == [*range(3000), -1] or "at interpreter shutdown" in ended.stderr  # 3.12 has no threads
+    assert got == [*range(3000), -1], ended.stderr
 
 
 def test_gevent_threads_are_rejected():

@@ -4,7 +4,7 @@ import asyncio
 import dataclasses
 import inspect
 import pkgutil
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, TypeVar
 
 import pydantic
 import pytest
@@ -18,16 +18,6 @@ from dbgrains.util.request_scope import _HANDLERS
 T = TypeVar("T")
 
 
-async def test_task_exposes_pending_cancellation():
-    task = asyncio.create_task(asyncio.sleep(0))
-    assert not task._must_cancel
-
-    task.cancel()
-
-    assert task._must_cancel
-    await asyncio.wait([task])
-
-
 async def test_task_exposes_unretrieved_exception():
     async def fail():
         raise ValueError
@@ -38,12 +28,6 @@ async def test_task_exposes_unretrieved_exception():
     assert task._log_traceback
     task.exception()
     assert not task._log_traceback
-
-
-def test_protocol_is_marked():
-    class Client(Protocol): ...
-
-    assert Client._is_protocol
 
 
 def test_raise_statement_is_recognized():

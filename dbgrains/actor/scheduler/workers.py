@@ -175,8 +175,8 @@ class WorkerPool:
     #
     # Starting a turn inline saves an event-loop iteration per call, and many turns that could wait never do. But the
     # turn must not run in its caller's task: an `asyncio.timeout` or a TaskGroup in the handler would bind to that
-    # task, and later cancel the caller instead of the turn. Eager tasks would solve this, but need Python 3.12 and a
-    # new task per turn. So `begin` borrows the task of a parked worker:
+    # task, and later cancel the caller instead of the turn. Eager tasks would solve this, but need a new task per
+    # turn. So `begin` borrows the task of a parked worker:
     #
     # 1. `_leave_task` and `_enter_task` make the worker's task the `current_task()` while the first step runs, and then
     #    switch back. asyncio makes the same calls around each step of a task, and typeshed declares them.

@@ -7,13 +7,13 @@ import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPConnection, HTTPException
+from itertools import batched
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
 
 from dbgrains.errors import ConfigError, StorageAuthError, StorageConfigError, StorageUnavailableError
-from dbgrains.util.batches import batched
 
 METADATA_VARIABLE: Final = "ECS_CONTAINER_METADATA_URI_V4"
 """The variable in which ECS passes the task metadata endpoint. The endpoint cannot be configured otherwise."""

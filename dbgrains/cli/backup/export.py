@@ -13,6 +13,7 @@ import hashlib
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from itertools import batched
 from pathlib import Path
 from typing import Any, Final
 
@@ -47,7 +48,6 @@ from dbgrains.state.reader import StateReader
 from dbgrains.state.receipts.key_entries import key_pages
 from dbgrains.state.receipts.stored_keys import mark_of, progress_in
 from dbgrains.state.session import IMPORTED, check_complete, is_partial
-from dbgrains.util.batches import batched
 
 BATCH_SIZE: Final = 100
 """Grains that are read or written concurrently."""

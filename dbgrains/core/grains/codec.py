@@ -20,7 +20,6 @@ import enum
 import inspect
 import json
 import re
-import types
 import typing
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
@@ -233,7 +232,7 @@ class TypedArguments:
 
 
 def _is_scalar(annotation: object) -> bool:
-    if typing.get_origin(annotation) in (typing.Union, types.UnionType):
+    if typing.get_origin(annotation) is typing.Union:
         return all(map(_is_scalar, typing.get_args(annotation)))
     return annotation in (*_PLAIN, *_ZONED)
 
@@ -476,7 +475,7 @@ def length_source(annotation: object, value: str, names: dict[str, object], with
 
 
 def _members(annotation: object) -> tuple[object, ...]:
-    if typing.get_origin(annotation) in (typing.Union, types.UnionType):
+    if typing.get_origin(annotation) is typing.Union:
         return tuple(member for one in typing.get_args(annotation) for member in _members(one))
     if isinstance(annotation, typing.NewType):
         return _members(annotation.__supertype__)

@@ -160,7 +160,7 @@ def _checkable_type(annotation: object) -> type:
     try:
         isinstance(None, annotation)
     except TypeError:  # Any, a TypedDict, or a protocol without @runtime_checkable
-        if not getattr(annotation, "_is_protocol", False):  # typing.is_protocol needs Python 3.13
+        if not typing.is_protocol(annotation):
             return object
         return typing.runtime_checkable(types.new_class(annotation.__name__, (annotation, Protocol)))
     return annotation

@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta
-from types import MethodType, UnionType
+from types import MethodType
 from typing import (
     TYPE_CHECKING,
     Annotated,
@@ -421,6 +421,6 @@ def _classes_in(hint: object) -> list[type]:
     origin = get_origin(hint)
     if origin is Annotated:
         return _classes_in(get_args(hint)[0])
-    if origin in (Union, UnionType):
+    if origin is Union:
         return [cls for one in get_args(hint) for cls in _classes_in(one)]
     return [hint] if isinstance(hint, type) and hint not in (object, Any) else []

@@ -427,9 +427,7 @@ def compiled_method(method: GrainMethod) -> Callable[..., Any]:
     if not method.is_stream:
         send = scope["dbgrains_sent"]  # Python's warning about a forgotten `await` quotes its name
         send.__name__, send.__qualname__ = method.attribute, f"{method.kind}.{method.attribute}"
-        mark = getattr(inspect, "markcoroutinefunction", None)  # since Python 3.12
-        if mark is not None:
-            mark(function)
+        inspect.markcoroutinefunction(function)
     return function
 
 

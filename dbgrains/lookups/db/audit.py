@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import batched
 from typing import Final
 
 from dbgrains.actor.fence import Fence
@@ -12,7 +13,6 @@ from dbgrains.logger import get_logger
 from dbgrains.lookups.db.lease import ReassertCode
 from dbgrains.lookups.db.local_activations import ActivationsByFence, LocalActivations
 from dbgrains.lookups.db.reconcile import Reconciler
-from dbgrains.util.batches import batched
 from dbgrains.util.log_summary import LogSummary
 from dbgrains.util.periodic import StopSignal
 from dbgrains.util.time_slice import TURNS_PER_STEP, paced

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Mapping, Sequence
+from itertools import batched
 
 from dbgrains.core.cluster.health import HardFence
 from dbgrains.core.membership.heartbeat import GossipKeys
@@ -28,7 +29,6 @@ from dbgrains.lookups.db.storage import IdentityStorage
 from dbgrains.lookups.process_lock import ProcessLock, lock_process
 from dbgrains.model.identity import shard_of
 from dbgrains.model.token_floor import floors_to_publish, merge_floors
-from dbgrains.util.batches import batched
 from dbgrains.util.periodic import StopSignal
 from dbgrains.util.tasks import TaskSet
 

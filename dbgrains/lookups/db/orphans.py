@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import batched
 from typing import NamedTuple, cast
 
 from dbgrains.interfaces.plugins import Activation, ClusterServices
@@ -12,7 +13,6 @@ from dbgrains.lookups.db.claims import Claims
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import IdentityStorage, KeyListing, Record
 from dbgrains.model.identity import ClusterIdentity, from_key_form
-from dbgrains.util.batches import batched
 
 log = get_logger(__name__)
 

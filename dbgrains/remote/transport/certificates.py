@@ -28,9 +28,6 @@ _VALIDITY_ERRORS: Final = (9, 10)
 _IGNORE_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python has no name for."""
 
-STRICT: Final = ssl.VERIFY_X509_STRICT
-"""Rejects certificates that omit fields required by RFC 5280. Python sets it by default from 3.13."""
-
 POLL_INTERVAL_S: Final = 0.1
 """Interval at which a listener checks the files, with three `stat` calls."""
 
@@ -131,11 +128,11 @@ def own_certificate(config: TlsConfig) -> Mapping[str, object] | None:
 def trusting(ca_path: str | Path | None, purpose: ssl.Purpose = ssl.Purpose.SERVER_AUTH) -> ssl.SSLContext:
     """An SSL context that trusts the CAs in `ca_path`, or the system's CAs for None.
 
-    From 3.13, Python rejects some CAs that other software accepts, such as that of Kubernetes on Amazon EKS. This
-    context accepts them on every version.
+    Python by default rejects CAs that omit fields required by RFC 5280, such as that of Kubernetes on Amazon EKS. This
+    context accepts them, as other software does.
     """
     context = ssl.create_default_context(purpose, cafile=ca_path)
-    context.verify_flags &= ~STRICT
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
 

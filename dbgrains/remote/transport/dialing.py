@@ -85,7 +85,7 @@ class NameLookups:
         thread = threading.Thread(target=self._run, args=(lookup, host, port), name=f"name of {host}", daemon=True)
         try:
             thread.start()
-        except RuntimeError:  # Python 3.12.0 to 3.12.2 cannot start threads at exit, which is when a member leaves
+        except RuntimeError:  # the process is at its thread limit, or the interpreter is finalizing
             self._run(lookup, host, port)
         return lookup
 

@@ -285,14 +285,15 @@ def referents_of(holder: object) -> Iterable[object]:
 def scheduled_with(variable: ContextVar[Any], values: Container[object]) -> list[object]:
     """The unfinished tasks, and the handles of the event loop, in which `variable` has one of these values.
 
-    This takes about a microsecond for each of the process's tasks and timers. `Task.get_context` needs Python 3.12.
+    This takes about a microsecond for each of the process's tasks and timers.
     """
     loop = asyncio.get_running_loop()
     fields = (*gc.get_referents(loop), *getattr(loop, "__dict__", {}).values())
     queues = {id(one): one for one in fields if type(one) in (list, set, deque)}
-    return [
+    tasks = [task for task in asyncio.all_tasks() if task.get_context().get(variable) in values]
+    return tasks + [
         one
-        for one in list(chain(asyncio.all_tasks(), *queues.values()))  # a thread may append to a queue
+        for one in list(chain(*queues.values()))  # a thread may append to a queue
         for context in gc.get_referents(one)
         if type(context) is Context and context.get(variable) in values
     ]

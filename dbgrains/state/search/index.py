@@ -16,7 +16,6 @@ import datetime
 import hashlib
 import re
 import struct
-import types
 import typing
 import uuid
 from base64 import urlsafe_b64encode
@@ -194,7 +193,7 @@ def class_in(annotation: object) -> Any:
             return class_in(typing.get_args(found)[0])
         case typing.Literal:
             return _only({type(value) for value in typing.get_args(found)} - {type(None)})
-        case typing.Union | types.UnionType:
+        case typing.Union:
             return _only({class_in(part) for part in typing.get_args(found)} - {type(None)})
     return found
 

@@ -267,7 +267,7 @@ class SimulatedProcess:
         loop = self.loop
         around = asyncio_events._get_running_loop()  # from an async test or another simulation
         caller = asyncio.current_task(around) if around is not None else None
-        if caller is not None:  # since Python 3.14, a thread has one current task for all of its loops
+        if caller is not None:  # a thread has one current task for all of its loops
             _leave_task(caller.get_loop(), caller)
         asyncio_events._set_running_loop(loop)
         try:

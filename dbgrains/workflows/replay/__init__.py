@@ -4,6 +4,6 @@ execution, loop, timers     deliver one input, and run the method on a private e
 attempt, signals, claims    what the method waits for
 matching, waits             detect changed code
 verdict, findings           whether an exception fails the run or blocks it; likely mistakes
-task, shields, cleanup      make cancellations safe, with `branches` and `wait_for`
+task, shields, cleanup      make cancellations safe, with `branches`
 cpython, probe              the private APIs that this needs, and the check that they work
 """

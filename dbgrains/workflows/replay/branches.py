@@ -67,7 +67,7 @@ class Branches:
         if cancelled.running:
             return
         is_deferred = any(one in self.deferring_cancellation for one in branches)
-        if is_deferred and not any(map(ended_by_cancellation, branches)):
+        if is_deferred and not any(map(_ended_by_cancellation, branches)):
             # No branch was interrupted, so make `gather` end as if it had never been cancelled. The cancellation is not
             # lost: a task that has awaited a member of `deferring_cancellation` cancels itself again afterwards.
             cpython.withdraw_cancel_request(gather)
@@ -77,5 +77,5 @@ class Branches:
         cancelled.unreported.clear()
 
 
-def ended_by_cancellation(branch: Future) -> bool:
+def _ended_by_cancellation(branch: Future) -> bool:
     return branch.cancelled() or isinstance(branch.exception(), asyncio.CancelledError)  # as in a nested `gather`

@@ -48,7 +48,7 @@ def task_frames() -> list[FrameType]:
 def application_function() -> str | None:
     """The name of the innermost function of the running task that belongs to the application."""
     for frame in task_frames():
-        is_named = not frame.f_code.co_name.startswith("<")  # from Python 3.12, a comprehension has no frame
+        is_named = not frame.f_code.co_name.startswith("<")  # not a lambda or a generator expression
         if is_named and not module_of(frame).startswith(_LIBRARIES):
             return frame.f_code.co_name
     return None
@@ -132,27 +132,13 @@ def timeout_of(callback: object) -> asyncio.Timeout | None:
     return owner if isinstance(owner, asyncio.Timeout) else None
 
 
-# --- as_completed and wait_for ------------------------------------------------------------------------------
+# --- as_completed -------------------------------------------------------------------------------------------
 
 
 def is_called_by_as_completed() -> bool:
     """For a loop's `create_task`, which `as_completed` calls through one or two other functions."""
     frames = (sys._getframe(3), sys._getframe(4))
-    return any(one.f_code.co_qualname.startswith(("as_completed", "_AsCompletedIterator")) for one in frames)
-
-
-def is_old_wait_for(frame: FrameType) -> bool:
-    """True in the `asyncio.wait_for` of Python 3.11, which does not use `asyncio.timeout`."""
-    is_in_asyncio = frame.f_globals is vars(asyncio.tasks)
-    return is_in_asyncio and frame.f_code.co_name in ("wait_for", "_cancel_and_wait") and sys.version_info < (3, 12)
-
-
-def has_wait_for_expired(frame: FrameType) -> bool:
-    return frame.f_code.co_name == "_cancel_and_wait"
-
-
-def awaited_by_wait_for(frame: FrameType) -> Future:
-    return cast("Future", frame.f_locals["fut"])
+    return any(one.f_code.co_qualname.startswith("_AsCompletedIterator") for one in frames)
 
 
 # --- suspended coroutines -----------------------------------------------------------------------------------

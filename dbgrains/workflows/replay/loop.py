@@ -25,11 +25,8 @@ from dbgrains.util.failure_text import failure_fields
 from dbgrains.workflows.records import Fired
 from dbgrains.workflows.replay import cpython
 from dbgrains.workflows.replay.branches import Branches
-from dbgrains.workflows.replay.cpython import Future
-from dbgrains.workflows.replay.shields import Shield
-from dbgrains.workflows.replay.task import GroupExit, WorkflowTask, current_task
+from dbgrains.workflows.replay.task import GroupExit, WorkflowTask
 from dbgrains.workflows.replay.timers import Timers
-from dbgrains.workflows.replay.wait_for import Waiter
 
 CALLBACKS_MAX: Final = 200_000
 """Callbacks after one input: enough for a full journal of concurrent steps. More means a busy loop."""
@@ -91,8 +88,6 @@ class WorkflowLoop(_EventLoop):
         """True while cancellations follow the rules of 0.4.0, as in the replay of an entry of that release."""
         self.ambient_error: BaseException | None = None
         """`sys.exception()` outside this loop. Tasks ignore it, or they would all seem to be in an `except` block."""
-        self._cancelling_from: Shield | None = None
-        """During `cancel_from`: the code on whose behalf a callback cancels a task."""
 
     @property
     def next_timer_us(self) -> int | None:
@@ -182,19 +177,6 @@ class WorkflowLoop(_EventLoop):
         """Schedule `callback` for the first time that all tasks wait and `not_while` is false."""
         self._idle_calls.append(_IdleCall(callback, not_while))
 
-    def cancel_from(self, place: Shield, future: Future) -> None:
-        """For a callback: cancel `future` as if the code at `place` did."""
-        self._cancelling_from = place
-        try:
-            future.cancel()
-        finally:
-            self._cancelling_from = None
-
-    def place_of_canceller(self) -> Shield | None:
-        """The place of the code that is calling a task's `cancel`. None for an ordinary callback."""
-        task = asyncio.current_task()
-        return task.shield() if isinstance(task, WorkflowTask) else self._cancelling_from
-
     def _release_idle_calls(self) -> None:
         pending, self._idle_calls = self._idle_calls, []
         for one in pending:
@@ -245,9 +227,7 @@ class WorkflowLoop(_EventLoop):
         return self.spawn(coro, **options)
 
     def create_future(self) -> asyncio.Future[object]:
-        if cpython.is_old_wait_for(caller := cpython.caller()):
-            return Waiter(caller, self, current_task().shield())
-        if (group := cpython.task_group_in(caller)) is not None:
+        if (group := cpython.task_group_in(cpython.caller())) is not None:
             return GroupExit(group)
         return asyncio.Future(loop=self._as_asyncio)
 

@@ -30,8 +30,8 @@ async def check_python() -> None:
     if failed := await call_outside_task(asyncio.get_running_loop(), failed_probes):
         raise ConfigError(
             f"cannot host workflows on {platform.python_implementation()} {platform.python_version()}: they rely on "
-            f"internals of Python, which differ here for {', '.join(failed)}. Upgrade dbgrains, or use CPython 3.11 "
-            "to 3.15 without libraries that patch asyncio"
+            f"internals of Python, which differ here for {', '.join(failed)}. Upgrade dbgrains, or use CPython 3.15 "
+            "without libraries that patch asyncio"
         )
 
 

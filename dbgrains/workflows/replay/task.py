@@ -229,8 +229,8 @@ class WorkflowTask(asyncio.Task[Any]):
 
     def _end_shield_if_creator_cancels(self) -> None:
         """A cleanup block may cancel a task that it has created, such as the loser of a race."""
-        if self.shields.inherited and (place := self._workflow_loop.place_of_canceller()):
-            self.shields.note_cancelled_at(place)
+        if self.shields.inherited and isinstance(canceller := asyncio.current_task(), WorkflowTask):
+            self.shields.note_cancelled_at(canceller.shield())
 
     def _redeliver_if_awaited_defers(self, cancelling_before: int) -> None:
         """Keep a cancellation from being lost. asyncio passes it to the awaited task, where a step may defer it."""

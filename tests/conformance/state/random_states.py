@@ -53,7 +53,7 @@ class FaultyStates:
 
     def attach(self, cluster: Any) -> tuple[()]:
         self._store = declared_state_store(cluster)
-        for name in set(dir(self._store)) - set(dir(self)):  # since Python 3.12 `isinstance` ignores `__getattr__`
+        for name in set(dir(self._store)) - set(dir(self)):  # `isinstance` ignores `__getattr__`
             setattr(self, name, getattr(self._store, name))
         cluster.states = self
         return ()

@@ -123,7 +123,7 @@ class Forwarding:
 
 
 class TestForwardingWrapper(StateStoreSuite, IndexedStoreSuite):
-    """From Python 3.12 on, `isinstance` with a runtime protocol does not see this store's methods."""
+    """`isinstance` with a runtime protocol does not see this store's methods."""
 
     @pytest.fixture
     def activate(self):

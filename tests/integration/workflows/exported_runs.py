@@ -34,7 +34,7 @@ class Batch(Grain, transactional=False):
 
     @workflow
     async def process(self) -> list[int]:
-        # Python 3.11 runs the argument of `wait_for` in a new task, so it starts this step later than 3.12 does.
+        # Python 3.11 runs the argument of `wait_for` in a new task, so it starts this step later than 3.15 does.
         results = [*await asyncio.gather(asyncio.wait_for(self._square(1), 600), self._square(2))]
         async with asyncio.TaskGroup() as group:
             tasks = [group.create_task(self._square(number)) for number in (3, 4)]

@@ -155,7 +155,7 @@ class _Finder(ast.NodeVisitor):
         """A `raise` is left out as a whole."""
 
     def visit_JoinedStr(self, node: ast.JoinedStr) -> None:
-        """Python 3.11 doesn't know the place of what stands in an f-string."""
+        """An f-string is a message, and is not mutated."""
 
     def _visit_body(
         self,

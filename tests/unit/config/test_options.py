@@ -103,7 +103,7 @@ def test_errors_omit_passwords(options):
 
 
 def test_unnamed_descriptor_is_described():
-    class Blocking:  # as `partial` is since Python 3.14
+    class Blocking:  # as `partial` is
         def __get__(self, instance, owner): ...
 
     assert "test_options" in described(Blocking())

@@ -26,8 +26,6 @@ from dbgrains.serialization.codec import AnnotationCodec
 T = TypeVar("T")
 K = TypeVar("K")
 
-Alias = getattr(typing, "TypeAliasType", typing_extensions.TypeAliasType)
-
 
 class Colour(enum.Enum):
     RED = "red"
@@ -156,8 +154,11 @@ LAYERS = {
     "optional": lambda kind, value: (typing.Optional[kind], value),  # noqa: UP045  not all types have `|`
     "annotated": lambda kind, value: (Annotated[kind, msgspec.Meta(title="t")], value),
     "new_type": lambda kind, value: (typing.NewType("New", kind), value),
-    "alias": lambda kind, value: (Alias("Named", kind), value),
-    "generic_alias": lambda kind, value: (Alias("By", dict[K, T], type_params=(T, K))[kind, str], {"a": value}),
+    "alias": lambda kind, value: (typing.TypeAliasType("Named", kind), value),
+    "generic_alias": lambda kind, value: (
+        typing.TypeAliasType("By", dict[K, T], type_params=(T, K))[kind, str],
+        {"a": value},
+    ),
     "dataclass": _with_field(decorator=dataclasses.dataclass(frozen=True)),
     "pydantic_dataclass": _with_field(decorator=pydantic.dataclasses.dataclass),
     "attrs": _with_field(decorator=attrs.define),

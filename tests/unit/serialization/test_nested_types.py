@@ -1,7 +1,7 @@
 """A value round-trips in any nesting of types, or the problem is reported to its sender."""
 
 import random
-from typing import Annotated, Literal
+from typing import Annotated, Literal, TypeAliasType
 
 import pytest
 from pydantic import AfterValidator, AwareDatetime, BaseModel, PlainSerializer
@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import DbgrainsError
 from tests.support.serialization import reset_warnings
-from tests.unit.serialization.nested_types import LAYERS, LEAVES, Alias, as_message, as_result, built, seen
+from tests.unit.serialization.nested_types import LAYERS, LEAVES, as_message, as_result, built, seen
 
 
 def outcome(way, *names):
@@ -71,7 +71,7 @@ def test_alias_keeps_unset_fields(way, extra):
         email: str | None = None
 
     class Update(BaseModel):
-        patches: Alias("Patches", list[Patch])
+        patches: TypeAliasType("Patches", list[Patch])
 
     with capture_logs() as logs:
         came = way(Update, Update(patches=[Patch(name="Ann")]))
@@ -95,9 +95,9 @@ def test_keeping_fields_unset_mutates_nothing(way, extra):
         cents: Annotated[int, AfterValidator(lambda euros: euros * 100), PlainSerializer(lambda cents: cents // 100)]
 
     class Batch(BaseModel):
-        command: Alias("Command", Cancel | Ship)
-        paid: Alias("Payments", list[Paid | AwareDatetime]) = []  # pydantic encodes it on every Python version
-        patches: Alias("Patches", list[Ship]) = []
+        command: TypeAliasType("Command", Cancel | Ship)
+        paid: TypeAliasType("Payments", list[Paid | AwareDatetime]) = []
+        patches: TypeAliasType("Patches", list[Ship]) = []
 
     sent = Batch(command=Ship(order=1), paid=[Paid(order=1, cents=3)], patches=[Ship(order=2)])
     came = way(Batch, sent)

@@ -4,7 +4,6 @@ import dataclasses
 import datetime
 import enum
 import re
-import typing
 from collections import OrderedDict, deque
 from collections.abc import Sequence
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeAliasType, TypeVar
@@ -335,10 +334,7 @@ def test_inner_serializer_spares_sibling_model():
 
 
 def test_alias_serializer_applies_in_model():
-    # Since Python 3.12 it is the class of `type Cents = ...`, which msgspec supports.
-    alias = getattr(typing, "TypeAliasType", TypeAliasType)("Cents", Cents.__value__)
-
-    assert_arrives(model_with(list[alias], [5]))
+    assert_arrives(model_with(list[Cents], [5]))
 
 
 @pytest.mark.parametrize(

@@ -250,11 +250,7 @@ def test_only_own_code_is_inspected(handler: Callable[[Any], Any], handling: Han
 
 
 def test_function_declaring_coroutine_result_may_wait() -> None:
-    mark = getattr(inspect, "markcoroutinefunction", None)
-    if mark is None:
-        pytest.skip("inspect.markcoroutinefunction came with Python 3.12")
-
-    @mark
+    @inspect.markcoroutinefunction
     def marked(context: Any) -> Any:
         return awaits(context)
 

@@ -1,6 +1,5 @@
 """Grains whose annotations are not strings. This module must not use `from __future__ import annotations`."""
 
-import sys
 from dataclasses import dataclass
 from datetime import date
 from typing import TYPE_CHECKING, Annotated, NotRequired, Self, TypedDict
@@ -21,7 +20,6 @@ if TYPE_CHECKING:
 
     from dbgrains import Context
 
-deferred = pytest.mark.skipif(sys.version_info < (3, 14), reason="needs the deferred annotations of Python 3.14")
 DAY = date(2030, 1, 2)
 
 
@@ -88,7 +86,6 @@ def test_self_and_optional_keys_round_trip():
     assert codec.decode(codec.encode(value)) == value
 
 
-@deferred
 async def test_forward_references_need_no_quotes():
     class Account(Grain, transactional=False):
         connection: Connection
@@ -121,7 +118,6 @@ async def test_forward_references_need_no_quotes():
         assert await cluster.grain(Account, "a").pay(cluster.grain(Account, "b"), payment) == [payment]
 
 
-@deferred
 def test_actors_allow_type_checking_imports():
     class Echo:
         def __init__(self, connection: Connection | None = None) -> None:
@@ -137,7 +133,6 @@ def test_actors_allow_type_checking_imports():
     assert Diary.kind(factory).name == "diary"
 
 
-@deferred
 def test_upgrade_needs_only_parameter_type():
     def upgrade(old: list[Old]) -> Connection: ...
 
@@ -149,7 +144,6 @@ def test_upgrade_needs_only_parameter_type():
     assert taken_by(upgrade) == list[Old]
 
 
-@deferred
 def test_undefined_name_is_reported_on_use():
     class Report(Grain):
         async def run(self, connection: Connection) -> None: ...

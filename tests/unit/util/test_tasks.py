@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from contextvars import ContextVar
 
-import pytest
 from structlog.testing import capture_logs
 
 from dbgrains.logger import get_logger
@@ -116,7 +114,6 @@ async def test_eager_task_cleans_up_on_cancel():
     assert (task.cancelled(), ended) == (True, [True])
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks came with Python 3.12")
 def test_spawn_is_lazy_under_eager_factory():
     steps = []
 

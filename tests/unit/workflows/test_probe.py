@@ -1,7 +1,6 @@
 """A member refuses to host workflows if a private API of Python behaves differently."""
 
 import asyncio
-import sys
 
 import pytest
 
@@ -35,7 +34,6 @@ def _probe_again():
         ("tasks_of", (), "TaskGroup"),
         ("timeout_in", None, "timeout"),
         ("timeout_of", None, "timeout"),
-        *([("is_old_wait_for", False, "wait_for")] if sys.version_info < (3, 12) else []),
     ],
 )
 async def test_changed_internal_fails_start(function, finds, subject, monkeypatch):

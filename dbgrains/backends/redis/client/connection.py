@@ -20,7 +20,6 @@ from redis.credentials import CredentialProvider
 
 from dbgrains.backends.redis.client.packing import pack
 from dbgrains.backends.redis.client.url import RedisTarget
-from dbgrains.remote.transport.certificates import STRICT
 from dbgrains.remote.transport.dialing import open_socket
 
 _TCP_INFO: Final = getattr(socket, "TCP_INFO", None)
@@ -33,7 +32,7 @@ _NAME_MISMATCHES: Final = (62, 64)
 """OpenSSL's codes for a trusted certificate that lacks the expected host name, or IP address."""
 
 _LENIENT: Final[Mapping[str, Any]] = {
-    name: [STRICT] for name in signature(SSLConnection).parameters if name == "ssl_exclude_verify_flags"
+    name: [ssl.VERIFY_X509_STRICT] for name in signature(SSLConnection).parameters if name == "ssl_exclude_verify_flags"
 }
 """Relaxes certificate checks as `certificates.trusting` does. Empty if redis-py is too old for the option."""
 
@@ -145,7 +144,7 @@ class _DialedTlsConnection(_DialedConnection, SSLConnection):
         self._reload_certificates()
         arguments = super()._connection_arguments()
         if not _LENIENT:  # then no other connection has these settings
-            arguments["ssl"].verify_flags &= ~STRICT
+            arguments["ssl"].verify_flags &= ~ssl.VERIFY_X509_STRICT
         return {**arguments, "server_hostname": self._names[0]}
 
     def _reload_certificates(self) -> None:

@@ -108,7 +108,6 @@ class StreamSource:
             async with aclosing(generator):
                 await self._may_produce  # until the first fetch
                 async for item in generator:
-                    # Not `cancelling()`: before Python 3.13 a TaskGroup with a failed task leaves that set.
                     if self._is_closed:  # `close` has cancelled this task, but the generator has swallowed that
                         break
                     if transaction_of(self._context) is not None:

@@ -30,9 +30,6 @@ FREEZE_AFTER_S: Final = 0.03
 GARBAGE_COST: Final = 2.0
 """A collection that frees much garbage takes about this many times as long as one that only visits the objects."""
 
-FROZEN_BY_PYTHON_MAX: Final = 1_000
-"""CPython 3.12 starts with a few hundred frozen objects. An application's `gc.freeze` leaves several thousand."""
-
 
 class Freezer:
     """Keeps garbage collections short by *freezing* long-lived objects (`gc.freeze`), which later collections skip.
@@ -145,11 +142,7 @@ def freezing() -> Iterator[Freezer | None]:
 
     Also None on free-threaded Python, whose collections visit frozen objects too.
     """
-    if (
-        sysconfig.get_config_var("Py_GIL_DISABLED")
-        or not gc.isenabled()
-        or gc.get_freeze_count() > FROZEN_BY_PYTHON_MAX
-    ):
+    if sysconfig.get_config_var("Py_GIL_DISABLED") or not gc.isenabled() or gc.get_freeze_count():
         yield None
         return
     freezer = Freezer()

@@ -11,8 +11,8 @@ if TYPE_CHECKING:
 
 type Thresholds = tuple[int, int, int]
 
-DEFAULT_THRESHOLDS: Final = frozenset({(700, 10, 10), (2_000, 10, 10), (2_000, 10, 0)})
-"""The thresholds of CPython 3.11 to 3.15. The last is that of the incremental collector in early 3.14 releases."""
+DEFAULT_THRESHOLDS: Final = (2_000, 10, 10)
+"""The thresholds that CPython starts with."""
 
 RAISED_THRESHOLD: Final = 50_021
 """The first threshold while collections are postponed. It is not round, so that it differs from an application's."""

@@ -81,7 +81,7 @@ class Throttle:
         found = gc.get_threshold()
         if self._default is not None and found == rules.thresholds_after(self._default, collected=0):
             return self._default
-        return found if found in rules.DEFAULT_THRESHOLDS else None
+        return found if found == rules.DEFAULT_THRESHOLDS else None
 
     def _restore(self) -> None:
         if gc.get_threshold()[0] == rules.RAISED_THRESHOLD and (default := self._default_thresholds()) is not None:

@@ -325,7 +325,7 @@ class Export(Grain):
             raise ValueError("one source is away")
 
         yield 0
-        with suppress(ExceptionGroup):  # before Python 3.13 the task counts as cancelled from here on
+        with suppress(ExceptionGroup):
             async with asyncio.TaskGroup() as group:
                 group.create_task(fail())
         yield 1

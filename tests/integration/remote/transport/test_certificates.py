@@ -1,4 +1,4 @@
-"""CA certificates without the extensions that Python 3.13 and newer require by default."""
+"""CA certificates without the extensions that Python requires by default."""
 
 from __future__ import annotations
 

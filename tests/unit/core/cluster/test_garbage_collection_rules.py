@@ -16,12 +16,9 @@ def heap_of(grains, *, blocks_each=20, bytes_each=1_500):
 @pytest.mark.parametrize(
     ("default", "collected", "expected"),
     [
-        ((700, 10, 10), 0, (RAISED_THRESHOLD, 10, 10)),
-        ((700, 10, 10), 174, (RAISED_THRESHOLD, 10, 10)),
-        ((700, 10, 10), 175, (700, 10, 10)),
-        ((2_000, 10, 10), 175, (RAISED_THRESHOLD, 10, 10)),
-        ((2_000, 10, 0), 0, (RAISED_THRESHOLD, 10, 0)),
-        ((2_000, 10, 0), 500, (2_000, 10, 0)),
+        ((2_000, 10, 10), 0, (RAISED_THRESHOLD, 10, 10)),
+        ((2_000, 10, 10), 499, (RAISED_THRESHOLD, 10, 10)),
+        ((2_000, 10, 10), 500, (2_000, 10, 10)),
     ],
 )
 def test_only_unproductive_collection_postpones_the_next(default, collected, expected):

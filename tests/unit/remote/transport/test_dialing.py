@@ -57,7 +57,7 @@ async def test_resolves_with_busy_executor():
 
 async def test_resolves_without_new_threads(server: NameServer, monkeypatch):
     def refuse(_):
-        raise RuntimeError("can't create new thread at interpreter shutdown")
+        raise RuntimeError("can't start new thread")
 
     server.may_answer.set()
     with monkeypatch.context() as patch:
