@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 
@@ -20,8 +20,6 @@ if TYPE_CHECKING:
     from dbgrains.actor.reply import SharedRequest
     from dbgrains.actor.system import ActorSystem
     from dbgrains.actor.timers import Timers
-
-T = TypeVar("T")
 
 
 class CapturedContext:
@@ -210,7 +208,7 @@ class Context(Protocol):
     def cancellation(self) -> asyncio.Event:
         """An event that is set when the actor stops or restarts. Use it to end background work."""
 
-    def get(self, key: type[T]) -> T | None:
+    def get[T](self, key: type[T]) -> T | None:
         """Return the value stored under this type with `set`, or None. A restart removes all values."""
 
     def set(self, value: object, key: type | None = None) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from abc import ABCMeta
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast, get_args
+from typing import TYPE_CHECKING, Any, Final, cast, get_args
 
 from dbgrains.actor.callback import QUEUE_MAX, Callback
 from dbgrains.actor.cells.cell import Cell
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 
 _log = get_logger(__name__)
 
-E = TypeVar("E")
 
 CLOSE_GRACE_S: Final = 0.5
 """How long shutdown waits for queued events, and then again for cancelled handlers."""
@@ -112,7 +111,7 @@ class EventStream:
         self._by_type: dict[type, tuple[Subscription[Any], ...]] = {}
         self.tasks = TaskSet(_log, "event handler failed")
 
-    def subscribe(
+    def subscribe[E](
         self,
         events: type[E] | tuple[type[E], ...],
         handler: Callable[[E], Any] | PID,

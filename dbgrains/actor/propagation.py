@@ -15,7 +15,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar, runtime_checkable
+from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.messages import STARTED, Lifecycle
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from dbgrains.actor.context import Context
     from dbgrains.actor.props import ReceiveMiddleware, ReceiveNext
 
-T = TypeVar("T")
 
 TRACE_NAMES: Final = frozenset({"traceparent", "tracestate"})
 
@@ -138,7 +137,7 @@ class Propagation:
                 stack.enter_context(propagator.around_step(context, step))
             yield
 
-    def resumed(self, context: object, method: str, callback: Callable[[T], object]) -> Callable[[T], object]:
+    def resumed[T](self, context: object, method: str, callback: Callable[[T], object]) -> Callable[[T], object]:
         """Bind `callback` to the current context."""
         headers = self.carried()
         return lambda argument: self.run(context, method, headers, lambda: callback(argument))

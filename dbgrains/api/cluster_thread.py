@@ -13,7 +13,7 @@ from contextlib import suppress
 from contextvars import Context
 from inspect import isawaitable
 from multiprocessing.util import Finalize, is_exiting
-from typing import Any, TypeVar
+from typing import Any
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, Outcome, WrongLoopError
@@ -23,8 +23,6 @@ from dbgrains.util.event_loop import loop_factory
 from dbgrains.util.stacks import ThreadStack
 from dbgrains.util.tasks import new_task
 from dbgrains.util.thread_call import ThreadCall
-
-T = TypeVar("T")
 
 log = get_logger(__name__)
 
@@ -143,7 +141,7 @@ class ClusterThread:
             self._ended.wait()  # an interrupted `join` marks the thread as finished, so a retry would not wait
             self._thread.join()
 
-    def run(self, work: Coroutine[object, None, T], *, has_begun: bool = False) -> T:
+    def run[T](self, work: Coroutine[object, None, T], *, has_begun: bool = False) -> T:
         """Run a coroutine and block until it finishes. Pass `has_begun` if it continues a partly executed call."""
         try:
             self._check_thread()
@@ -215,7 +213,7 @@ class ClusterThread:
         error.outcome = outcome
         return error
 
-    async def run_and_publish(self, work: Coroutine[object, None, T]) -> T:
+    async def run_and_publish[T](self, work: Coroutine[object, None, T]) -> T:
         """Await `work`, then flush the topic producers, because the process may exit right afterwards."""
         try:
             return await work

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from dbgrains.config import check_text
 from dbgrains.config.durability import Durability, check_durability
@@ -49,8 +49,6 @@ if TYPE_CHECKING:
 class _UsesRedis(Protocol):
     _redis: RedisAccess
 
-
-_RedisStore = TypeVar("_RedisStore", bound=_UsesRedis)
 
 log = get_logger(__name__)
 
@@ -151,7 +149,7 @@ def complete[C: CoreCluster](
 
         client = SharedClient(timeout_s=storage_timeout_s)
 
-        def shared(store: _RedisStore, *, background: bool) -> _RedisStore:
+        def shared[S: _UsesRedis](store: S, *, background: bool) -> S:
             store._redis.share(client, background=background)
             return store
 

@@ -16,7 +16,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import MethodType, TracebackType
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Concatenate, Final, Self, cast, overload
 
 from dbgrains.actor.process import Headers
 from dbgrains.actor.scheduler.turn_context import StartContext
@@ -36,11 +36,6 @@ from dbgrains.util.request_scope import is_in_request, lasting_context
 from dbgrains.workflows.method import Workflow
 from dbgrains.workflows.records import RunState
 from dbgrains.workflows.sync import SyncRun, SyncWorkflow
-
-G = TypeVar("G")
-P = ParamSpec("P")
-T = TypeVar("T")
-V = TypeVar("V")
 
 
 class SyncCluster:
@@ -105,7 +100,7 @@ class SyncCluster:
         """Stores jobs. It has the methods of `Outbox`, which block, and accepts methods of blocking references."""
         return SyncOutbox(self)
 
-    def grain(
+    def grain[G](
         self,
         cls: type[G],
         identity: Identity,
@@ -116,7 +111,7 @@ class SyncCluster:
         """Return a blocking reference to a grain. Nothing is sent until a method is called. See `Cluster.grain`."""
         return SyncGrain(self, cls, identity, {"timeout": timeout, "idempotency_key": idempotency_key})
 
-    def find(
+    def find[G](
         self, cls: type[G], *conditions: Any, limit: int | None = None, descending: bool = False
     ) -> SyncSearch[SyncGrain[G]]:
         """Find the grains of a class whose saved state matches the conditions. See `Cluster.find`."""
@@ -125,7 +120,7 @@ class SyncCluster:
         return SyncSearch(thread, search, lambda grain: SyncGrain(self, cls, grain.cluster_identity.identity, {}))
 
     @overload
-    def workflow(self, run_id: str, result_type: type[T]) -> SyncRun[T]: ...
+    def workflow[T](self, run_id: str, result_type: type[T]) -> SyncRun[T]: ...
 
     @overload
     def workflow(self, run_id: str, result_type: object = ...) -> SyncRun[Any]: ...
@@ -134,7 +129,7 @@ class SyncCluster:
         """Return the run with this `id`. It has the methods of `WorkflowRun`, which block. See `Cluster.workflow`."""
         return SyncRun(self, self._started().run_with(lambda cluster: cluster.workflow(run_id, result_type)))
 
-    def runs(
+    def runs[T](
         self, workflow: Workflow[..., T], *, state: RunState | None = None, identity: Identity | None = None
     ) -> SyncSearch[SyncRun[T]]:
         """Find the stored runs of a workflow. See `Cluster.runs`."""
@@ -145,7 +140,7 @@ class SyncCluster:
         """Skip `time` in a test, and block until the work that became due is done. See `Cluster.pass_time`."""
         self._run_with(lambda cluster: cluster.pass_time(time))
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the cluster's event loop, block until it finishes, and return its result.
 
         For example: `cluster.run(cluster.cluster.publisher().publish("news", "open"))`.
@@ -181,7 +176,7 @@ class SyncCluster:
         except ConfigError as error:
             raise ConfigError(f"cannot copy {self!r}: {error}. Name a function that returns a Cluster") from error
 
-    def _run_with(self, work: Callable[[Cluster], Awaitable[T]]) -> T:
+    def _run_with[T](self, work: Callable[[Cluster], Awaitable[T]]) -> T:
         result: T = self._started().run_with(work)
         return result
 
@@ -304,7 +299,7 @@ class SyncGrain[G](GrainReference):
     def cluster_identity(self) -> ClusterIdentity:
         return self._identity
 
-    def call(
+    def call[**P, T](
         self, method: Callable[Concatenate[G, P], Awaitable[T]] = _NOT_GIVEN, /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Call a method with static type checking: `counter.call(Counter.increment, 2)`.
@@ -427,7 +422,7 @@ class SyncSearch[T](_Items):
     def page(self, size: int, *, after: str | None = None, values: None = None) -> Page[T]: ...
 
     @overload
-    def page(self, size: int, *, after: str | None = None, values: StateOf[V | None]) -> ValuePage[T, V]: ...
+    def page[V](self, size: int, *, after: str | None = None, values: StateOf[V | None]) -> ValuePage[T, V]: ...
 
     def page(self, size: int, *, after: str | None = None, values: StateOf[Any] | None = None) -> Page[T]:
         """Return up to `size` items, at most 1,000. For `after` and `values`, see `Search.page`."""

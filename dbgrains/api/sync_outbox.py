@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from dbgrains.reminders.rules import ATTEMPTS, JobStatus
 
@@ -15,11 +15,9 @@ if TYPE_CHECKING:
     from dbgrains.api.cluster import Cluster
     from dbgrains.jobs.outbox import Outbox, OutboxWithOptions
 
-T = TypeVar("T")
-
 
 class _BlockingCluster(Protocol):
-    def _run_with(self, work: Callable[[Cluster], Awaitable[T]]) -> T: ...
+    def _run_with[T](self, work: Callable[[Cluster], Awaitable[T]]) -> T: ...
 
     def _to_async(self, method: object, cluster: Cluster) -> Any: ...
 

@@ -11,7 +11,7 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import grpc
 import grpc.aio as aio
@@ -45,8 +45,6 @@ from dbgrains.remote.transport.grpcio.listening import names_of_peer
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.telemetry.incoming import incoming_trace
 from dbgrains.util.failure_text import summary_of, traceback_of
-
-T = TypeVar("T")
 
 type Context = aio.ServicerContext[Any, Any]
 
@@ -103,7 +101,7 @@ class Calls:
         }
         return grpc.method_handlers_generic_handler(service.name, handlers)
 
-    async def _run(self, work: Work[T], method: ServedMethod, payload: bytes, context: Context) -> T:
+    async def _run[T](self, work: Work[T], method: ServedMethod, payload: bytes, context: Context) -> T:
         """Authorize and run a call, and convert any failure to a gRPC status."""
         failure: DbgrainsError
         try:

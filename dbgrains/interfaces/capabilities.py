@@ -18,11 +18,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache, cached_property, partial
 from inspect import get_annotations
 from types import FunctionType
-from typing import Any, Final, Literal, Protocol, TypeVar, cast, overload
+from typing import Any, Final, Literal, Protocol, cast, overload
 
 from dbgrains.config.durability import Durability
-
-T = TypeVar("T")
 
 
 def _has(name: str) -> cached_property[bool]:
@@ -74,7 +72,7 @@ class Capabilities:
         self._get_backend = get_backend
         self._implements: dict[object, bool] = {}
 
-    def _read(self, name: str, default: T) -> T:
+    def _read[T](self, name: str, default: T) -> T:
         return getattr(self._get_backend(), name, default)
 
 

@@ -19,7 +19,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from operator import itemgetter
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from dbgrains.actor.fence import rejection
 from dbgrains.actor.mailbox.backpressure import FullQueue, WaitingLine, WaitingLines
@@ -58,8 +58,6 @@ _RECEIPT_TARGET: Final = "$nobody"
 """A target that does not exist. The peer responds with an error, which proves that it has read all earlier messages."""
 
 _new_tuple: Final = tuple.__new__
-
-T = TypeVar("T")
 
 
 class SendQueue:
@@ -462,7 +460,7 @@ class SendQueue:
         while self._failing:
             await asyncio.wait(self._failing)
 
-    def _fail_each(self, requests: Sequence[T], fail: Callable[[T], None]) -> None:
+    def _fail_each[T](self, requests: Sequence[T], fail: Callable[[T], None]) -> None:
         """Call `fail` for each request in order, over several event-loop iterations if there are many."""
         # `map` is lazy: each step of `work` fails one request, and `spread` continues where this loop stops.
         work: Iterator[None] = map(fail, requests)

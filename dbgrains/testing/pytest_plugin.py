@@ -18,7 +18,7 @@ marker.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import pytest
 
@@ -29,8 +29,6 @@ from dbgrains.testing.simulation.storm import Storm, StormReport, explain, quiet
 
 SEEDS: Final = 20
 """Default number of seeds per test."""
-
-T = TypeVar("T")
 
 
 class SeededSimulation:
@@ -46,7 +44,7 @@ class SeededSimulation:
             pytest.fail(explain(storm, report), pytrace=False)
         return report
 
-    def run(
+    def run[T](
         self, stage: Stage, story: Callable[[Simulation], Coroutine[Any, Any, T]], *, checks: tuple[Checker, ...] = ()
     ) -> T:
         """Run the scenario `story` and return its result. Fail the test if `checks` or the standard checks fail."""

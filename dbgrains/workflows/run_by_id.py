@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.cluster.internals import internals
@@ -18,13 +18,12 @@ if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.workflows.runs.run_grain import RunGrain
 
-R = TypeVar("R")
 
 HOST_POLL_S: Final = 0.25
 """The interval at which a request checks whether its workflow has a host by now."""
 
 
-class RunById(WorkflowRun[R]):
+class RunById[R](WorkflowRun[R]):
     """Creates its grain reference only after the cluster has confirmed that the id names a workflow.
 
     A reference registers a class for its kind, which takes 300 kB and is never freed. And if the kind were an ordinary

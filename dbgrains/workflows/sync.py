@@ -6,7 +6,7 @@ They look up their asynchronous counterparts for each call, because a fork or `c
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from dbgrains.workflows.run import WorkflowRun, WorkflowStatus
 
@@ -14,13 +14,11 @@ if TYPE_CHECKING:
     from dbgrains.api.cluster import Cluster
     from dbgrains.workflows.method import BoundWorkflow
 
-T = TypeVar("T")
-
 
 class BlockingCluster(Protocol):
-    def _run_with(self, work: Callable[[Cluster], Awaitable[T]]) -> T: ...
+    def _run_with[T](self, work: Callable[[Cluster], Awaitable[T]]) -> T: ...
 
-    def _to_sync(self, value: T) -> T: ...
+    def _to_sync[T](self, value: T) -> T: ...
 
 
 class SyncWorkflow:
@@ -105,7 +103,7 @@ class SyncRun[R]:
     def __repr__(self) -> str:
         return f"SyncRun({self.id})"
 
-    def _call(self, method: Callable[[WorkflowRun[R]], Awaitable[T]]) -> T:
+    def _call[T](self, method: Callable[[WorkflowRun[R]], Awaitable[T]]) -> T:
         def call(cluster: Cluster) -> Awaitable[T]:
             return method(self._run_class(cluster, self._name, self._decode, self._timeout_s))
 

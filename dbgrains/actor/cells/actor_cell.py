@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from dbgrains.actor import sending
 from dbgrains.actor.cells.children import Children, awaits_children
@@ -43,8 +43,6 @@ from dbgrains.util.tasks import task_that_cannot_exit
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
-
-T = TypeVar("T")
 
 
 class ActorCell(LifecycleCell):
@@ -333,7 +331,7 @@ class ActorCell(LifecycleCell):
     def _timer_started(self) -> None:
         """Called in the turn or task that has started a timer."""
 
-    def get(self, key: type[T]) -> T | None:
+    def get[T](self, key: type[T]) -> T | None:
         store = self._rare.store if self._rare is not None else None
         return store.get(key) if store else None
 

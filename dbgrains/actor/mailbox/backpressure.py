@@ -22,7 +22,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.config import WaitingLineConfig
 from dbgrains.errors import DbgrainsError, OverloadedError, QueueTimeoutError
@@ -41,8 +41,6 @@ reach the caller before its own timeout fires.
 
 DEAD_ENTRIES_MIN: Final = 64
 """A wait queue is compacted only when it has more dead entries than this."""
-
-Item = TypeVar("Item")
 
 
 class FullQueue(NamedTuple):
@@ -220,13 +218,13 @@ class WaitingLines:
     def now(self) -> float:
         return self._system.now()
 
-    def watch(self, entry: WaitEntry[Item], until: float) -> None:
+    def watch[Item](self, entry: WaitEntry[Item], until: float) -> None:
         """Put an entry on the timer wheel, so that it is rejected shortly before `until`."""
         entry.until = until
         at = rejection_time(entry.since, until) - 2 * SWEEP_S  # the timer wheel can be two ticks late
         entry.due = self._system.pending.add(entry, max(at, entry.since))
 
-    def left(self, entry: WaitEntry[Item]) -> None:
+    def left[Item](self, entry: WaitEntry[Item]) -> None:
         self.count -= 1
         self.bytes -= entry.size
         entry.end_deadline()

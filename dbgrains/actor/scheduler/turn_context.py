@@ -17,11 +17,9 @@ from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, copy_context
 from functools import partial
 from types import CoroutineType, GeneratorType, coroutine
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from dbgrains.util.awaitables import as_coroutine, is_awaitable
-
-T = TypeVar("T")
 
 _DECIMAL_SETTINGS: Final = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps")
 
@@ -122,7 +120,7 @@ class WaitingTurnRunner(TurnRunner):
     def waits(self) -> bool:
         return self.turns.gi_yieldfrom is not None
 
-    def first_step(self, handler: Callable[[T], object], argument: T) -> object:
+    def first_step[T](self, handler: Callable[[T], object], argument: T) -> object:
         """Start a turn. Returns its result, or what it has yielded if it `waits`."""
         try:
             return self.run(self.send, (handler, argument))

@@ -19,14 +19,12 @@ from collections.abc import Awaitable, Callable
 from enum import Enum
 from functools import partial
 from itertools import islice
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from dbgrains.actor.scheduler.turn_context import StartContext, WaitingTurnRunner
 from dbgrains.util.clock import CoarseClock
 from dbgrains.util.tasks import is_cancelled, new_task
 from dbgrains.util.time_slice import SLICE_S, TURNS_PER_STEP
-
-T = TypeVar("T")
 
 PARKED_MAX: Final = 1024
 """Most idle workers to keep for the next burst. Creating one takes longer than most turns; a thousand need 3 MB."""
@@ -189,7 +187,7 @@ class WorkerPool:
     # If the turn is cancelled between the two, the cancellation hits the worker's wait for `wakeup`. `_work` passes it
     # on to the turn.
 
-    def begin(self, cell: Runnable, handler: Callable[[T], object], argument: T) -> object:
+    def begin[T](self, cell: Runnable, handler: Callable[[T], object], argument: T) -> object:
         """Call `handler(argument)` now, as an eager task would, so that a turn that never suspends needs no scheduling.
 
         Returns the result, or `WAITS` if the handler suspends. A worker then runs the rest, and calls `cell.resume`.

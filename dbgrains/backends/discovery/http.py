@@ -10,7 +10,7 @@ import socket
 import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import aiohttp
 import msgspec
@@ -26,8 +26,6 @@ RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 SHOWN_CHARACTERS: Final = 200
 """Length of the excerpt of an unexpected response in an error message."""
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
 class HttpResponse:
@@ -41,7 +39,7 @@ class HttpResponse:
     def is_success(self) -> bool:
         return 200 <= self.status < 300
 
-    def read(self, type: type[T]) -> T:
+    def read[T](self, type: type[T]) -> T:
         """Decode the JSON body. Raises StorageConfigError for anything else, such as a proxy's error page."""
         try:
             return msgspec.json.decode(self.body, type=type)

@@ -16,7 +16,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from dbgrains.actor.cells.actor_cell import ActorCell
@@ -57,8 +57,6 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.context import TypedGrain
     from dbgrains.core.grains.kind import ClusterKind
     from dbgrains.interfaces.plugins import Granted
-
-G = TypeVar("G", bound="TypedGrain")
 
 
 class GrainCell(ActorCell):
@@ -147,7 +145,7 @@ class GrainCell(ActorCell):
         self.current_turn()  # record the turn, so that tasks which use this client inherit it
         return self._activator.requests_of(self)
 
-    def grain(
+    def grain[G: TypedGrain](
         self,
         cls: type[G],
         identity: Identity,

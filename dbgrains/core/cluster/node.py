@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.fence import Fence
@@ -67,7 +67,6 @@ if TYPE_CHECKING:
     from dbgrains.model.identity import ClusterIdentity
     from dbgrains.util.clock import Clock
 
-P = TypeVar("P", bound="NodePlugin")
 
 log = get_logger(__name__)
 
@@ -213,7 +212,7 @@ class Node:
     def log_fields(self) -> dict[str, str]:
         return {"cluster": self.cluster_name, "member": self.member.id}
 
-    def plugin(self, cls: type[P]) -> P:
+    def plugin[P: NodePlugin](self, cls: type[P]) -> P:
         return next(plugin for plugin in self.plugins if isinstance(plugin, cls))
 
     def contracts_changed(self) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
 from weakref import WeakSet
 
 import msgspec
@@ -34,7 +34,6 @@ from dbgrains.model.contract import MethodShape
 if TYPE_CHECKING:
     from dbgrains.remote.serializer import Serializers
 
-S = TypeVar("S", bound=msgspec.Struct)
 
 _NO_ROLLBACK: Final = "The method has run. If it is transactional, its transaction has committed"
 """Ends the error for an invalid result, which a caller could mistake for a rollback."""
@@ -267,7 +266,7 @@ class GrainMethod:
         self.no_arguments: Final = self.shared_calls[0]() if 0 in self.shared_calls else None
         """The call without arguments; None when the method needs some."""
 
-    def _message_class(self, base: type[S], fields_count: int = 0) -> type[S]:
+    def _message_class[S: msgspec.Struct](self, base: type[S], fields_count: int = 0) -> type[S]:
         """Create a message class for this method. It has the method's name, which then appears in errors and logs."""
         fields = [(f"a{number}", Any) for number in range(fields_count)]
         return msgspec.defstruct(  # type: ignore[return-value]

@@ -11,15 +11,12 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from dbgrains.errors import StreamLostError
 from dbgrains.util.tasks import new_task
 
-T = TypeVar("T")
 
-
-class PageReader(AsyncIterator[T]):
+class PageReader[T](AsyncIterator[T]):
     """Iterates over the items of all pages. After an error, every `anext` raises StreamLostError."""
 
     def __init__(self, what: str, pages: AsyncGenerator[Sequence[T]]) -> None:

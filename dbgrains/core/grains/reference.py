@@ -14,7 +14,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
 
 import msgspec
 
@@ -42,7 +42,6 @@ if TYPE_CHECKING:
     from dbgrains.core.grains.method import CallMessage, GrainMethod
     from dbgrains.interfaces.state_index import FindGrains, FoundGrains, ReadValues, ValuesRead
 
-G = TypeVar("G", bound="TypedGrain")
 
 GENERATED_FILE: Final = "<calls of "
 """Prefix of the pseudo file name that tracebacks show for the methods of a reference."""
@@ -85,7 +84,7 @@ class GrainCalls:
         """
         raise NotImplementedError
 
-    def grain(
+    def grain[G: TypedGrain](
         self,
         cls: type[G],
         identity: Identity,
@@ -136,7 +135,9 @@ class GrainCalls:
         """Read stored values for a page of a search, on this member or on one that hosts the kind."""
         raise NotImplementedError
 
-    def find(self, cls: type[G], *conditions: Any, limit: int | None = None, descending: bool = False) -> Search[G]:
+    def find[G: TypedGrain](
+        self, cls: type[G], *conditions: Any, limit: int | None = None, descending: bool = False
+    ) -> Search[G]:
         """Find the grains of a class whose saved state matches the conditions, ordered by the indexed value.
 
         ```python
@@ -209,7 +210,7 @@ class CallsOfAnotherClass:
         channel: StreamChannel = self._requests._stream_channel()
         return channel
 
-    def grain(self, cls: type[G], identity: Identity) -> G:
+    def grain[G: TypedGrain](self, cls: type[G], identity: Identity) -> G:
         grain: G = self._requests.grain(cls, identity)
         return grain
 

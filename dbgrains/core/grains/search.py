@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar, overload
+from typing import Any, Final, Protocol, overload
 from urllib.parse import unquote
 
 from msgspec.structs import replace
@@ -21,10 +21,6 @@ from dbgrains.core.grains.page_reader import PageReader
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_index import END_OF_VALUE, FindGrains, FoundGrains, identity_in
 from dbgrains.interfaces.state_store import StoredValues
-
-G = TypeVar("G")
-V = TypeVar("V")
-V_co = TypeVar("V_co", covariant=True)
 
 BATCH: Final = 200
 """Entries that one request reads."""
@@ -53,16 +49,16 @@ class ValuePage[G, V](Page[G]):
     """The value of each grain in `items`. Changing one has no effect on its grain."""
 
 
-class StateOf(Protocol[V_co]):
+class StateOf[V](Protocol):
     """A `State`, which this package cannot import."""
 
-    def _stored_value(self, stored: StoredValues, caller: object, *, has_single_state: bool) -> V_co: ...
+    def _stored_value(self, stored: StoredValues, caller: object, *, has_single_state: bool) -> V: ...
 
 
 type _ValuesOf = Callable[[object], Callable[[Sequence[bytes]], Awaitable[list[tuple[str, Any]]]]]
 
 
-class Search(AsyncIterator[G]):
+class Search[G](AsyncIterator[G]):
     """The grains that `cluster.find` matches. Iterate with `async for`, or call `page` or `count`.
 
     A search is an iterator, so loops share one position: they resume after a `break` or a timeout, and concurrent loops
@@ -102,7 +98,7 @@ class Search(AsyncIterator[G]):
     async def page(self, size: int, *, after: str | None = None, values: None = None) -> Page[G]: ...
 
     @overload
-    async def page(self, size: int, *, after: str | None = None, values: StateOf[V | None]) -> ValuePage[G, V]: ...
+    async def page[V](self, size: int, *, after: str | None = None, values: StateOf[V | None]) -> ValuePage[G, V]: ...
 
     async def page(self, size: int, *, after: str | None = None, values: StateOf[Any] | None = None) -> Page[G]:
         """Return up to `size` grains, at most 1,000. `after` is the `next` cursor of the previous page.

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.config import check_function, check_positive
 from dbgrains.config.durations import in_seconds
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
 
 KEYS_MAX: Final = 1_000
-T = TypeVar("T")
 
 log = get_logger(__name__)
 
@@ -99,7 +98,7 @@ class Gossip:
         if self._gossiper is not None:
             self._gossiper.publish(key, self._own[key])
 
-    async def get_state(self, value_type: type[T], key: str) -> dict[str, T]:
+    async def get_state[T](self, value_type: type[T], key: str) -> dict[str, T]:
         """Return the values published under `key`, by member id.
 
         Values of other types are omitted, as are those of crashed members, which `snapshot` may still contain. A member

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dbgrains.extensions.django.pool import Pool, Pooled
 from dbgrains.logger import get_logger
@@ -40,7 +40,6 @@ _SQLITE_LOCK: Final = threading.Lock()  # concurrent writers would fail with "da
 _IN_MEMORY: Final[dict[tuple[str, str], object]] = {}
 _HANDLER: Final = import_module("django.db").connections
 
-T = TypeVar("T")
 
 log = get_logger(__name__)
 
@@ -61,7 +60,7 @@ class TurnConnections:
                     else:
                         self._borrowers.append(_Borrower(wrapper, pool))
 
-    def run(self, function: Callable[[], T], deadline: float) -> T:
+    def run[T](self, function: Callable[[], T], deadline: float) -> T:
         is_locked = self._uses_sqlite and _SQLITE_LOCK.acquire(timeout=SQLITE_WAIT_S)
         try:
             for borrower in self._borrowers:

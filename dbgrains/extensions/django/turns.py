@@ -10,7 +10,7 @@ from concurrent.futures import Executor, Future
 from contextlib import suppress
 from contextvars import Context, ContextVar
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dbgrains.actor.process import Headers
 from dbgrains.actor.system import ActorSystem
@@ -37,8 +37,6 @@ _INHERITED: Final = ContextVar[Session | None]("dbgrains_query_session", default
 
 type _Task = asyncio.Task[Any]
 
-T = TypeVar("T")
-
 
 def awaited_tasks_of(function: object) -> Sized:
     """asgiref binds a list to the function that it submits, to which `async_to_sync` adds its task."""
@@ -63,7 +61,7 @@ class TurnExecutor(Executor):
         self._sessions: dict[_Task, Session] = {}
         """The key of a turn is the worker task that runs it."""
 
-    def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         task = asyncio.current_task()
         assert task is not None
         session = self._sessions.get(task) or self._find_session(task)

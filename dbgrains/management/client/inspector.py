@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.errors import ClusterStateError, DbgrainsError
 from dbgrains.management.member.operator import ask_member
@@ -14,7 +14,6 @@ if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.model.topology import Member
 
-T = TypeVar("T")
 
 CONCURRENCY_MAX: Final = 64
 
@@ -35,11 +34,11 @@ class Inspector:
         """The live members, sorted by ID."""
         return self.cluster.member_list.members
 
-    async def ask(self, member: Member, message: object, reply: type[T]) -> T:
+    async def ask[T](self, member: Member, message: object, reply: type[T]) -> T:
         async with self._concurrency:
             return await ask_member(self.cluster, member, message, reply, self.timeout_s)
 
-    async def ask_all(
+    async def ask_all[T](
         self, members: Iterable[Member], message: object, reply: type[T]
     ) -> list[tuple[Member, T | DbgrainsError]]:
         """Send one request to all these members, and return each member's reply or error."""
@@ -52,7 +51,7 @@ class Inspector:
 
         return list(await asyncio.gather(*(ask(member) for member in members)))
 
-    async def ask_any(self, message: object, reply: type[T], *, among: Sequence[Member] | None = None) -> T:
+    async def ask_any[T](self, message: object, reply: type[T], *, among: Sequence[Member] | None = None) -> T:
         """Send a request that any member can serve, or any `among` these, and return the first successful reply."""
         members = self.members if among is None else among
         if not members:

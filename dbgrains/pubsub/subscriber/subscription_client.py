@@ -9,7 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.callback import Callback
 from dbgrains.actor.fence import with_header
@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from dbgrains.pubsub.runtime import TopicRuntime
     from dbgrains.pubsub.subscriber_store import SubscriberStore
 
-T = TypeVar("T")
 
 LEAVE_TIMEOUT_S: Final = 1.0
 """Timeout of each unsubscribe during a shutdown. Topics remove the remaining actors later."""
@@ -445,7 +444,7 @@ class SubscriptionClient:
         changed: SubscriptionChanged = await request(topic, TOPIC_KIND, change, timeout_s, with_key(headers, key))
         return changed
 
-    async def _shielded(
+    async def _shielded[T](
         self, change: Coroutine[object, None, T], topic: str, failure_event: str, stop_waiting: asyncio.Event
     ) -> T | None:
         """Run a change in a task that outlives its caller, and return its result, or None if `stop_waiting` is set.

@@ -12,7 +12,7 @@ from contextlib import suppress
 from enum import Enum
 from functools import cached_property, lru_cache
 from inspect import getattr_static
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 from msgspec.msgpack import Ext
@@ -35,8 +35,6 @@ from dbgrains.serialization.exceptions.validation_errors import is_pydantic_erro
 from dbgrains.serialization.stored import decode_stored
 from dbgrains.util.failure_text import Placeholder, cut_text
 from dbgrains.util.subclasses import subclasses_of
-
-E = TypeVar("E", bound=BaseException)
 
 _FAILURE: Final = msgspec.msgpack.Decoder(Failure)
 
@@ -144,7 +142,7 @@ class _Copier:
     def __init__(self, *, uses_printed: bool) -> None:
         self._uses_printed = uses_printed
 
-    def rebuild(self, failure: Failure, base: type[E]) -> E:
+    def rebuild[E: BaseException](self, failure: Failure, base: type[E]) -> E:
         for name in failure.classes:
             cls = kept_class_named(name, failure) or self._class_named(name) or self._moved_class(name, failure)
             # A class in C may need other arguments, and a metaclass may reject the subclass.
@@ -172,7 +170,7 @@ class _Copier:
     def _all_classes(self) -> dict[str, type]:
         return {name_of(cls): cls for cls in subclasses_of(BaseException) if not issubclass(cls, _Printable)}
 
-    def _printable_copy(self, cls: type[E], failure: Failure) -> E:
+    def _printable_copy[E: BaseException](self, cls: type[E], failure: Failure) -> E:
         """Copy the exception, and make sure that `str`, `repr` and tracebacks work for the copy.
 
         Its `__str__` may need an attribute that was not recorded. The copy then gets a subclass that uses the recorded
@@ -191,7 +189,7 @@ class _Copier:
             vars(error)["__notes__"] = []
         return error
 
-    def copy(self, cls: type[E], failure: Failure) -> E:
+    def copy[E: BaseException](self, cls: type[E], failure: Failure) -> E:
         """Create an instance of `cls` with the recorded data, and run no constructor or setter of the application.
 
         `failure` has the plain arguments and attributes. Its `details` add the slots, the cause, and the values that

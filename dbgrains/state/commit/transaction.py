@@ -21,7 +21,7 @@ from contextvars import Token
 from enum import Enum
 from functools import cached_property
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, cast
 
 from dbgrains.config import described_type
 from dbgrains.core.activation.turns.call_chain import call_name
@@ -51,7 +51,6 @@ from dbgrains.state.session import session_of
 if TYPE_CHECKING:
     from dbgrains.core.grains.host import HostCluster
 
-T = TypeVar("T")
 
 CHANGES_MAX: Final = 10_000
 """Largest number of changes in one transaction. Redis serves no other command while it applies them."""
@@ -156,11 +155,11 @@ class Transaction:
 
     # --- reading ------------------------------------------------------------------------------------------
 
-    def draft_of(self, value: ValueInMemory[T]) -> Draft[T]:
+    def draft_of[T](self, value: ValueInMemory[T]) -> Draft[T]:
         self._check_not_failed()
         return self._outermost._draft(value)
 
-    def _draft(self, value: ValueInMemory[T]) -> Draft[T]:
+    def _draft[T](self, value: ValueInMemory[T]) -> Draft[T]:
         draft = self._drafts.get(value)
         if draft is None:
             draft = self._drafts[value] = Draft(value if self._deadlock is None else value.private_copy())

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from copy import copy
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.state.commit.change_authors import compare
 from dbgrains.state.commit.object_graph import is_mutable
@@ -27,13 +27,12 @@ if TYPE_CHECKING:
     from dbgrains.state.commit.draft import Draft
     from dbgrains.state.session import StateSession
 
-T = TypeVar("T")
 
 CHECKED_BYTES_MAX: Final = 2_000
 """Up to this size, each `save_later` validates the value. A larger one is validated once per write, to save CPU."""
 
 
-class ValueInMemory(ValueEncoding[T]):
+class ValueInMemory[T](ValueEncoding[T]):
     """One persistent value of an active grain: the `current` object, which the grain's calls share and mutate, and the
     bytes that are stored. The saves of concurrent calls can end in any order, so `history` numbers them. After a failed
     save, a rollback replaces `current` with a newly decoded object.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import Enum, auto
-from typing import Final, TypeVar
+from typing import Final
 
 from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.errors import (
@@ -21,8 +21,6 @@ from dbgrains.interfaces.state_store import (
 from dbgrains.state.commit.changes import Changes, is_metadata
 from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind
-
-T = TypeVar("T")
 
 
 class Clean:
@@ -57,7 +55,7 @@ class InDoubt:
         keys = [key for key in self.changes.values if key not in self.changes.included and not is_metadata(key)]
         return len(keys) == 1 and not (self.write.maps or self.write.reminders or self.has_other_parts)
 
-    def supersede(self, value: ValueInMemory[T]) -> None:
+    def supersede[T](self, value: ValueInMemory[T]) -> None:
         """Keep the value's object even if this write was applied. Its caller got an error, so a later change wins."""
         for position, save in enumerate(self.changes.saves):
             if save.of is value:

@@ -22,7 +22,7 @@ import random
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dbgrains.actor.system import ActorSystem
 from dbgrains.api.cluster import Cluster, Extension
@@ -47,8 +47,6 @@ from dbgrains.testing.simulation.ordered_membership import OrderedRegistry
 from dbgrains.testing.simulation.table import TokenTable
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 from dbgrains.testing.virtual_clock import EPOCH_S
-
-T = TypeVar("T")
 
 NAME: Final = "simulated"
 
@@ -148,7 +146,7 @@ class Simulation:
             link = self.links[name] = DatabaseLink(str(self.seed), name, self.network.latency_s)
         return link
 
-    def run(self, story: Callable[[Simulation], Coroutine[Any, Any, T]]) -> T:
+    def run[T](self, story: Callable[[Simulation], Coroutine[Any, Any, T]]) -> T:
         """Run the scenario `story` in its own simulated process, close the simulation, and return the result."""
         try:
             return self.timeline.run(self._director, story(self))
@@ -274,7 +272,7 @@ class _Participant:
     def id(self) -> str:
         return self.system.id
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start `work` as a task in this process."""
         return self.process.spawn(work)
 

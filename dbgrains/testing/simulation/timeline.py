@@ -20,11 +20,9 @@ from asyncio import events as asyncio_events
 from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import Callable, Coroutine
 from contextvars import Context
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from dbgrains.testing.virtual_clock import EPOCH_S, NEVER, RESOLUTION_S, DeadlockError, RoundLoop
-
-T = TypeVar("T")
 
 ROUNDS_MAX: Final = 20_000
 """Limit on event-loop iterations at one instant, to detect livelocks."""
@@ -76,7 +74,7 @@ class Timeline:
         self.processes.append(process)
         return process
 
-    def run(self, process: SimulatedProcess, story: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, process: SimulatedProcess, story: Coroutine[Any, Any, T]) -> T:
         """Run the simulation until the coroutine `story` finishes in `process`, and return its result."""
         task = process.loop.create_task(story, name="story")
         while True:
@@ -221,14 +219,14 @@ class SimulatedProcess:
 
     # --- tasks
 
-    def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def spawn[T](self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start `work` as a task in this process."""
         task = self.loop.create_task(work)
         self._held.add(task)
         task.add_done_callback(self._held.discard)
         return task
 
-    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+    async def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` in this process and await it from any process. Raises ProcessCrashedError if this one crashes."""
         if self.has_crashed:
             work.close()
@@ -343,7 +341,7 @@ class ProcessLoop(RoundLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return _NumberedFuture(loop=self)
 
-    def create_task(self, coro: Coroutine[Any, Any, T], **named: Any) -> asyncio.Task[T]:
+    def create_task[T](self, coro: Coroutine[Any, Any, T], **named: Any) -> asyncio.Task[T]:
         task: asyncio.Task[T] = _NumberedTask(coro, loop=self, **named)
         self._tasks.append(weakref.ref(task))
         return task

@@ -8,20 +8,18 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import Final, TypeVar
+from typing import Final
 
 from dbgrains.core.grains.page_reader import PageReader
 from dbgrains.core.grains.search import Search, read_batches
 from dbgrains.interfaces.state_index import END_OF_VALUE, identity_in
 from dbgrains.workflows.runs.state_index import TIME_MARK
 
-G = TypeVar("G")
-
 REMEMBERED_MAX: Final = 1_000_000
 """The runs without a time that one loop remembers, at about 100 bytes each. Further ones may be repeated."""
 
 
-class RunSearch(Search[G]):
+class RunSearch[G](Search[G]):
     def _new_reader(self) -> PageReader[G]:
         batches = read_batches(self._run, self._query, self._limit, bytes)
         return PageReader(f"search for {self._query.kind}", _without_repeats(batches, self._grain_at))

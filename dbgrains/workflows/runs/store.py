@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequenc
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -52,9 +52,6 @@ from dbgrains.workflows.records import (
 )
 from dbgrains.workflows.runs.expiry import LEAVE_EARLY_US, expiry_of
 from dbgrains.workflows.runs.state_index import StateWithCause, encode_state, indexed_state
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 WRITE_BACKOFF_S: Final = 0.25
 
@@ -305,7 +302,7 @@ class RunStore:
     async def _store_jobs(self, jobs: dict[str, ReminderWrite]) -> None:
         await self.session.write(Changes(reminders=jobs, saved=self._activate_queue))
 
-    async def _open(self, entries: StateMap[K, V]) -> SavedMap[K, V]:
+    async def _open[K, V](self, entries: StateMap[K, V]) -> SavedMap[K, V]:
         """A map to read from. Most runs never need one."""
         return await entries._bind(self.session, self._loaded, has_single_state=False)
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 from dbgrains.core.grains.equality import equals_references
 from dbgrains.core.grains.identity import Identity
-from dbgrains.core.grains.reference import G, GrainCalls, GrainClient, GrainReference
+from dbgrains.core.grains.reference import GrainCalls, GrainClient, GrainReference
 from dbgrains.errors import ConfigError, MessageError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.model.identity import ClusterIdentity, check_name
@@ -27,6 +27,7 @@ from dbgrains.workflows.steps.step import check_renames, run_step
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
     from dbgrains.api.grain import Grain, GrainCell, GrainCluster
+    from dbgrains.core.grains.context import TypedGrain
     from dbgrains.core.grains.contract import GrainContract
     from dbgrains.core.grains.kind import GrainKind
     from dbgrains.core.grains.method import CallMessage, GrainMethod
@@ -69,7 +70,7 @@ class WorkflowContext(GrainCalls):
         self._has_legacy_identities = False
         """True in a run from before 0.7.0. There, an identity must be a string, and `self` equals no reference."""
 
-    def grain(
+    def grain[G: TypedGrain](
         self,
         cls: type[G],
         identity: Identity,

@@ -5,11 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from dbgrains.errors import StorageError
-
-T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -23,7 +20,7 @@ class OperationCount:
 
 
 class OperationCounts(dict[str, OperationCount]):
-    async def counted(self, operation: str, response: Awaitable[T]) -> T:
+    async def counted[T](self, operation: str, response: Awaitable[T]) -> T:
         """Await an operation and record its outcome. Cancelled operations are not counted."""
         count = self.get(operation)
         if count is None:

@@ -9,12 +9,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Hashable
 from contextlib import AbstractContextManager, aclosing, nullcontext
-from typing import Final, TypeVar
+from typing import Final
 
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.host import HostCluster
-
-T = TypeVar("T")
 
 FIRST_CALLS: Final = 20
 
@@ -51,11 +49,11 @@ class CallChecks:
         self.finished.clear()
         self._counts.clear()
 
-    async def run(self, grain: GrainBase | None, attribute: str, call: Awaitable[T], key: Hashable = None) -> T:
+    async def run[T](self, grain: GrainBase | None, attribute: str, call: Awaitable[T], key: Hashable = None) -> T:
         with self.around(grain, attribute, key):
             return await call
 
-    async def stream(self, grain: GrainBase | None, attribute: str, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
+    async def stream[T](self, grain: GrainBase | None, attribute: str, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
         with self.around(grain, attribute):
             async with aclosing(items):
                 async for item in items:
