@@ -1,6 +1,6 @@
 module dbgrains.test/collector
 
-go 1.26.0
+go 1.27
 
 require (
 	go.opentelemetry.io/collector/component v1.73.0

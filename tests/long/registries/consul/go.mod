@@ -1,6 +1,6 @@
 module dbgrains/registries/consul
 
-go 1.26.0
+go 1.27
 
 tool github.com/hashicorp/consul
 
