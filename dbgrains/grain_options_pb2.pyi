@@ -17,7 +17,7 @@ class GrainOptions(_message.Message):
     kind: str
     idle_timeout_ms: int
     call_chain_reentrancy: bool
-    def __init__(self, kind: _Optional[str] = ..., idle_timeout_ms: _Optional[int] = ..., call_chain_reentrancy: bool = ...) -> None: ...
+    def __init__(self, kind: _Optional[str] = ..., idle_timeout_ms: _Optional[int] = ..., call_chain_reentrancy: _Optional[bool] = ...) -> None: ...
 
 class MethodOptions(_message.Message):
     __slots__ = ("oneway", "readonly", "reentrant", "timeout_ms", "internal")
@@ -31,4 +31,4 @@ class MethodOptions(_message.Message):
     reentrant: bool
     timeout_ms: int
     internal: bool
-    def __init__(self, oneway: bool = ..., readonly: bool = ..., reentrant: bool = ..., timeout_ms: _Optional[int] = ..., internal: bool = ...) -> None: ...
+    def __init__(self, oneway: _Optional[bool] = ..., readonly: _Optional[bool] = ..., reentrant: _Optional[bool] = ..., timeout_ms: _Optional[int] = ..., internal: _Optional[bool] = ...) -> None: ...

@@ -1,9 +1,7 @@
 """Generate `dbgrains/wire` from the contracts in this folder.
 
-The generator is older than what it is used with, on purpose: protobuf refuses generated code that is newer than
-its runtime, and from 5.27 on also generated code that is two major versions older. What 5.26 generates carries
-no such check and runs on every later runtime, so this release's generator is pinned here and put into a
-virtualenv that is thrown away.
+protobuf refuses generated code that is newer than its runtime. So the generator of the lowest supported version is
+pinned here, and installed into a temporary virtualenv.
 
     python protos/generate.py           write the files
     python protos/generate.py --check   exit 1 if what is committed differs
@@ -18,7 +16,7 @@ import tempfile
 import venv
 from pathlib import Path
 
-GENERATOR = ("grpcio-tools==1.63.0", "protobuf==5.26.1", "setuptools<80")
+GENERATOR = ("grpcio-tools==1.84.0", "protobuf==7.35.1")
 PROTOS = Path(__file__).resolve().parent
 PACKAGE = PROTOS.parent / "dbgrains"
 WIRE = PACKAGE / "wire"

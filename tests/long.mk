@@ -5,7 +5,7 @@ LONG_RUNS := age bench-page chaos collector compose-test deposits fuzz maintenan
 PEERS ?= remote_peers producer durable_http workflows steady_state outbox delays
 PEERS_ENV ?= .matrix/peers
 OPTIMIZED := .matrix/optimized
-PEERS_PYTHON ?= $(if $(shell command -v micromamba),$(OPTIMIZED)/bin/python,python3.12)
+PEERS_PYTHON ?= $(if $(shell command -v micromamba),$(OPTIMIZED)/bin/python,$(PYTHON))
 BENCH_WITH_PEERS = PATH="$(abspath $(PEERS_ENV))/bin:$$PATH" $(PEERS_ENV)/bin/python -m benchmarks
 
 .PHONY: $(LONG_RUNS) peers-env
@@ -41,7 +41,7 @@ maintenance: $(VENV)/.dev | .matrix/postgres  ## check the manual's planned main
 .matrix/postgres:
 	micromamba create --yes --quiet --prefix $(abspath $@) --override-channels --channel conda-forge postgresql=18
 
-matrix:  ## test on every CPython found, and with the lowest dependency versions; ARGS=3.14, floor, smoke, floor-smoke or asyncio
+matrix:  ## test with the lowest dependency versions, or on asyncio's own event loop; ARGS=floor, floor-smoke or asyncio
 	$(PYTHON) -m tests.long.matrix $(ARGS)
 
 mutants: $(VENV)/.dev  ## mutation testing: list the mutants that no test kills; ARGS="dbgrains/state --count 100"
@@ -50,15 +50,15 @@ mutants: $(VENV)/.dev  ## mutation testing: list the mutants that no test kills;
 orders: $(VENV)/.dev  ## check every order of four events around one grain for a double activation; ARGS="--events 5"
 	nice $(BIN)/python -m tests.simulation.lookups.model_check $(ARGS)
 
-packages: $(VENV)/.dev  ## install wheel, sdist and git URL on every CPython found, and run the README's first program
+packages: $(VENV)/.dev  ## install wheel, sdist and git URL, and run the README's first program
 	$(BIN)/python -m tests.long.matrix.packages $(ARGS)
 
-peers: peers-env  ## benchmark against other actor libraries, Celery, Restate and DBOS; PEERS=durable_http PEERS_PYTHON=python3.13
+peers: peers-env  ## benchmark against other actor libraries, Celery, Restate and DBOS; PEERS=durable_http
 	$(BENCH_WITH_PEERS) $(PEERS) --peers $(ARGS)
 
 # conda-forge builds CPython with PGO and LTO. pyenv does not, which costs about a fifth of the speed.
 $(OPTIMIZED)/bin/python:
-	micromamba create --yes --quiet --prefix $(abspath $(OPTIMIZED)) --override-channels --channel conda-forge python=3.12
+	micromamba create --yes --quiet --prefix $(abspath $(OPTIMIZED)) --override-channels --channel conda-forge python=3.15
 
 peers-env: $(filter $(OPTIMIZED)/%,$(PEERS_PYTHON))
 	@test -x $(PEERS_ENV)/bin/python || $(PEERS_PYTHON) -m venv $(PEERS_ENV)

@@ -39,9 +39,7 @@ def main() -> None:
     gc.disable()  # imports create little garbage, but collections take a fifth of their time
     try:
         from dbgrains.cli.application import application_for
-        from dbgrains.cli.typer_version import check_typer
 
-        check_typer()
         application = application_for(sys.argv[1:])
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] not in ("typer", "rich"):

@@ -17,7 +17,7 @@ from dbgrains.cli.encoding import escape_unencodable_output
 from dbgrains.version import __version__
 
 _USAGE_ERROR: Final[Any] = typer.BadParameter.__base__
-"""Base class of usage errors. Depending on the Typer version, it comes from Click or is private."""
+"""Base class of usage errors, which Typer does not export."""
 
 
 OTHER_NAMES: Final = {"retry": "reminders --retry-failed"}

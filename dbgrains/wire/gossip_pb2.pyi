@@ -1,7 +1,8 @@
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -29,7 +30,7 @@ class GossipReply(_message.Message):
     wanted_versions: _containers.RepeatedScalarFieldContainer[int]
     refused: str
     blocked: bool
-    def __init__(self, news: _Optional[_Iterable[_Union[News, _Mapping]]] = ..., wanted_hashes: _Optional[_Iterable[int]] = ..., wanted_versions: _Optional[_Iterable[int]] = ..., refused: _Optional[str] = ..., blocked: bool = ...) -> None: ...
+    def __init__(self, news: _Optional[_Iterable[_Union[News, _Mapping]]] = ..., wanted_hashes: _Optional[_Iterable[int]] = ..., wanted_versions: _Optional[_Iterable[int]] = ..., refused: _Optional[str] = ..., blocked: _Optional[bool] = ...) -> None: ...
 
 class News(_message.Message):
     __slots__ = ("owner", "since", "entries")
@@ -164,7 +165,7 @@ class Block(_message.Message):
     since: float
     reason: str
     by: str
-    def __init__(self, member_id: _Optional[str] = ..., version: _Optional[int] = ..., blocked: bool = ..., since: _Optional[float] = ..., reason: _Optional[str] = ..., by: _Optional[str] = ...) -> None: ...
+    def __init__(self, member_id: _Optional[str] = ..., version: _Optional[int] = ..., blocked: _Optional[bool] = ..., since: _Optional[float] = ..., reason: _Optional[str] = ..., by: _Optional[str] = ...) -> None: ...
 
 class Contracts(_message.Message):
     __slots__ = ("fingerprints",)

@@ -2,7 +2,8 @@ from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
-from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
@@ -79,7 +80,7 @@ class Chunk(_message.Message):
     since: ViewTag
     held: Identities
     departed: _containers.ScalarMap[str, str]
-    def __init__(self, view: _Optional[_Union[ViewTag, _Mapping]] = ..., member_id: _Optional[str] = ..., session: _Optional[int] = ..., number: _Optional[int] = ..., last: bool = ..., since: _Optional[_Union[ViewTag, _Mapping]] = ..., held: _Optional[_Union[Identities, _Mapping]] = ..., departed: _Optional[_Mapping[str, str]] = ...) -> None: ...
+    def __init__(self, view: _Optional[_Union[ViewTag, _Mapping]] = ..., member_id: _Optional[str] = ..., session: _Optional[int] = ..., number: _Optional[int] = ..., last: _Optional[bool] = ..., since: _Optional[_Union[ViewTag, _Mapping]] = ..., held: _Optional[_Union[Identities, _Mapping]] = ..., departed: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class ChunkReply(_message.Message):
     __slots__ = ("verdict", "expected", "superseded")
@@ -111,7 +112,7 @@ class PullReply(_message.Message):
     idle: bool
     has_left: bool
     ended: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, verdict: _Optional[_Union[Verdict, str]] = ..., idle: bool = ..., has_left: bool = ..., ended: _Optional[_Iterable[int]] = ...) -> None: ...
+    def __init__(self, verdict: _Optional[_Union[Verdict, str]] = ..., idle: _Optional[bool] = ..., has_left: _Optional[bool] = ..., ended: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Find(_message.Message):
     __slots__ = ("kind", "identity")

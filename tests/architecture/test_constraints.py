@@ -9,7 +9,6 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from tests.architecture.source import ROOT, listed
-from tests.long.matrix.interpreters import VERSIONS
 
 PLATFORMS = {
     "linux": {"sys_platform": "linux", "platform_system": "Linux", "platform_machine": "x86_64"},
@@ -36,9 +35,8 @@ def applicable(lines, environment):
 
 
 @pytest.mark.parametrize("platform", PLATFORMS)
-@pytest.mark.parametrize("python", VERSIONS)
-def test_the_lock_satisfies_pyproject(python, platform):
-    environment = {**PLATFORMS[platform], "python_version": python, "python_full_version": f"{python}.0"}
+def test_the_lock_satisfies_pyproject(platform):
+    environment = PLATFORMS[platform]
     locked = {name: pin.version for name, [pin] in applicable(PINS, environment)}
 
     unmet = [

@@ -4,7 +4,8 @@ import yaml
 
 from tests.long.matrix import suites
 from tests.long.matrix.environments import PYPROJECT, ROOT, floors
-from tests.long.matrix.interpreters import VERSIONS
+
+PYTHON = PYPROJECT["project"]["requires-python"].removeprefix(">=")
 
 
 def test_selected_tests_exist():
@@ -21,18 +22,18 @@ def test_every_dependency_has_a_lower_bound():
 def test_classifiers_match():
     classifiers = PYPROJECT["project"]["classifiers"]
 
-    assert tuple(one.rpartition(" ")[2] for one in classifiers if "Python :: 3." in one) == VERSIONS
+    assert [one.rpartition(" ")[2] for one in classifiers if "Python :: 3." in one] == [PYTHON]
 
 
 def jobs_of(workflow):
     return yaml.safe_load((ROOT / ".github" / "workflows" / workflow).read_text(encoding="utf-8"))["jobs"]
 
 
-def test_github_workflow_covers_supported_pythons():
+def test_github_workflow_uses_the_required_python():
     jobs = jobs_of("ci.yml")
     [of_gate] = [step["with"]["python-version"] for step in jobs["gate"]["steps"] if "setup-python" in str(step)]
 
-    assert (of_gate,) == VERSIONS
+    assert of_gate == PYTHON
 
 
 def test_nightly_jobs_have_each_test_file_once():

@@ -34,9 +34,8 @@ def test_generated_code_is_current(tmp_path: Path):
 def test_generated_code_supports_oldest_protobuf():
     generated = (ROOT / "dbgrains" / "wire" / "remote_pb2.py").read_text(encoding="utf-8")
     pyproject = (ROOT / "pyproject.toml").read_text(encoding="utf-8")
-    required = re.search(r'"protobuf>=(\d+\.\d+)', pyproject)
-    version = re.search(r"Protobuf Python Version: (\d+\.\d+)", generated)
+    required = re.search(r'"protobuf>=([\d.]+)', pyproject)
+    version = re.search(r"Protobuf Python Version: ([\d.]+)", generated)
 
     assert required is not None and version is not None
     assert version[1] == required[1]
-    assert "ValidateProtobufRuntimeVersion" not in generated

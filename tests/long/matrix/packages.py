@@ -1,7 +1,7 @@
-"""The packages, installed as users do: python -m tests.long.matrix.packages [VERSION...] (or: make packages)
+"""The packages, installed as users do: python -m tests.long.matrix.packages (or: make packages)
 
-A wheel, a source package and a git URL are made of the last commit. Each is installed into a virtualenv of its own for
-each CPython found, and runs the first program of README.md in an empty folder, which must print what README.md says.
+A wheel, a source package and a git URL are made of the last commit. Each is installed into a new virtualenv, and runs
+the first program of README.md in an empty folder, which must print what README.md says.
 """
 
 from __future__ import annotations
@@ -14,41 +14,32 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.long.matrix.interpreters import VERSIONS, interpreters
-
 ROOT = Path(__file__).parents[3]
 README = ROOT / "README.md"
 PROGRAM_TIMEOUT_S = 120
 
 
-def main(wanted: list[str], packages: Path | None = None) -> int:
-    """Try all versions, or those named, with the packages in a folder, or with new ones; the exit code."""
-    if unknown := set(wanted) - set(VERSIONS):
-        print(f"no such version: {', '.join(sorted(unknown))}; there are: {', '.join(VERSIONS)}")
-        return 2
-    found = {version: python for version, python in interpreters().items() if version in (wanted or VERSIONS)}
+def main(packages: Path | None = None) -> int:
+    """Try the packages in a folder, or new ones. Return the exit code."""
     program, output = first_program()
     failed = 0
     with tempfile.TemporaryDirectory(prefix="dbgrains-packages-") as folder:
         checkout = Path(folder) / "checkout"
         _run("git", "clone", "--quiet", str(ROOT), str(checkout))
         packages = packages or build(checkout, Path(folder) / "packages")
-        for version, python in found.items():
-            tools = _virtualenv(python, Path(folder) / version)
-            for source, requirement in _sources(checkout, packages).items():
-                started = time.monotonic()
-                pip = (str(tools), "-m", "pip", "--quiet")
-                _run(*pip, "uninstall", "--yes", "dbgrains")  # its dependencies may stay
-                _run(*pip, "install", requirement)
-                printed = _output_of(program, tools, Path(folder))
-                good = printed == output
-                failed += not good
-                result = "runs" if good else f"FAILED, it printed:\n{printed}"
-                print(
-                    f"{version}, {source}: the first program {result} ({time.monotonic() - started:.0f} s)", flush=True
-                )
-    print(f"{failed} failed" if failed else f"all packages work on {', '.join(found) or 'no'} CPython")
-    return 1 if failed or not found else 0
+        python = _virtualenv(Path(folder) / "venv")
+        for source, requirement in _sources(checkout, packages).items():
+            started = time.monotonic()
+            pip = (str(python), "-m", "pip", "--quiet")
+            _run(*pip, "uninstall", "--yes", "dbgrains")  # its dependencies may stay
+            _run(*pip, "install", requirement)
+            printed = _output_of(program, python, Path(folder))
+            good = printed == output
+            failed += not good
+            result = "runs" if good else f"FAILED, it printed:\n{printed}"
+            print(f"{source}: the first program {result} ({time.monotonic() - started:.0f} s)", flush=True)
+    print(f"{failed} failed" if failed else "all packages work")
+    return 1 if failed else 0
 
 
 def titled_files(path: Path) -> dict[str, str]:
@@ -75,9 +66,9 @@ def build(checkout: Path, folder: Path) -> Path:
     return folder
 
 
-def _virtualenv(python: str, home: Path) -> Path:
+def _virtualenv(home: Path) -> Path:
     """The interpreter of a new virtualenv."""
-    _run(python, "-m", "venv", str(home))
+    _run(sys.executable, "-m", "venv", str(home))
     made = home / "bin" / "python"
     _run(str(made), "-m", "pip", "install", "--quiet", "--upgrade", "pip")
     return made
@@ -111,4 +102,4 @@ def _run(*command: str) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(main())

@@ -46,7 +46,7 @@ def main() -> int:
     if sums[0] != sums[1]:
         print(f"two builds of one commit differ:\n{sums[0]}\n{sums[1]}")
         return 1
-    if failed := packages.main([], DIST):
+    if failed := packages.main(DIST):
         return failed
     (DIST / "SHA256SUMS").write_text(
         "".join(f"{digest}  {name}\n" for name, digest in sums[0].items()), encoding="utf-8"

@@ -59,7 +59,7 @@ async def api() -> AsyncIterator[HttpApi]:
 
 async def test_blocked_event_loop_causes_no_timeout(api: HttpApi):
     call = asyncio.create_task(api.call("GET", "/"))
-    await until(Server.received.is_set)  # uvloop 0.21 buffers a write until a later iteration
+    await until(Server.received.is_set)  # uvloop may buffer a write until a later iteration
 
     Server.may_respond.set()
     assert Server.responded.wait(30)
