@@ -126,7 +126,12 @@ class ReleasesOnLeave(Protocol):
     async def _release_on_leave(self, kind: str, grants: Sequence[tuple[str, int]]) -> None: ...
 
 
-# The following attributes of a lookup can change while it runs, so they are not part of the record.
+# The following attributes can change while a backend runs, so they are not part of the record.
+
+
+def obstacle_to_several_writes(backend: object) -> str:
+    """The reason why a built-in backend cannot use its `write_several`, or empty. Redis knows it once it is open."""
+    return str(getattr(backend, "_why_not_several", ""))
 
 
 def storage_of(lookup: object) -> Any:

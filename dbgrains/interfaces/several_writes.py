@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from dbgrains.interfaces.capabilities import capability
+from dbgrains.interfaces.capabilities import capability, obstacle_to_several_writes
 from dbgrains.interfaces.state_store import FencedContext, SaveReply, Write
 from dbgrains.model.identity import ClusterIdentity
 
@@ -51,4 +51,4 @@ def why_not_several(backend: object) -> str:
     owner = next((cls for cls in type(backend).__mro__ if {"write", "write_several"} & vars(cls).keys()), None)
     if owner is not None and "write_several" not in vars(owner):
         return f"{owner.__qualname__} defines `write`, so it must also define `write_several`"
-    return str(getattr(backend, "_why_not_several", ""))
+    return obstacle_to_several_writes(backend)

@@ -128,7 +128,7 @@ def code_of(defined: object) -> CodeType | None:
 
 
 def items_in(containers: Iterable[object]) -> list[object]:
-    """The items, values and keys of built-in containers, collected in C. String keys may be missing."""
+    """The items, values, keys and fields of containers and records, collected in C. String keys may be missing."""
     return gc.get_referents(*containers)
 
 

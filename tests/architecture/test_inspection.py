@@ -15,7 +15,7 @@ READS = {
     "util/tracebacks": "Where and how an exception was raised",
     "util/introspection": (
         "The annotations, source, code and closures of the application's functions, "
-        "the references from cursors to their connection, and the items of built-in containers"
+        "the references from cursors to their connection, and the items of containers and records"
     ),
     "util/can_wait": "Whether a handler can suspend, cached by its code",
     "actor/props": "Whether a handler can suspend, cached by its code",

@@ -22,6 +22,7 @@ NOT_BACKENDS = {
 ALLOWED = [
     "getattr(self._get_backend(), name, default)",  # fills the record
     # Values that change
+    "getattr(backend, '_why_not_several', '')",
     "getattr(lookup, 'storage', None)",
     "getattr(lookup, 'trouble', '')",
     "getattr(lookup, name, None)",

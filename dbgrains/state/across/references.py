@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Collection, Iterable
 from functools import lru_cache
 from typing import Final
@@ -10,6 +9,7 @@ from typing import Final
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.reference import GrainReference
 from dbgrains.serialization.message_copy import SCALAR_TYPES
+from dbgrains.util.introspection import items_in
 
 type Name = tuple[str, str]
 """The kind and identity of a grain."""
@@ -32,7 +32,7 @@ def references_in(arguments: Iterable[object]) -> set[Name]:
             elif _is_container(cls) and id(value) not in seen:  # type: ignore[arg-type]
                 seen.add(id(value))
                 containers.append(value)
-        level = gc.get_referents(*containers)
+        level = items_in(containers)
     return names
 
 

@@ -46,10 +46,10 @@ class Bill(Grain, transactional=False):
         return self.days.value
 
 
-def in_postgres(dsn: str, redis: str | None = None) -> Cluster:
+def in_postgres(dsn: str, **databases: str) -> Cluster:
     states = PostgresStateStore(dsn)
     extensions = [states, Reminders(states.reminder_store())]
-    return Cluster(f"time-{uuid.uuid4().hex[:12]}", kinds=[Meter, Bill], redis=redis, extensions=extensions)
+    return Cluster(f"time-{uuid.uuid4().hex[:12]}", kinds=[Meter, Bill], extensions=extensions, **databases)
 
 
 @pytest.mark.slow
@@ -90,7 +90,7 @@ async def test_other_clusters_are_unaffected(postgres: PostgresServer):
 
 
 async def test_requires_known_members(postgres: PostgresServer):
-    cluster = in_postgres(postgres.dsn, "redis://127.0.0.1:1")  # is never started
+    cluster = in_postgres(postgres.dsn, redis="redis://127.0.0.1:1")  # is never started
 
     with pytest.raises(ConfigError, match="has not started; expected its only running member"):
         await cluster.reminders.pass_time(DAY)

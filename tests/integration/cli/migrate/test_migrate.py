@@ -81,8 +81,10 @@ async def test_new_default_of_an_earlier_release_warns_until_it_is_accepted(site
         await site.migrate(account(0), accept=["acount.credits"])
     await site.migrate(account(0), accept=["account.credits"])
 
-    assert [await site.warnings_of(account(n)) for n in (0, 100, 0)] == [[], [], []]
+    assert await site.warnings_of(account(0)) == []
     assert await site.refusals_of(account(50)) == ["account.credits"]
+    # After a rollback, the old code may store more grains with its default, which the migration has not seen.
+    assert [await site.warnings_of(account(n)) for n in (100, 0)] == [[], ["account.credits"]]
 
 
 @pytest.mark.gate
