@@ -152,7 +152,13 @@ def test_call_too_late_in_exit_is_rejected():
 
 def test_producer_flushes_when_joining_at_exit():
     program = dedent("""
-        import multiprocessing, sys, threading, time
+        import atexit, sys
+
+        @atexit.register  # before the imports, so that it runs after their handlers
+        def late():
+            assert is_exiting()
+            shop.run(produce())
+
         from multiprocessing.util import is_exiting
         from dbgrains import SyncCluster
 
@@ -162,15 +168,6 @@ def test_producer_flushes_when_joining_at_exit():
             producer = shop.cluster.batching_producer("numbers")
             for number in range(3000):
                 await producer.produce_wait(number)
-
-        def late():
-            while not is_exiting():
-                time.sleep(0.01)
-            shop.run(produce())
-
-        child = multiprocessing.get_context("fork").Process(target=lambda: threading.Thread(target=late).start())
-        child.start()
-        child.join()
     """)
     got = []
 
