@@ -85,6 +85,9 @@ def test_calls_survive_interrupts_anywhere():
 
             def trace(frame, event, argument):
                 # Python looks for signals when a function begins, and when a function of C has returned.
+                # It does not between `__enter__` and the body of a `with`, although it reports that call.
+                if event == "c_return" and argument.__name__ == "__enter__":
+                    return
                 if event in ("call", "c_return") and next(steps) == step:
                     raise KeyboardInterrupt
 
