@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Literal
 
-from dbgrains.actor.cells.status import BLOCKED, ENDED, KEPT, PARKED, RUNNING, SCHEDULED, SUSPENDED, UNSTARTED
+from dbgrains.actor.cells.status import BLOCKED, ENDED, KEPT, PARKED, RUNNING, SCHEDULED, SUSPENDED, SYSTEM, UNSTARTED
 from dbgrains.actor.reply import Continuation
 
 if TYPE_CHECKING:
@@ -27,6 +27,11 @@ def is_between_turns(cell: Cell) -> bool:
 
 def has_begun_to_stop(cell: Cell) -> bool:
     return cell._status & ENDED != 0
+
+
+def has_queued_work(cell: Cell) -> bool:
+    """True if a message, a callback or a stop waits for the mailbox."""
+    return bool(cell.box or cell._status & SYSTEM or (cell._rare is not None and cell._rare.urgent))
 
 
 def waiting_callbacks(cell: Cell) -> list[object]:

@@ -41,7 +41,10 @@ if TYPE_CHECKING:
     from dbgrains.state.across.references import Name
 
 TICK_S: Final = 0.1
-"""The interval of `Holds.tick`, and how long the first attempt waits for a grain while it holds others."""
+"""The interval of `Holds.tick`, and how long the first attempt waits for a grain while it delays others."""
+
+_HEARTBEAT_S: Final = 0.5
+"""The longest interval of `KeepHolding`."""
 
 _TIME_SHARE: Final = 0.9
 """The transaction's share of its caller's time. The rest is for the reply."""
@@ -65,8 +68,8 @@ class Holds:
         self.pids: dict[Name, PID] = {}
         now, limit_s = self._system.now(), cell.hosted.activator.config.request_timeout_s
         self.limit_s = _TIME_SHARE * max(0.0, min(limit_s, (turn.waits_until or inf) - now))
-        self._deadline, self._heartbeat_at = now + self.limit_s, now
-        self._release_at = inf
+        self._deadline = now + self.limit_s
+        self._heartbeat_at = self._release_at = inf
         # With the caller's chain, a hold fails at once if its grain is waiting for this transaction.
         self._headers = FencedHeaders.of(cell, None if turn.cause is None else {CHAIN_HEADER: turn.cause})
 
@@ -78,12 +81,15 @@ class Holds:
         """Hold the grains in the order of `names`, so that two transactions never wait for each other.
 
         A held grain may still be awaited by an ordinary method of the next one, or the next one's member may be down.
-        So after a long wait `tick` releases them all, and this starts again once that grain has responded.
+        So if a long wait delays other work, `_give_way` releases them all, and this starts again once that grain has
+        responded. Otherwise it keeps its place in that grain's mailbox: in a burst, each restart would lengthen the
+        others' wait, until none finishes.
         """
         patience_s = TICK_S
         while (count := len(self.pids)) < len(names):
             name, began_at = names[count], self._system.now()
             self._release_at = began_at + patience_s
+            self._heartbeat_at = min(self._heartbeat_at, self._release_at)
             try:
                 self.pids[name] = await self._hold(name)
             except DbgrainsError as error:
@@ -118,13 +124,15 @@ class Holds:
             sending.post(self._system, granted.result(), Release(Verdict.ABORTED))
 
     def tick(self) -> None:
-        now = self._system.now()
-        if now >= self._release_at:
+        if (now := self._system.now()) >= self._heartbeat_at:
+            self._heartbeat_at = now + min(_HEARTBEAT_S, silence_s(self._cell) / 4)
+            for name in self.pids:
+                self.ask(name, KeepHolding()).asyncio_future.add_done_callback(self._give_way)
+
+    def _give_way(self, reply: asyncio.Future[bool]) -> None:
+        delays_others_or_is_lost = reply.cancelled() or reply.exception() is not None or reply.result()
+        if delays_others_or_is_lost and self._system.now() >= self._release_at:
             self.release(Verdict.ABORTED)
-        elif now >= self._heartbeat_at + silence_s(self._cell) / 4:
-            self._heartbeat_at = now
-            for pid in self.pids.values():
-                sending.post(self._system, pid, KeepHolding())
 
     def ask(
         self, name: Name, message: object, timeout_s: float | None = None, headers: Headers | None = None

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class KeepHolding(msgspec.Struct, frozen=True):
-    """Shows that the coordinator is alive."""
+    """Shows that the coordinator is alive. The reply is True if other work waits for the held grain."""
 
 
 class Prepare(msgspec.Struct, frozen=True):

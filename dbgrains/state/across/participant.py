@@ -7,6 +7,7 @@ from collections import deque
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import TYPE_CHECKING
 
+from dbgrains.actor.cells.queries import has_queued_work
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.config import Action, Right
 from dbgrains.core.activation.methods.failures import grain_error
@@ -61,6 +62,9 @@ class HoldProcess(Process):
         self, message: object, sender: Sender = None, headers: Headers | None = None, deadline: float | None = None
     ) -> None:
         self._heard_at = self._cell.system.now()
+        if isinstance(message, KeepHolding) and isinstance(sender, ReplyTo):
+            sender.reply(self._delays_others)
+            return
         is_idle = self._wakeup is not None and not self._wakeup.done()
         if isinstance(sender, ReplyTo):
             self._inbox.append((message, sender, headers))
@@ -68,9 +72,16 @@ class HoldProcess(Process):
             self.release = message
             if not is_idle:  # a call is still running
                 self._interruption.reschedule(0)
-        if is_idle and not isinstance(message, KeepHolding):
+        if is_idle:
             assert self._wakeup is not None
             self._wakeup.set_result(None)
+
+    @property
+    def _delays_others(self) -> bool:
+        """A `@reentrant` method does not wait for the mailbox, but its write waits for the lock."""
+        session = None if self._actor.grain is None else session_of(self._actor.grain)
+        lock = None if session is None else session.lock
+        return has_queued_work(self._cell) or (lock is not None and bool(lock.waiters))
 
     def _expire_if_silent(self) -> None:
         system = self._cell.system

@@ -24,6 +24,7 @@ from dbgrains import (
     Topics,
     TransactionAbortedError,
     group_commit,
+    idempotent,
     oneway,
     readonly,
     reentrant,
@@ -204,6 +205,20 @@ class Player(Grain, transactional=True):
     async def ask_slowly(self, other: "Player") -> int:
         await asyncio.sleep(0.05)
         return await other.balance()
+
+    async def ask_late(self, other: "Player", method: str) -> None:
+        await asyncio.sleep(0.3)
+        await getattr(other, method)()
+
+    @reentrant
+    @idempotent
+    async def reset(self) -> None:
+        async with transaction(self):
+            self.coins.value = 0
+
+    async def _take_a_moment(self, other):
+        EVENTS.append(self.context.identity)
+        await asyncio.sleep(0.04)
 
     @transaction(across=True)
     async def pay_postage(self, mailer: Mailer) -> None:
@@ -589,6 +604,33 @@ def test_opposite_payments_and_an_ordinary_call_between_them_do_not_deadlock(run
 
         assert world.sim.now - began_at < 1
         assert [one[0] for one in await world.read()] == [99, 101]
+
+    run(work)
+
+
+@pytest.mark.parametrize("method", ["balance", "reset"])
+def test_a_waiting_transaction_gives_way_to_a_call_that_arrives_later(run, method):
+    async def work(world):
+        exchange, began_at = world.cluster.grain(Exchange, "main"), world.sim.now
+        await asyncio.gather(world.bob.ask_late(world.ada, method), exchange.total([world.ada, world.bob]))
+
+        assert world.sim.now - began_at < 1
+
+    run(work)
+
+
+def test_a_burst_of_payments_to_one_payee_waits_in_its_mailbox_once(run):
+    async def work(world):
+        payee = world.player("zoe")  # it is held after its payer
+        payers = [world.player(f"p{number}") for number in range(60)]
+        await asyncio.gather(*(one.balance() for one in (payee, *payers)))
+        payments = []
+        for payer in payers:
+            payments.append(asyncio.create_task(payer.run(payee, "take_a_moment")))
+            await asyncio.sleep(0.01)
+        await asyncio.gather(*payments)
+
+        assert [one.cluster_identity.identity for one in payers] == EVENTS
 
     run(work)
 
