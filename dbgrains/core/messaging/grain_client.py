@@ -15,6 +15,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Sender
 from dbgrains.core.activation.short_outage import require_lease, wait_for_lease
 from dbgrains.core.activation.turns.call_chain import begin_call, end_reading, grace_deadline
+from dbgrains.core.activation.turns.calling_transaction import with_inherited_mark
 from dbgrains.core.activation.turns.effects import Operation
 from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, check_direct_effect, record_direct_call
 from dbgrains.core.activation.turns.turn import responsible_turns
@@ -26,7 +27,7 @@ from dbgrains.core.messaging.call import ClusterCall
 from dbgrains.core.messaging.client import Requests
 from dbgrains.core.messaging.store_and_forward import OnewayCall, StoreAndForward, mark_of
 from dbgrains.errors import FencedError
-from dbgrains.model.headers import IDEMPOTENCY_HEADER, ONEWAY_CALLER_HEADER
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, ONEWAY_CALLER_HEADER, TRANSACTION_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
@@ -115,6 +116,8 @@ class GrainRequests(Requests, GrainCalls):
                 return await self._cluster._send_request(
                     identity, kind, message, timeout, FencedHeaders.of(cell, headers)
                 )
+        if turn.headers is not None and TRANSACTION_HEADER in turn.headers and not is_repeatable:
+            headers = with_inherited_mark(cell, headers)
         receiver = (kind, identity, message)
         try:
             with begin_call(

@@ -15,6 +15,7 @@ from dbgrains import (
     group_commit,
     idempotent,
     readonly,
+    reentrant,
     transaction,
 )
 from dbgrains.testing import Simulation, Stage
@@ -81,7 +82,37 @@ class Shelf(Grain, transactional=False):
         return self.items.value, await self.labels.count()
 
 
+class Clerk(Grain):
+    async def take(self, stock: Stock) -> None:
+        await stock.take()
+
+    async def ask_colleague(self, stock: Stock) -> None:
+        await self.context.grain(Clerk, "colleague").take(stock)
+
+    @reentrant
+    async def take_concurrently(self, stock: Stock) -> None:
+        await asyncio.gather(stock.take(), stock.read())
+
+    async def take_once(self, stock: Stock) -> None:
+        await self.context.grain(Stock, stock.cluster_identity.identity, idempotency_key="once").take()
+
+    @idempotent
+    async def take_if_full(self, stock: Stock) -> None:
+        if (await stock.read())[0] == 10:
+            await stock.take()
+
+    async def take_after_reply(self, stock: Stock) -> None:
+        async def later():
+            await asyncio.sleep(1)
+            await stock.take()
+
+        self.task = asyncio.create_task(later())
+
+
 class Order(Grain, transactional=True):
+    async def call_clerk(self, stock: Stock, method: str) -> None:
+        await getattr(self.context.grain(Clerk, "ann"), method)(stock)
+
     async def call_stock(self, stock: Stock, method: str, key: str | None = None) -> Any:
         stock = self.context.grain(Stock, stock.cluster_identity.identity, idempotency_key=key)
         if method == "on_receive":
@@ -108,7 +139,8 @@ def run(request):
             grain = client.cluster.grain
             await client.process.run(work(grain, grain(Order, "1"), grain(Stock, "tea")))
 
-        stage = Stage(kinds=lambda _: [Stock, Shelf, Order], config=ClusterConfig(), extensions=lambda _: [Reminders()])
+        kinds = [Stock, Shelf, Clerk, Order]
+        stage = Stage(kinds=lambda _: kinds, config=ClusterConfig(), extensions=lambda _: [Reminders()])
         with quiet():
             Simulation(stage).run(scenario)
 
@@ -118,7 +150,7 @@ def run(request):
 @pytest.mark.parametrize("method", ["take", "take_in_group", "take_later", "close", "take_from", "on_receive"])
 def test_a_transactional_callee_refuses_its_change(run, method):
     async def work(grain, order, stock):
-        with pytest.raises(GrainError, match=r"order/1\.call_stock has called it.*across=True.*outbox.*workflow"):
+        with pytest.raises(GrainError, match=r"order/1\.call_stock waits for this call.*across=True.*outbox.*workflow"):
             await order.call_stock(stock, method)
         await asyncio.sleep(5)
 
@@ -135,6 +167,30 @@ def test_a_callee_without_transactions_refuses_its_change(run, method):
         await asyncio.sleep(5)
 
         assert await grain(Shelf, "top").read() == ([], 0)
+
+    run(work)
+
+
+@pytest.mark.parametrize("method", ["take", "ask_colleague", "take_concurrently"])
+def test_a_change_through_another_grain_is_refused(run, method):
+    async def work(grain, order, stock):
+        with pytest.raises(GrainError, match=r"order/1\.call_clerk waits for this call"):
+            await order.call_clerk(stock, method)
+        assert await stock.read() == (10, 1)
+
+        await getattr(grain(Clerk, "ann"), method)(stock)
+        assert await stock.read() == (9, 1)
+
+    run(work)
+
+
+@pytest.mark.parametrize("method", ["take_once", "take_if_full", "take_after_reply"])
+def test_a_grain_in_between_may_make_a_change_that_is_safe_to_repeat_or_not_awaited(run, method):
+    async def work(grain, order, stock):
+        await order.call_clerk(stock, method)
+        await asyncio.sleep(2)
+
+        assert await stock.read() == (9, 1)
 
     run(work)
 

@@ -1,19 +1,22 @@
 """Refuses the changes of a call that an ordinary transaction has made directly.
 
 They would stay if that transaction rolls back, and be repeated if it is retried. The caller cannot know whether a
-method changes anything, so it only marks its call with `TRANSACTION_HEADER`, and the callee refuses to store.
+method changes anything, so it only marks its call with `TRANSACTION_HEADER`, and the callee refuses to store. It
+also passes the mark on, so that a grain in between cannot make the change instead.
 """
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from dbgrains.actor.fence import with_header
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import ConfigError
-from dbgrains.model.headers import TRANSACTION_HEADER
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, TRANSACTION_HEADER
 
 if TYPE_CHECKING:
+    from dbgrains.actor.process import Headers
     from dbgrains.core.activation.activation import GrainCell
 
 
@@ -26,11 +29,18 @@ def refusal_of_changes(cell: GrainCell) -> ConfigError | None:
         return None
     name = f"{cell.cluster_identity}.on_receive" if method is None else method.of(cell.identity)
     return ConfigError(
-        f"{name} cannot change its grain, because the transaction of {caller} has called it directly, and could not "
-        "roll that change back. Nothing was written. Give the caller @transaction(across=True), and pass this grain as "
-        "an argument. Or make the call with `self.outbox.call`, or in a workflow. If it is safe to repeat and to keep "
-        "after a rollback, mark the method @idempotent, or give the call an idempotency key"
+        f"{name} cannot change its grain, because the transaction of {caller} waits for this call, and could not "
+        "roll that change back. Nothing was written. Give that method @transaction(across=True), and pass this grain "
+        "as an argument. Or make the call with `self.outbox.call`, or in a workflow. If it is safe to repeat and to "
+        "keep after a rollback, mark the method @idempotent, or give the call an idempotency key"
     )
+
+
+def with_inherited_mark(cell: GrainCell, headers: Headers | None) -> Headers | None:
+    """The headers for a call that the running code awaits, and whose method is not safe to repeat."""
+    if IDEMPOTENCY_HEADER in (headers or ()) or refusal_of_changes(cell) is None:
+        return headers
+    return with_header(headers, TRANSACTION_HEADER, cell.headers[TRANSACTION_HEADER])
 
 
 def check_may_change(cell: GrainCell) -> None:
