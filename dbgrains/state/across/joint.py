@@ -26,7 +26,7 @@ class JointTransaction(Transaction):
 
     _direct_effect_rule = (
         "a transaction across grains cannot {effect}, because that could not be rolled back. It was not done. Only the "
-        "method with across=True may call grains, and only those among its arguments. Pass the grain as an argument, "
+        "method that has started it may call grains, and only those among its arguments. Pass the grain to that one, "
         "or use the outbox, as in `self.outbox.call` or `self.outbox.publish`"
     )
 

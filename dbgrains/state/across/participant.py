@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 from dbgrains.actor.cells.queries import has_queued_work
@@ -14,9 +15,11 @@ from dbgrains.core.activation.methods.failures import grain_error
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.core.grains.context import HoldGrain
 from dbgrains.core.grains.method import CallMessage
+from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import DbgrainsError, StorageUnavailableError, TransactionAbortedError
 from dbgrains.state.across.joint import JointTransaction, silence_s
 from dbgrains.state.across.messages import KeepHolding, Prepare, Prepared, Release, Verdict
+from dbgrains.state.commit.change_authors import report_readers_mutation
 from dbgrains.state.session import session_of
 
 if TYPE_CHECKING:
@@ -95,17 +98,15 @@ class HoldProcess(Process):
         """Keep the mailbox until the release. The coordinator's own hold does not expire."""
         cell, grain = self._cell, self._actor.grain
         assert grain is not None
-        block: AbstractAsyncContextManager[object] = nullcontext()
-        if not is_own and session_of(grain) is not None:
-            block = HeldTransaction(grain, self)
+        block = None if is_own or session_of(grain) is None else HeldTransaction(grain, self)
         cell.system.registry.add(self._id, self)
         try:
             async with self._interruption:
                 if not is_own:
                     self._expire_if_silent()
-                async with block:
+                async with block or nullcontext():
                     self.asker.reply(cell.system.pid_of(self._id))
-                    await self._run_calls()
+                    await self._run_calls(block)
                 if self.release is None:  # it has no state, and so nothing to hand over
                     self.asker.reply(Prepared())
                     await self.next_request()
@@ -124,14 +125,15 @@ class HoldProcess(Process):
     def _no_longer_held(self) -> TransactionAbortedError:
         return TransactionAbortedError(f"{self._cell.describe()} is no longer held")
 
-    async def _run_calls(self) -> None:
+    async def _run_calls(self, block: HeldTransaction | None) -> None:
         """Return to commit, or raise to roll back."""
         while (request := await self.next_request()) is not None:
             message, headers = request
             if isinstance(message, Prepare):
                 return
             assert isinstance(message, CallMessage)
-            result = await self._actor.run_nested(self._cell, message, self.asker, headers)
+            with block.reading() if block is not None and message.method.mode is TurnMode.SHARED else nullcontext():
+                result = await self._actor.run_nested(self._cell, message, self.asker, headers)
             if self.release is not None:  # the method may have taken the interruption for its own error
                 break
             if isinstance(result, DbgrainsError):
@@ -160,6 +162,30 @@ class HeldTransaction(JointTransaction):
     def __init__(self, grain: GrainBase, hold: HoldProcess) -> None:
         super().__init__(grain)
         self._hold, self._turn = hold, CURRENT_TURN.get()
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Undo the mutations of a `@readonly` method, as outside a transaction, unless it opens a block of its own."""
+        if self._changes.forgets:  # the commit refuses any later change
+            yield
+            return
+        if self._tracked_objects is not None:
+            self._add_tracked(self._tracked_objects)
+        for draft in self._drafts.values():
+            if (checked := draft.check()) is not None:
+                draft.set_savepoint(checked)
+        before = {draft: draft.value for draft in self._drafts.values()}
+        self._tracked_objects, self._has_had_nested = None, False
+        yield
+        if self._has_had_nested or self._changes.forgets:
+            return
+        self._tracked_objects = None
+        for draft in self._drafts.values():
+            if not (draft.value is before[draft] if draft in before else draft.has_original_root):
+                raise self._rolled_back(f"a @readonly method has assigned to {draft.memory.name}. Remove @readonly")
+            if draft.check() is not None:
+                draft.return_to_savepoint()
+                report_readers_mutation(draft.memory)
 
     async def _commit(self) -> None:
         if self._changes.external:

@@ -52,8 +52,12 @@ def compare(memory: ValueInMemory[Any], known_author: Use | Other | None = None)
         return
     memory.roll_back_to(before)
     watch.snapshot = memory.deduplicated(memory.snapshot(memory.current))
+    memory.session.context.hosted.checks.start_again()  # so that its next mutations are undone before others see them
+    report_readers_mutation(memory)
+
+
+def report_readers_mutation(memory: ValueInMemory[Any]) -> None:
     context = memory.session.context
-    context.hosted.checks.start_again()  # so that its next mutations are undone before other readers see them
     context.system.summary.error(
         "a @readonly method mutated a value, which is undone",
         {"identity": context.identity},

@@ -122,6 +122,7 @@ class Transaction:
     _snapshots_at_forget: dict[ValueInMemory[object], bytes | None]
     _nested: int
     """Number of nested transactions that are open."""
+    _has_had_nested = False
     _nested_error: BaseException | None
 
     def __init__(self, grain: GrainBase) -> None:
@@ -389,7 +390,8 @@ class Transaction:
         outer = session.transaction
         if outer is not None:
             outer._check_not_failed()
-            outer._outermost._nested += 1
+            outermost = outer._outermost
+            outermost._nested, outermost._has_had_nested = outermost._nested + 1, True
             self._outer, self._deadlock = cast("Self", outer), outer._deadlock
             self._held_grains = outer._held_grains
         else:

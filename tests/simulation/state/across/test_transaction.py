@@ -254,6 +254,42 @@ class Exchange(Grain, transactional=True):
         return sum(await asyncio.gather(*(player.balance() for player in players)))
 
 
+class Vault(Grain, transactional=True):
+    bids = State(list[int], default=[3, 1])
+    cards = StateMap(str, list[str])
+
+    async def add(self, bid: int) -> None:
+        self.bids.value.append(bid)
+        if (card := await self.cards.get("card")) is None:
+            await self.cards.put("card", card := [])
+        card.append(str(bid))
+
+    @readonly
+    async def best(self) -> tuple[int, list[str]]:
+        card = await self.cards.get("card") or []
+        seen = list(card)
+        card.clear()
+        self.bids.value.sort()
+        return self.bids.value.pop(), seen
+
+    @readonly
+    async def assign(self) -> None:
+        self.bids.value = []
+
+    @readonly
+    async def clear_in_block(self) -> None:
+        async with transaction(self):
+            self.bids.value.clear()
+
+    @readonly
+    async def read(self) -> tuple[list[int], list[str] | None]:
+        return self.bids.value, await self.cards.get("card")
+
+    @transaction(across=True)
+    async def use(self, other: "Vault", calls: list[int | str]) -> list[tuple[int, list[str]] | None]:
+        return [await (other.add(call) if isinstance(call, int) else getattr(other, call)()) for call in calls]
+
+
 UNTOUCHED = (100, [], [])
 
 
@@ -297,7 +333,7 @@ def run(request):
 
         EVENTS.clear()
         stage = Stage(
-            kinds=lambda _: [player, Mailer, Exchange],
+            kinds=lambda _: [player, Mailer, Exchange, Vault],
             config=ClusterConfig(request_timeout_s=5),
             extensions=lambda _: [Reminders(), Topics()],
         )
@@ -631,6 +667,34 @@ def test_a_burst_of_payments_to_one_payee_waits_in_its_mailbox_once(run):
         await asyncio.gather(*payments)
 
         assert [one.cluster_identity.identity for one in payers] == EVENTS
+
+    run(work)
+
+
+def test_what_a_readonly_method_mutates_is_not_stored(run):
+    async def work(world):
+        own, other = world.cluster.grain(Vault, "own"), world.cluster.grain(Vault, "other")
+
+        assert await own.use(other, ["best", "best"]) == [(3, [])] * 2
+        assert await other.read() == ([3, 1], None)
+        assert await own.use(other, [7, "best", 2, "best"]) == [None, (7, ["7"]), None, (7, ["7", "2"])]
+        assert await other.read() == ([3, 1, 7, 2], ["7", "2"])
+        await own.use(other, ["best"])
+        assert await other.read() == ([3, 1, 7, 2], ["7", "2"])
+
+    run(work)
+
+
+@pytest.mark.parametrize("earlier", [[], [7]])
+def test_a_readonly_method_changes_a_value_only_in_a_block(run, earlier):
+    async def work(world):
+        own, other = world.cluster.grain(Vault, "own"), world.cluster.grain(Vault, "other")
+        with pytest.raises(GrainError, match=r"@readonly method has assigned to Vault\.bids"):
+            await own.use(other, [*earlier, "assign"])
+        assert await other.read() == ([3, 1], None)
+
+        await own.use(other, [*earlier, "clear_in_block"])
+        assert (await other.read())[0] == []
 
     run(work)
 
