@@ -7,7 +7,7 @@ from dbgrains.migration.schemas.program import Description, with_settings
 from dbgrains.migration.schemas.record import Record
 from dbgrains.migration.schemas.renamed_kinds import renamed_kind
 from dbgrains.migration.schemas.review import Review
-from dbgrains.migration.schemas.risks import Cause, Risk
+from dbgrains.migration.schemas.risks import Risk
 from dbgrains.migration.schemas.schema import Layout, Schema, Subject
 
 
@@ -61,15 +61,8 @@ class ProgramReview:
         before = History(self.record.histories[kind].others(self.schemas[kind]))
         if not losses or before.latest is None:
             return losses
-        inherited = Review(before, before.latest.schema).warnings
-        ids = {risk.id for risk in inherited}
-        # 0.10.0 has let a default change with each start, as a host name does. The same code must still start.
-        unsettled = {risk.path for risk in inherited if risk.cause is Cause.DEFAULT}
-        return [
-            risk
-            for risk in losses
-            if risk.id not in ids and not (risk.cause is Cause.DEFAULT and risk.path in unsettled)
-        ]
+        inherited = {risk.id for risk in Review(before, before.latest.schema).warnings}
+        return [risk for risk in losses if risk.id not in inherited]
 
     @property
     def risks(self) -> list[Risk]:

@@ -169,11 +169,12 @@ async def test_default_that_each_start_computes_is_not_refused(site, make):
 
 
 @pytest.mark.gate
-async def test_default_that_has_varied_on_an_earlier_release_is_not_refused(site):
+async def test_unaccepted_default_of_an_earlier_release_does_not_admit_the_next(site):
     await store(site, with_credits("host-1"))
     await site.deploy_unchecked(with_credits("host-2"))
 
-    assert await site.warnings_of(with_credits("host-3")) == ["account.credits"]
+    assert await site.warnings_of(with_credits("host-2")) == ["account.credits"]
+    assert await site.refusals_of(with_credits("host-3")) == ["account.credits"]
 
 
 @pytest.mark.gate
