@@ -11,8 +11,8 @@ from benchmarks.harness.results import Run
 from benchmarks.harness.tables import table, tables
 
 IN_MANUAL: Final = (
-    "remote_peers", "producer", "durable_http", "members", "workflows", "outbox", "delays", "failover", "memory",
-    "scaling",
+    "remote_peers", "producer", "durable_http", "transfers", "members", "workflows", "outbox", "delays", "failover",
+    "memory", "scaling",
 )  # fmt: skip
 
 SELECTION: Final = (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Protocol
 
 from dbgrains.interfaces.capabilities import capability, obstacle_to_several_writes
@@ -47,8 +48,14 @@ def why_not_several(backend: object) -> str:
     """The reason why a store or an identity storage cannot write several records. Empty if it can."""
     if capability(backend, WritesSeveral) is None:
         return f"{type(backend).__qualname__} has no method `write_several`"
-    # For example, a subclass encrypts values in `write`. An inherited or forwarded `write_several` would bypass that.
-    owner = next((cls for cls in type(backend).__mro__ if {"write", "write_several"} & vars(cls).keys()), None)
+    cls: type = type(backend)
+    return _why_bypassed(cls) or obstacle_to_several_writes(backend)
+
+
+@lru_cache(maxsize=64)
+def _why_bypassed(cls: type) -> str:
+    """For example, a subclass encrypts values in `write`. An inherited or forwarded `write_several` would skip that."""
+    owner = next((base for base in cls.__mro__ if {"write", "write_several"} & vars(base).keys()), None)
     if owner is not None and "write_several" not in vars(owner):
         return f"{owner.__qualname__} defines `write`, so it must also define `write_several`"
-    return obstacle_to_several_writes(backend)
+    return ""

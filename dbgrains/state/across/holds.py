@@ -114,7 +114,7 @@ class Holds:
             request = cluster._begin_request(name[1], name[0], Hold(), timeout_s, self._headers)
         granted: asyncio.Future[PID] = request.asyncio_future
         try:
-            return await asyncio.shield(granted)
+            return granted.result() if granted.done() else await asyncio.shield(granted)
         except asyncio.CancelledError:
             granted.add_done_callback(self._release_late)
             raise

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from dbgrains.interfaces.several_writes import FencedWrite
 from dbgrains.interfaces.state_store import SaveCode, SaveReply, Write
@@ -12,8 +12,6 @@ from dbgrains.state.commit.transaction import Transaction
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.state.commit.value_in_memory import ValueInMemory
-
-T = TypeVar("T")
 
 
 def silence_s(cell: GrainCell) -> float:
@@ -32,7 +30,7 @@ class JointTransaction(Transaction):
 
     _has_sent = False
 
-    def _draft(self, value: ValueInMemory[T]) -> Draft[T]:
+    def _draft[T](self, value: ValueInMemory[T]) -> Draft[T]:
         if value not in self._drafts:  # it belongs to the transaction's turn, which outlasts that of a nested call
             self._drafts[value] = Draft(value, self._turn)
         return self._drafts[value]

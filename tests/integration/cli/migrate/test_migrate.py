@@ -8,7 +8,7 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import AliasChoices, BaseModel, Field, SecretStr, field_validator
 
-from dbgrains import ClusterStateError, ConfigError, Grain, State, StateList, StateMap, Topics, workflow
+from dbgrains import ConfigError, Grain, State, StateList, StateMap, Topics, workflow
 from dbgrains.cli.commands.export_commands import _export, _import
 from dbgrains.cli.doctor.command import examine
 from tests.support.migration import Site, found, grain_with, inside
@@ -102,8 +102,7 @@ async def test_default_from_a_setting_may_keep_changing(site):
     await store(site, account(1), lambda grain: grain.owner.save("Ada"))
     await site.deploy_unchecked(account(2))
     async with site.running(account(2)):
-        with pytest.raises(ClusterStateError, match=r"different code.*account\.credits"):
-            await site.migrate(account(3))
+        assert await site.refusals_of(account(3)) == ["account.credits"]
         await site.migrate(account(3), settings=["account.credits"], stores_defaults=True)
 
     assert (await read(site, account(4), lambda grain: grain.credits.value), site.warnings) == (4, [])
