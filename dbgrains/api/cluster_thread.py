@@ -193,7 +193,8 @@ class ClusterThread:
         return False
 
     def check_open(self) -> None:
-        """Raise ClusterNotRunningError if the event loop has stopped, which also closes open streams."""
+        """Raise if this thread cannot read a stream, or if the event loop has stopped, which closes open streams."""
+        self._check_thread()
         if self.has_left:
             raise self._closed()
 

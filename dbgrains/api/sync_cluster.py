@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator
 from dataclasses import replace
 from datetime import timedelta
@@ -29,6 +30,7 @@ from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.core.grains.reference import GrainReference, attribute_of, bind_headers, contract_of
 from dbgrains.core.grains.search import Page, StateOf, ValuePage
+from dbgrains.core.grains.streams import buffered_items
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StreamLostError
 from dbgrains.extensions.django.hooks import headers_of_blocking_call
 from dbgrains.model.identity import ClusterIdentity, check_name
@@ -355,7 +357,7 @@ async def _close(stream: Any) -> None:
 
 
 class _Items(Iterator[Any]):
-    """A blocking iterator over a stream.
+    """A blocking iterator over a stream. It switches threads once per batch.
 
     After a failure, every later `next` raises too. Items may be missing, so a failure must not look like the end.
     """
@@ -364,6 +366,7 @@ class _Items(Iterator[Any]):
         self._thread = thread
         self._stream: Any = stream
         self._read = read
+        self._batch: deque[object] = deque()
         self._error: BaseException | None = None
         self._has_begun = False
         self._is_over = False
@@ -371,10 +374,13 @@ class _Items(Iterator[Any]):
     def __next__(self) -> Any:
         if self._error is not None:
             raise StreamLostError("the items can't be read any more: an earlier attempt has failed") from self._error
-        if self._is_over:
+        if self._is_over and not self._batch:  # another thread may reach the end before the batch is used up
             raise StopIteration
         try:
-            item = self._thread.run(self._next_item(), has_begun=self._has_begun)
+            if item := self._buffered_item():
+                self._thread.check_open()
+            else:
+                item = self._thread.run(self._next_item(), has_begun=self._has_begun)
             if item:
                 self._has_begun = True
                 return self._read(item[0])
@@ -386,14 +392,22 @@ class _Items(Iterator[Any]):
         self._is_over = True
         raise StopIteration
 
+    def _buffered_item(self) -> tuple[object, ...]:
+        try:
+            return (self._batch.popleft(),)
+        except IndexError:
+            return ()
+
     async def _next_item(self) -> tuple[object, ...]:
         """The next item in a tuple, because it may be None. The tuple is empty at the end of the stream."""
-        async for item in self._stream:
+        async for item in (items := aiter(self._stream)):
+            self._batch.extend(buffered_items(items))
             return (item,)
         return ()
 
     def close(self) -> None:
         """Close the stream without blocking, because the garbage collector may call this from any thread."""
+        self._batch.clear()
         if not self._is_over:
             self._is_over = True
             self._thread.run_later(_close(self._stream))

@@ -59,6 +59,12 @@ class PageReader[T](AsyncIterator[T]):
             self._error = error
             raise
 
+    def take_buffered(self) -> list[T]:
+        """Take the rest of the current page."""
+        items = list(self._items)
+        self._items.clear()
+        return items
+
     async def aclose(self) -> None:
         """Stop reading. `anext` then returns no more items."""
         self._items.clear()

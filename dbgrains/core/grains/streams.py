@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections import deque
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, Self
@@ -26,6 +26,7 @@ import msgspec
 
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers
+from dbgrains.core.grains.page_reader import PageReader
 from dbgrains.errors import DbgrainsError, Outcome, SerializationError, StreamLostError
 from dbgrains.serialization.plain import as_shown
 from dbgrains.serialization.references import in_name_of
@@ -192,6 +193,15 @@ class StreamReader:
             self._payloads.clear()
             self._end_and_raise(error)
 
+    def take_buffered(self) -> list[Any]:
+        """Take the items that have arrived, up to the first undecodable one. `anext` raises the error for that one."""
+        items, payloads = [], self._payloads
+        with suppress(Exception):
+            while payloads:
+                items.append(self._unpack(payloads[0]))
+                payloads.popleft()
+        return items
+
     async def aclose(self) -> None:
         """Close the stream and its generator. `anext` then returns no more items."""
         self._payloads.clear()
@@ -278,6 +288,11 @@ class StreamReader:
     @property
     def _name(self) -> str:
         return f"{self._method.full_name} of {self._identity!r:.80}"
+
+
+def buffered_items(items: AsyncIterator[Any]) -> list[Any]:
+    """Take the rest of the current batch of a stream, a search or a topic. Other iterators have no batches."""
+    return items.take_buffered() if isinstance(items, StreamReader | PageReader) else []
 
 
 def _source_of(opened: StreamOpened) -> PID:

@@ -76,6 +76,10 @@ class MessageReader(PageReader[Any]):
                 f"{self._what}: no message arrived before the caller of this turn timed out"
             ) from None
 
+    def take_buffered(self) -> list[Any]:
+        """Only `anext` skips gaps and raises for an undecodable message, so it must see each one unless `is_raw`."""
+        return super().take_buffered() if self.is_raw else []
+
     def _caller_time_left_s(self) -> float | None:
         """The time until the caller's deadline, if this task holds a grain's turn and so blocks its other calls."""
         cell = self.cell

@@ -16,6 +16,7 @@ from datetime import timedelta
 from decimal import ROUND_HALF_UP, Decimal, localcontext
 from inspect import CORO_CLOSED, getcoroutinestate
 from typing import Any
+from unittest.mock import patch
 
 import pydantic
 import pytest
@@ -33,6 +34,7 @@ from dbgrains import (
     Outcome,
     PartitionIdentityLookup,
     Reminders,
+    SerializationError,
     StorageUnavailableError,
     StreamLostError,
     SyncCluster,
@@ -59,6 +61,10 @@ class Counter(Grain):
     async def upto_a_fault(self) -> AsyncIterator[int]:
         yield 0
         raise GrainError("the disk is full")
+
+    async def upto_a_wrong_type(self, wrong: int) -> AsyncIterator[int]:
+        for number in range(100):
+            yield "many" if number == wrong else number
 
     async def wait(self) -> None:
         await asyncio.sleep(60)
@@ -117,6 +123,46 @@ def test_stream_iterator_allows_early_exit(cluster: SyncCluster):
         if number == 2:
             break
     assert counter.increment() == 1
+
+
+def test_stream_switches_threads_once_per_batch(cluster: SyncCluster):
+    numbers = cluster.grain(Counter, "clicks").upto(2000)
+
+    with patch.object(ClusterThread, "run", autospec=True, side_effect=ClusterThread.run) as switch:
+        assert list(numbers) == list(range(2000))
+
+    assert switch.call_count < 100
+
+
+def test_stream_yields_items_before_undecodable_one(cluster: SyncCluster):
+    numbers = cluster.grain(Counter, "clicks").upto_a_wrong_type(30)
+    assert [next(numbers) for _ in range(30)] == list(range(30))
+
+    with pytest.raises(SerializationError):
+        next(numbers)
+    with pytest.raises(StreamLostError):
+        next(numbers)
+
+
+def test_threads_divide_one_stream(cluster: SyncCluster):
+    numbers = cluster.grain(Counter, "clicks").upto(2000)
+
+    with ThreadPoolExecutor(4) as threads:
+        shares = list(threads.map(list, [numbers] * 4))
+
+    assert sorted(number for share in shares for number in share) == list(range(2000))
+
+
+def test_close_drops_rest_of_batch(cluster: SyncCluster):
+    closed, cut_off = cluster.grain(Counter, "clicks").upto(1000), cluster.grain(Counter, "clicks").upto(1000)
+    assert [(next(closed), next(cut_off)) for _ in range(3)] == [(0, 0), (1, 1), (2, 2)]
+
+    closed.close()
+    cluster.close()
+
+    assert list(closed) == []
+    with pytest.raises(ClusterNotRunningError, match="was closed"):
+        next(cut_off)
 
 
 def test_threads_call_concurrently(cluster: SyncCluster):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from datetime import timedelta
 
 import httpx
@@ -14,6 +14,7 @@ from fastapi import FastAPI, Request, Response
 
 from dbgrains import Cluster, ConfigError, Grain, GrainError, Topics
 from dbgrains.asgi import sse_response
+from dbgrains.asgi.event_stream import WRITE_BYTES
 from tests.support.waiting import until
 from tests.unit.asgi.server import a_server
 
@@ -47,6 +48,10 @@ class Feed(Grain):
             await asyncio.Event().wait()
         finally:
             Feed.open_streams -= 1
+
+    async def numbers(self, count: int, wrong: int = -1) -> AsyncIterator[int]:
+        for number in range(count):
+            yield "many" if number == wrong else number
 
     async def failing(self, after: int) -> AsyncIterator[int]:
         for number in range(after):
@@ -142,6 +147,82 @@ async def test_idle_connection_gets_resume_position():
             data = await anext(line async for line in response.aiter_lines() if line.startswith("data"))
         assert data == 'data: {"account":"ada"}'
         assert (await client.get("/", headers={"last-event-id": "junk"})).status_code == 400
+
+
+async def respond(writes, cluster, source, **options):
+    """Add each write of the response's body to `writes`. The client leaves after the number 1999."""
+    has_left = asyncio.Event()
+
+    async def receive():
+        await has_left.wait()
+        return {"type": "http.disconnect"}
+
+    async def send(message):
+        if message["type"] == "http.response.body":
+            writes.append(message["body"].decode())
+            if writes[-1].endswith("data: 1999\n\n") and callable(source):
+                has_left.set()
+
+    scope = {"type": "http", "headers": []}
+    await sse_response(Request(scope), source, cluster=cluster, **options)(scope, receive, send)
+
+
+def data_lines(writes):
+    return [line.removeprefix("data: ") for line in "".join(writes).splitlines() if line.startswith("data: ")]
+
+
+async def test_batch_of_stream_is_one_write():
+    writes = []
+    async with Cluster("feeds", kinds=[Feed]) as cluster:
+        await respond(writes, cluster, feed(cluster).numbers(2000))
+
+    assert "".join(writes) == "".join(f"data: {number}\n\n" for number in range(2000)) + END
+    assert len(writes) < 100
+
+
+async def test_page_of_topic_is_one_write():
+    writes = []
+    async with Cluster("feeds", extensions=[Topics(keep={"news": timedelta(hours=1)})]) as cluster:
+        for first in range(0, 2000, 500):
+            await cluster.publisher().publish_batch("news", list(range(first, first + 500)))
+        await respond(writes, cluster, lambda _: cluster.messages("news", after="first"))
+
+    assert data_lines(writes) == list(map(str, range(2000)))
+    assert len(writes) < 100
+
+
+async def test_large_batch_is_split():
+    writes = []
+    async with Cluster("feeds", kinds=[Feed]) as cluster:
+        await respond(writes, cluster, feed(cluster).numbers(100), event=lambda _: "x" * (WRITE_BYTES // 4))
+
+    assert data_lines(writes) == [*map(str, range(100)), "null"]
+    assert max(map(len, writes)) < 2 * WRITE_BYTES
+
+
+async def test_items_before_undecodable_one_are_sent():
+    writes = []
+    async with Cluster("feeds", kinds=[Feed]) as cluster:
+        await respond(writes, cluster, feed(cluster).numbers(100, wrong=30))
+
+    assert data_lines(writes)[:-1] == list(map(str, range(30)))
+    assert "event: error" in writes[-1]
+
+
+@pytest.mark.parametrize("error", [GrainError("no id"), KeyError("no id")])
+async def test_items_before_unencodable_one_are_sent(error):
+    def id_of(number):
+        if number == 30:
+            raise error
+        return number
+
+    writes, is_event = [], isinstance(error, GrainError)
+    async with Cluster("feeds", kinds=[Feed]) as cluster:
+        with nullcontext() if is_event else pytest.raises(KeyError):
+            await respond(writes, cluster, feed(cluster).numbers(100), id=id_of)
+
+    assert data_lines(writes)[: -1 if is_event else None] == list(map(str, range(30)))
+    assert ("event: error" in writes[-1]) == is_event
 
 
 async def test_other_sources_are_rejected():
