@@ -2,7 +2,7 @@
 
 A subscriber saves its state, and the topic then stores its cursor. So a cursor that survives a failover is never ahead
 of that state. But a topic learns of the failover late, and may by then have overwritten the surviving cursor with the
-one from its memory. It therefore reads the cursors before it writes them, and remembers those that it may have to
+one from its memory. It therefore reads the cursors before it overwrites one, and remembers those that it may have to
 return to:
 
     the cursor is older than was confirmed     writes were lost
@@ -19,7 +19,7 @@ from typing import Final
 from dbgrains.pubsub.rules import Position
 
 FEW_CURSORS: Final = 1_000
-"""With more cursors, only the first write after a pause or an error reads them all."""
+"""With more cursors, only the first overwrite after a pause or an error reads them all."""
 
 PAUSE_S: Final = 0.5
 """A write or a pause that takes longer may have spanned a failover."""
@@ -46,9 +46,14 @@ class CursorHistory:
         """For each recent second, the cursors that were overwritten in it, as they were at its start."""
         self.has_lost = False
 
-    @property
-    def needs_comparison(self) -> bool:
-        return len(self._confirmed) <= FEW_CURSORS or self._now() - self._confirmed_at > PAUSE_S
+    def needs_comparison(self, keys: Iterable[str]) -> bool:
+        """True if the stored cursors must be read before these are written."""
+        may_have_missed_failover = len(self._confirmed) <= FEW_CURSORS or self._now() - self._confirmed_at > PAUSE_S
+        return may_have_missed_failover and self._overwrites(keys)
+
+    def _overwrites(self, keys: Iterable[str]) -> bool:
+        """A new cursor hides no lost write. Any other does, even if it is stored with its confirmed position."""
+        return any(key in self._confirmed for key in keys)
 
     def confirm(self, positions: Mapping[str, Position | None], started_at: float) -> None:
         """Record a successful write of cursors, whose first attempt began at `started_at`. None deletes a cursor.
@@ -58,7 +63,8 @@ class CursorHistory:
         now = self._now()
         if now - started_at > PAUSE_S:  # such a slow write may have spanned a failover
             self.mark_in_doubt(positions)
-        self._confirmed_at = now
+        if not self._confirmed or self._overwrites(positions):  # new cursors were not compared, so they end no pause
+            self._confirmed_at = now
         self._expire()
         overwritten = self._overwritten_by_second.setdefault(int(now), {})
         for key, position in positions.items():

@@ -77,7 +77,7 @@ class StoredCursors:
             attempts, started_at = 0, self._runtime.system.now()
             while positions and not self._log.is_closed:
                 try:
-                    await self._detect_lost_writes()
+                    await self._detect_lost_writes(positions)
                     if self._log.is_closed:
                         return  # type: ignore[unreachable]  # the log may close during the `await`
                     if self._history.has_lost:
@@ -123,9 +123,9 @@ class StoredCursors:
         unaffected = positions.keys() - self._history.in_doubt(self._at_least_once())
         return self._corrections() | {key: positions[key] for key in unaffected}
 
-    async def _detect_lost_writes(self) -> None:
-        """Set `_history.has_lost` if a failover has undone writes of cursors. The next write would hide that."""
-        if self._history.needs_comparison:
+    async def _detect_lost_writes(self, keys: Iterable[str]) -> None:
+        """Set `_history.has_lost` if a failover has undone writes of cursors, before a write of `keys` hides that."""
+        if self._history.needs_comparison(keys):
             stored = await self._log.store.positions(self._log.topic)
             if self._history.detect_lost_writes(stored):
                 self._on_lost_writes()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -12,6 +13,7 @@ from dbgrains.config import TopicsConfig
 from dbgrains.errors import (
     StorageConfigError,
 )
+from dbgrains.pubsub.engine.cursor_history import FEW_CURSORS, PAUSE_S, CursorHistory
 from dbgrains.pubsub.message_log import Changed
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
@@ -66,6 +68,34 @@ async def test_restored_subscribers_regain_positions():
         await cluster.pubsub._runtime.topics["kept"].writer.reconcile()
 
         assert "grain:user/ada" in await store.log.positions("kept")
+
+
+async def test_subscribing_reads_no_other_positions():
+    store = MemorySubscriberStore()
+    async with keeping(store, kinds=[user_kind({})]) as cluster:
+        await cluster.subscribe("kept", ClusterIdentity("user", "ada"))
+
+        with patch.object(store.log, "positions", wraps=store.log.positions) as read:
+            await cluster.subscribe("kept", ClusterIdentity("user", "bob"))
+
+        assert read.call_count == 0
+        assert "grain:user/bob" in await store.log.positions("kept")
+
+
+def test_new_cursor_does_not_end_pause():
+    now = 0.0
+    history = CursorHistory(lambda: now)
+    history.confirm({str(number): Position(1, 0) for number in range(FEW_CURSORS + 1)}, now)
+    assert not history.needs_comparison(["0"])
+
+    now += 2 * PAUSE_S
+    assert not history.needs_comparison(["new"])
+    history.confirm({"new": Position(1, 0)}, now)
+
+    assert history.needs_comparison(["0"])
+    assert history.needs_comparison(["newer", "0"])
+    history.confirm({"0": Position(1, 1)}, now)
+    assert not history.needs_comparison(["1"])
 
 
 async def test_quick_resubscribe_has_no_duplicates():
