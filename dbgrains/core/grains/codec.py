@@ -24,8 +24,8 @@ import typing
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from copy import deepcopy
-from typing import Any, Final
+from copy import copy, deepcopy
+from typing import Any, Final, Self
 
 import msgspec
 
@@ -67,7 +67,18 @@ _WITHIN: Final = re.compile(r" - at `\$(.+)`$")
 """The path within an argument, at the end of msgspec's error messages."""
 
 
-class TypedArguments:
+class _MethodCodec:
+    _method: str
+    """The method's full name, for errors."""
+
+    def for_method(self, method: str) -> Self:
+        """The same codec for another method, such as an inherited one, without compiling its annotations again."""
+        renamed = copy(self)
+        renamed._method = method
+        return renamed
+
+
+class TypedArguments(_MethodCodec):
     """Encodes and decodes the arguments of one method."""
 
     def __init__(self, method: str, parameters: Sequence[Parameter]) -> None:
@@ -242,7 +253,7 @@ def _with_references_bound_to_grain(invoke: Callable[[Any, Any], Any]) -> Callab
     return lambda grain, call: in_name_of(grain.context, invoke, grain, call)
 
 
-class TypedValue:
+class TypedValue(_MethodCodec):
     """Encodes and decodes the result of one method, or one item of its stream."""
 
     def __init__(self, method: str, annotation: object) -> None:

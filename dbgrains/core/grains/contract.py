@@ -24,8 +24,8 @@ from collections.abc import (
     Mapping,
 )
 from dataclasses import replace
-from functools import cached_property, partialmethod
-from typing import TYPE_CHECKING, Any, Final
+from functools import cache, cached_property, partial, partialmethod
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.core.grains.class_errors import reject, source_of, warn
 from dbgrains.core.grains.codec import Parameter, TypedArguments, TypedValue, bare_classes, may_be_shared, shape_of
@@ -181,11 +181,41 @@ def snake_case(name: str) -> str:
     return _WORD.sub("_", name).lower()
 
 
+class _Declaration(NamedTuple):
+    """All that a method's codecs and options depend on."""
+
+    function: Callable[..., object]
+    hints: Mapping[str, Any]
+    marks: frozenset[str]
+
+
+class _CompiledMethod(NamedTuple):
+    """The costly parts of a method. They do not depend on its kind, so the classes that inherit it share them."""
+
+    declaration: _Declaration
+    arguments: TypedArguments
+    result: TypedValue | None
+    new_method: Callable[..., GrainMethod]
+
+
 class ContractReader:
     """Derives the contract of a grain class from its annotations."""
 
-    def __init__(self, cls: type, bases: tuple[type, ...], kind: str, names: Mapping[str, object]) -> None:
-        """`bases` are the classes that every grain inherits. `names` is the scope in which the class is defined."""
+    def __init__(
+        self,
+        cls: type,
+        bases: tuple[type, ...],
+        kind: str,
+        names: Mapping[str, object],
+        parents: Iterable[ContractReader],
+    ) -> None:
+        """`bases` are the classes that every grain inherits. `names` is the scope in which the class is defined.
+
+        `parents` are the readers of its other base classes.
+        """
+        self._compiled: dict[str, _CompiledMethod] = {}
+        for parent in parents:
+            self._compiled = parent._compiled | self._compiled
         self._cls = cls
         self._kind = kind
         at_top = names is vars(sys.modules.get(cls.__module__, inspect))
@@ -251,7 +281,23 @@ class ContractReader:
         variables = self._variables[defining_class(cls, name)]
         hints = {of: filled(_type_meant(cls, hint), variables) for of, hint in hints.items()}
         hints = {of: typed.filled(hint, {typing.Self: cls}) for of, hint in hints.items()}
+        declaration = _Declaration(function, hints, getattr(function, "__dbgrains__", frozenset()))
         full_name = f"{self._kind}.{name}"
+        compiled = self._compiled.get(name)
+        if compiled is None or compiled.declaration != declaration:
+            compiled = self._compiled[name] = self._compile(name, full_name, declaration)
+            arguments, result = compiled.arguments, compiled.result
+        else:
+            arguments = compiled.arguments.for_method(full_name)
+            result = None if compiled.result is None else compiled.result.for_method(full_name)
+        return compiled.new_method(
+            self._kind, name, name, arguments=arguments, result=result, is_internal=_is_internal(cls, name)
+        )
+
+    def _compile(self, name: str, full_name: str, declaration: _Declaration) -> _CompiledMethod:
+        cls = self._cls
+        function, hints, marks = declaration
+        plain = inspect.unwrap(function)
         declared = list(signature(plain).parameters.values())[1:]
         parameters = [
             Parameter(p.name, hints[p.name], default=p.default, keyword_only=p.kind is p.KEYWORD_ONLY) for p in declared
@@ -261,7 +307,6 @@ class ContractReader:
                 parameter.check()
             except TypeError as error:
                 reject(cls, name, function, f"parameter {parameter.name!r}: {error}")
-        marks: frozenset[str] = getattr(function, "__dbgrains__", frozenset())
         is_stream = inspect.isasyncgenfunction(plain)
         response_type = self._response_type(name, function, hints["return"], is_stream=is_stream)
         returns_nothing = response_type is type(None)
@@ -279,19 +324,15 @@ class ContractReader:
         except TypeError as error:
             reject(cls, name, function, f"the result: {error}")
         arguments = TypedArguments(full_name, parameters)
-        return GrainMethod(
-            self._kind,
-            name,
-            name,
-            arguments=arguments,
-            result=result,
-            shape=lambda: MethodShape(
-                name,
-                tuple(ParameterShape(p.name, shape_of(p.annotation), p.required) for p in parameters),
-                shape_of(response_type),
-                "oneway" in marks,
-                is_stream,
-            ),
+
+        @cache
+        def shape() -> MethodShape:
+            shapes = tuple(ParameterShape(p.name, shape_of(p.annotation), p.required) for p in parameters)
+            return MethodShape(name, shapes, shape_of(response_type), "oneway" in marks, is_stream)
+
+        new_method = partial(
+            GrainMethod,
+            shape=shape,
             mode=turn_mode(reentrant="reentrant" in marks, readonly="readonly" in marks),
             oneway="oneway" in marks,
             is_stream=is_stream,
@@ -299,8 +340,8 @@ class ContractReader:
             shared_counts=arguments.shared_counts(),
             bare_results=bare_classes(response_type),
             may_be_shared=may_be_shared(response_type),
-            is_internal=_is_internal(cls, name),
         )
+        return _CompiledMethod(declaration, arguments, result, new_method)
 
     def _response_type(self, name: str, function: Callable[..., object], hint: object, *, is_stream: bool) -> object:
         """The method's result type, or the item type of its stream."""

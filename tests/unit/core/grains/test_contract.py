@@ -8,14 +8,15 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Literal, Self
+from unittest.mock import patch
 
 import msgspec
 import pytest
 from google.protobuf.struct_pb2 import Struct
 from google.protobuf.wrappers_pb2 import Int64Value, StringValue
 
-from dbgrains import Grain, oneway
+from dbgrains import Cluster, Grain, SerializationError, oneway, readonly
 from dbgrains.core.grains import contract as contract_module
 from dbgrains.core.grains.codec import shape_of
 from dbgrains.core.grains.protobuf import message_shape
@@ -44,6 +45,51 @@ def test_equal_contracts_share_fingerprint():
     assert old().fingerprint == old().fingerprint
     assert len(old().fingerprint) == 32
     assert differences(old(), old()) == ()
+
+
+class Shelf(Grain):
+    async def echo(self, number: int, *, is_wrong: bool = False) -> list[int]:
+        return ["many"] if is_wrong else [number]
+
+    async def itself(self) -> Self:
+        return self
+
+
+def test_inherited_methods_are_not_compiled_again():
+    assert run_class("cart.first").contract().fingerprint
+
+    with (
+        patch.object(contract_module, "TypedArguments") as compile_arguments,
+        patch.object(contract_module, "shape_of") as compute_shape,
+    ):
+        assert run_class("cart.second").contract().fingerprint != run_class("cart.first").contract().fingerprint
+
+    assert (compile_arguments.call_count, compute_shape.call_count) == (0, 0)
+
+
+async def test_inherited_method_has_its_own_kind_and_self():
+    class Rack(Shelf): ...
+
+    async with Cluster("shop", kinds=[Shelf, Rack]) as cluster:
+        for cls, kind in ((Shelf, "shelf"), (Rack, "rack")):
+            grain = cluster.grain(cls, "a")
+            assert await grain.echo(1) == [1]
+            assert (await grain.itself()).cluster_identity.kind == kind
+            with pytest.raises(SerializationError, match=rf"^{kind}\.echo: argument 'number'"):
+                await grain.echo("one")
+            with pytest.raises(SerializationError, match=rf"^{kind}\.echo: its result"):
+                await grain.echo(1, is_wrong=True)
+
+
+def test_subclass_may_decorate_inherited_method():
+    class Base(Grain):
+        async def size(self) -> int:
+            return 1
+
+    class Child(Base):
+        size = readonly(Base.size)
+
+    assert Child.contract().methods["size"].repeatable
 
 
 def test_contract_round_trips():
