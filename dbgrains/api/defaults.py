@@ -28,18 +28,18 @@ from dbgrains.extensions.rebalancing.balancer import Balancer
 from dbgrains.extensions.versioning.plugin import Versioning
 from dbgrains.interfaces.capabilities import capabilities_of, capability, storage_of
 from dbgrains.interfaces.plugins import ClusterProvider, ExtensionOf, IdentityLookup, OrderedProvider
-from dbgrains.jobs.extension import Reminders
 from dbgrains.logger import get_logger
 from dbgrains.management.member.databases import install_database_health
 from dbgrains.management.member.operator import MetricsReporter, install_operator_service
 from dbgrains.migration.service import install_migration
-from dbgrains.pubsub.topics import Topics
 from dbgrains.reminders.store import CreatesReminderStore
 from dbgrains.state.across.messages import register_messages
 from dbgrains.state.across.participant import Hold
 from dbgrains.state.across.requirements import StoreCheck
 from dbgrains.state.loss_check import LossCheck
 from dbgrains.state.search.find import install_search
+lazy from dbgrains.jobs.extension import Reminders
+lazy from dbgrains.pubsub.topics import Topics
 
 if TYPE_CHECKING:
     from dbgrains.backends.postgres.stores import PostgresStores

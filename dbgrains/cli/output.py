@@ -15,17 +15,17 @@ import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, Final, NoReturn
 
-import structlog
-from rich.console import Console, ConsoleOptions
-from rich.table import Table
-from rich.text import Text
+lazy import structlog
+lazy from rich.console import Console, ConsoleOptions
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from dbgrains.cli.encoding import is_utf8
 from dbgrains.errors import AccessDeniedError, DbgrainsError
-from dbgrains.testing.member_process import ProcessFailedError
-from dbgrains.testing.redis_server import RedisServerError
 from dbgrains.util.event_loop import loop_factory
 from dbgrains.util.visible_text import one_line, one_line_of_json
+lazy from dbgrains.testing.member_process import ProcessFailedError
+lazy from dbgrains.testing.redis_server import RedisServerError
 
 EXIT_GOOD: Final = 0
 EXIT_PROBLEM_FOUND: Final = 1
@@ -52,11 +52,7 @@ def carry_out[T](
     `if_denied` is the exit code without permission. Commands that query all members use `EXIT_PROBLEM_FOUND`, as they
     do for any member that sends no report.
     """
-    # Show only errors from the library's log.
-    structlog.configure(
-        wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
-        logger_factory=structlog.PrintLoggerFactory(sys.stderr),
-    )
+    _log_only_errors()
     try:
         with asyncio.Runner(loop_factory=loop_factory()) as runner:
             return runner.run(work())
@@ -68,6 +64,19 @@ def carry_out[T](
         sys.exit(if_denied)
     except (DbgrainsError, RedisServerError, ProcessFailedError, TimeoutError) as error:
         could_not_run(str(error) or type(error).__name__, type(error).__name__, as_json=as_json)
+
+
+def _log_only_errors() -> None:
+    """Send the library's log to stderr, even if the application of `--program` has configured another target."""
+    if "structlog" in sys.modules:  # it is slow to import, and gets no events otherwise
+        structlog.configure(
+            wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
+            logger_factory=structlog.PrintLoggerFactory(sys.stderr),
+        )
+    else:
+        handler, library = logging.StreamHandler(), logging.getLogger("dbgrains")
+        handler.setLevel(logging.ERROR)
+        library.handlers, library.propagate = [handler], False
 
 
 def could_not_run(text: str, kind: str, *, as_json: bool) -> NoReturn:

@@ -19,11 +19,11 @@ from dbgrains.interfaces.capabilities import storage_of
 from dbgrains.interfaces.database_check import CheckedStore, DatabaseCheck
 from dbgrains.logger import get_logger
 from dbgrains.management.member.messages import DatabaseReport, DatabaseStatus
-from dbgrains.pubsub.topics import Topics
-from dbgrains.reminders.runtime import ReminderRuntime
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.util.reading_timeout import ReadingTimeout
 from dbgrains.util.tasks import TaskSet
+lazy from dbgrains.pubsub.topics import Topics
+lazy from dbgrains.reminders.runtime import ReminderRuntime
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
