@@ -72,7 +72,7 @@ class _MethodCodec:
     """The method's full name, for errors."""
 
     def for_method(self, method: str) -> Self:
-        """The same codec for another method, such as an inherited one, without compiling its annotations again."""
+        """Return a copy for another method, such as an inherited one, without compiling the annotations again."""
         renamed = copy(self)
         renamed._method = method
         return renamed
