@@ -103,7 +103,7 @@ def trial_check(node: Node, decode: Callable[[bytes], Any], *, is_result: bool =
     """
     nodes = list(known_nodes(node))
     named = {one.cls for one in nodes if isinstance(one.cls, type) and field_names(one.cls) is not None}
-    is_untried = any(map(_runs_own_code, nodes))
+    is_untried = any(map(runs_own_code, nodes))
     reported: set[type] = set()
 
     @lru_cache(maxsize=256)
@@ -135,7 +135,7 @@ def trial_check(node: Node, decode: Callable[[bytes], Any], *, is_result: bool =
     return check if named or is_untried else None
 
 
-def _runs_own_code(node: Node) -> bool:
+def runs_own_code(node: Node) -> bool:
     """True if decoding runs code that may change the value again."""
     if hooks := getattr(node.cls, "__pydantic_decorators__", None):
         has_own_init = getattr(node.cls, "__pydantic_custom_init__", False)

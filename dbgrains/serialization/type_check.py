@@ -17,9 +17,10 @@ from contextlib import suppress
 from typing import Any, Final
 
 from dbgrains.serialization import pydantic_api as api
+from dbgrains.serialization.losses import runs_own_code
 from dbgrains.serialization.message_copy import is_row
 from dbgrains.serialization.model_reader import PydanticRoot
-from dbgrains.serialization.models import METADATA, Model
+from dbgrains.serialization.models import METADATA, Model, distinct_members
 from dbgrains.serialization.nodes import Leaf, Node, Union
 from dbgrains.serialization.times import with_zone
 
@@ -57,6 +58,8 @@ _OPTIONS: Final = {
     "definition-ref": {"schema_ref"},
     "default": {"schema", "default", "default_factory", "default_factory_takes_data", "copy_default"},
     "nullable": {"schema"},
+    "union": {"choices"},
+    "tagged-union": {"choices", "discriminator", "from_attributes"},
     "list": {"items_schema", "min_length", "max_length"},
     "dict": {"keys_schema", "values_schema", "min_length", "max_length"},
     "literal": {"expected"},
@@ -80,7 +83,7 @@ def type_check(node: Node) -> TypeCheck | None:
     with suppress(Exception):  # an unresolved name, or a schema of an unknown form
         nodes = list(node.walk())
         if any(isinstance(one, Model) for one in nodes) and all(map(_is_written_as_it_is, nodes)):
-            source = _Source()
+            source = _Source(has_distinct_unions=all(_is_distinct(one) for one in nodes if isinstance(one, Union)))
             lines = source.lines(api.adapter(node.annotation).core_schema, "value")
             return None if lines == _FAIL else _without_errors(source.function(lines))
     return None
@@ -96,6 +99,14 @@ def _is_written_as_it_is(node: Node) -> bool:
     return not node.needs_read and (isinstance(node, Model) or is_time or not node.needs_write)
 
 
+def _is_distinct(union: Union) -> bool:
+    """True if pydantic reads each value as the member of its class, and runs no validator while it tries the others."""
+    if len(union.alternatives) == 1:
+        return True
+    is_decided = union.in_model and len(distinct_members(union)) == len(union.alternatives)
+    return is_decided and not any(map(runs_own_code, union.walk()))
+
+
 def _without_errors(check: TypeCheck) -> TypeCheck:
     def passes(value: object) -> bool:
         try:
@@ -109,7 +120,8 @@ def _without_errors(check: TypeCheck) -> TypeCheck:
 class _Source:
     """Generates statements that return False unless a variable passes. Each model gets its own function."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_distinct_unions: bool) -> None:
+        self._has_distinct_unions = has_distinct_unions
         self._scope: dict[str, Any] = {
             "UUID": uuid.UUID, "date": datetime.date, "Decimal": decimal.Decimal, "datetime": datetime.datetime,
             "UTC": datetime.UTC, "has_simple_zone": _has_simple_zone, "METADATA": METADATA,
@@ -141,6 +153,8 @@ class _Source:
                 return self.lines(schema["schema"], name)
             case "nullable":
                 return [f"if {name} is not None:", *_indented(self.lines(schema["schema"], name))]
+            case "union" | "tagged-union":
+                return self._union(schema, name)
             case "list" | "dict":
                 return self._collection(schema, name)
             case "literal" | "enum":
@@ -159,6 +173,15 @@ class _Source:
         validate = self._constant(api.validator_of(schema))
         is_same = f"(valid := {validate}({name})) is {name} or repr(valid) == repr({name})"
         return _require(_SCALARS[steps[-1]["type"]].format(name)) + _require(is_same)
+
+    def _union(self, schema: _Schema, name: str) -> list[str]:
+        if not (self._has_distinct_unions and isinstance(schema.get("discriminator", ""), str)):
+            return _FAIL
+        choices = schema["choices"].values() if schema["type"] == "tagged-union" else schema["choices"]
+        members = [self.lines(choice, "value") for choice in choices]
+        if _FAIL in members:
+            return _FAIL
+        return _require(" or ".join(f"{self._constant(self.function(lines))}({name})" for lines in members))
 
     def _collection(self, schema: _Schema, name: str) -> list[str]:
         lines, item = _require(f"type({name}) is {schema['type']}"), f"{name}_item"

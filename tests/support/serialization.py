@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Callable
+from types import FrameType
 from typing import Any
 
 from dbgrains.serialization import changes
@@ -14,6 +17,22 @@ def model_as_json(model: Any) -> bytes:
 
 def model_from_json(cls: Any, payload: bytes) -> Any:
     return message_codec(cls, is_json=True)[1](payload)
+
+
+def count_calls(work: Callable[[], object]) -> int:
+    """The number of Python functions that `work` runs. Unlike a duration, it does not depend on the machine."""
+    calls = 0
+
+    def count(_frame: FrameType, event: str, _argument: object) -> None:
+        nonlocal calls
+        calls += event == "call"
+
+    sys.setprofile(count)
+    try:
+        work()
+    finally:
+        sys.setprofile(None)
+    return calls
 
 
 def reset_warnings() -> None:

@@ -2,14 +2,15 @@
 
 from dataclasses import dataclass
 from datetime import date
-from typing import Any, Generic, Literal, TypeVar
+from decimal import Decimal
+from typing import Annotated, Any, Generic, Literal, TypeVar
 
 import pytest
-from pydantic import BaseModel, Field, create_model
+from pydantic import BaseModel, Field, create_model, model_validator
 
 from dbgrains import Cluster, Grain, State
 from dbgrains.errors import DbgrainsError, SerializationError
-from tests.support.serialization import model_as_json
+from tests.support.serialization import count_calls, model_as_json, model_from_json
 
 T = TypeVar("T")
 
@@ -59,6 +60,43 @@ class Booking(BaseModel):
     change: Deposit | Withdrawal
 
 
+class Text(BaseModel):
+    text: str
+
+
+class Link(BaseModel):
+    url: str
+
+
+class Caption(Text):
+    url: str
+
+
+class OpenText(BaseModel, extra="allow"):
+    text: str
+
+
+class RenamedLink(BaseModel):
+    url: str = Field(alias="text")
+
+
+class GreedyLink(Link):
+    @model_validator(mode="before")
+    @classmethod
+    def take_text(cls, data):
+        return {"url": data["text"]} if isinstance(data, dict) and "text" in data else data
+
+
+class Both(BaseModel):
+    op: Literal["and"] = "and"
+    rest: Both | Either | Text | Decimal
+
+
+class Either(BaseModel):
+    op: Literal["or"] = "or"
+    rest: list[Both | Either | Text] | int
+
+
 def model_with(annotation, value):
     return create_model("Outer", field=(annotation, ...))(field=value)
 
@@ -84,6 +122,12 @@ async def echoed(model):
         (Start | Stop, Stop(1)),
         (Step, Step(Stop(1))),
         (Booking, Booking(change=Withdrawal(amount=5))),
+        (Booking | Text, Booking(change=Withdrawal(amount=5))),
+        (Link | Text, Caption(text="a", url="b")),
+        (list[Link | Text] | str, [Text(text="a"), Caption(text="a", url="b")]),
+        (RenamedLink | Text, Text(text="a")),
+        (GreedyLink | Text, Text(text="a")),
+        (Annotated[Link | OpenText, Field(union_mode="left_to_right")], OpenText(text="a", url="b")),
     ],
 )
 async def test_ambiguous_value_is_rejected(annotation, value):
@@ -110,6 +154,18 @@ async def test_distinguishable_value_round_trips(annotation, value):
     model = model_with(annotation, value)
 
     assert await echoed(model) == model
+
+
+def test_tree_costs_the_same_per_node_at_any_depth():
+    def chain(depth):
+        return Both(rest=Either(rest=[chain(depth - 1)])) if depth else Text(text="a")
+
+    def calls_to_send(depth):
+        tree = chain(depth)
+        assert model_from_json(Both, model_as_json(tree)) == tree
+        return count_calls(lambda: model_as_json(tree))
+
+    assert calls_to_send(30) < 11 * calls_to_send(3)
 
 
 async def test_ambiguous_state_is_not_saved():

@@ -74,7 +74,7 @@ CONFIGS = [
 
 def random_type(rng, depth):
     """An annotation, and a function that makes values for it. These are not validated, and many are invalid."""
-    shape = rng.choice(["scalar"] * 4 + ["list", "dict", "optional", "model"] * (depth > 0))
+    shape = rng.choice(["scalar"] * 4 + ["list", "dict", "optional", "model", "union"] * (depth > 0))
     if shape == "model":
         return random_model(rng, depth - 1)
     if shape == "scalar":
@@ -83,6 +83,9 @@ def random_type(rng, depth):
     inner, make = random_type(rng, depth - 1)
     if shape == "optional":
         return inner | None, lambda: rng.choice([None, make()])
+    if shape == "union":
+        other, make_other = random_type(rng, depth - 1)
+        return inner | other, lambda: rng.choice([make, make_other])()
     limit = Field(**rng.choice([{}, {}, {"min_length": 1}, {"max_length": 1}]))
     if shape == "list":
         return Annotated[list[inner], limit], lambda: [make() for _ in range(rng.randrange(3))]
@@ -92,7 +95,7 @@ def random_type(rng, depth):
 
 def random_model(rng, depth):
     fields, makers, validators = {}, {}, {}
-    for name in ("a", "b", "c")[: rng.randint(1, 3)]:
+    for name in rng.sample("abc", rng.randint(1, 3)):
         annotation, makers[name] = random_type(rng, depth)
         options = rng.choice([{}] * 9 + [{"default": None}, {"alias": "b"}, {"alias": "x"}, {"exclude": True}])
         fields[name] = annotation, Field(**options)
@@ -171,6 +174,41 @@ def test_ordinary_model_needs_no_trial():
     order = Order(lines=[Line(tags=["a"])])
 
     assert StateCodec("state", Order).encode_and_load(order)[1] is order
+
+
+class Words(BaseModel):
+    kind: Literal["words"] = "words"
+    content: str
+
+
+class Picture(BaseModel):
+    kind: Literal["picture"] = "picture"
+    content: str
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (str | list[Words | Picture], [Picture(content="a"), Words(content="b")]),
+        (Annotated[Words | Picture, Field(discriminator="kind")], Picture(content="a")),
+        (create_model("Link", url=(str, ...)) | Words | None, Words(content="a")),
+        (int | str, "1"),
+    ],
+)
+def test_union_of_distinct_members_needs_no_trial(annotation, value):
+    message = create_model("Message", part=(annotation, ...))(part=value)
+    codec = StateCodec("state", type(message))
+
+    payload, loaded = codec.encode_and_load(message)
+
+    assert loaded is message
+    assert codec.decode(payload) == message
+
+
+def test_union_that_converts_its_value_gets_the_trial():
+    model = create_model("Message", part=(int | str, Field(union_mode="left_to_right")))
+
+    assert StateCodec("state", model).encode_and_load(model.model_construct(part="1"))[1].part == 1
 
 
 def test_pydantic_that_hides_a_rule_fails_the_probe(monkeypatch):
