@@ -34,6 +34,7 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     writer_source                   generates the function that writes the fields of a record or model
     after_decode                    checks constraints outside models, and fills in dataclass defaults
     losses, changes                 refuse a value by the classes in it; compare it with its round trip
+    object_walk                     finds the objects in a value, by class
     type_check                      recognizes the models that need no such comparison
     redaction                       removes input values from validation errors
     stable_digest                   recognizes equal arguments across processes and deployments

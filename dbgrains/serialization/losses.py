@@ -1,7 +1,6 @@
 """Refuses the values that would lose data although msgspec encodes them without an error.
 
-The classes in a value decide. They are collected level by level, which runs no Python code for each object. Only a
-value with a class that can lose data is examined further.
+The classes in a value decide. Only a value with a class that can lose data is examined further.
 """
 
 from __future__ import annotations
@@ -19,6 +18,7 @@ from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.changes import Cause, changes, warn_of_changes
 from dbgrains.serialization.message_copy import SCALAR_TYPES
 from dbgrains.serialization.nodes import Node, Timestamp, Untyped, check_attributes
+from dbgrains.serialization.object_walk import CONTAINERS, PLAIN, objects_in
 from dbgrains.serialization.plain import TwoForms
 from dbgrains.serialization.pydantic_api import EXTRA, VALIDATORS, is_incomplete, is_model, is_secret
 from dbgrains.serialization.times import needs_text
@@ -27,12 +27,6 @@ from dbgrains.util.introspection import items_in
 type TrialCheck = Callable[[object, bytes], None]
 """Takes a value and its bytes."""
 
-_CONTAINERS: Final = frozenset({dict, list, tuple, set, frozenset})
-
-_PLAIN: Final = _CONTAINERS | SCALAR_TYPES - {datetime.datetime, datetime.time}
-
-_BUILT_IN: Final = frozenset(cls for cls in _PLAIN if cls.__module__ == "builtins")
-
 _POST_INITS: Final = ("__post_init__", "__attrs_post_init__", "__pydantic_post_init__")
 
 _CONVERTING: Final = VALIDATORS | {"AfterValidator", "Json", "EncodedBytes", "EncodedStr"}
@@ -40,9 +34,6 @@ _CONVERTING: Final = VALIDATORS | {"AfterValidator", "Json", "EncodedBytes", "En
 
 _TRIAL_BYTES_MAX: Final = 8 * 1024
 """A trial costs about a hundred times as much as the encoding."""
-
-_UNCHECKED_LEVELS: Final = 20
-"""Below this depth, containers are deduplicated too. A serializer may have hidden a cycle from the encoder."""
 
 
 class Unresolved(Untyped):
@@ -67,12 +58,17 @@ def has_untyped(node: Node) -> bool:
 
 
 def check_untyped(plain: object) -> list[Any]:
+    """`check_objects` for all objects in a plain form."""
+    return check_objects(objects_in(plain))
+
+
+def check_objects(found: Iterable[tuple[type, list[Any]]]) -> list[Any]:
     """Raise TypeError if an object that remains in a plain form would leak or lose data. No annotation has named it.
 
     Returns the datetimes and times of which msgspec would drop the zone or the fold.
     """
     times: list[Any] = []
-    for cls, objects in _objects_in(plain, _PLAIN):
+    for cls, objects in found:
         if issubclass(cls, datetime.datetime | datetime.time):
             times += [one for one in objects if one.tzinfo is not datetime.UTC and needs_text(one)]
         elif is_secret(cls):
@@ -80,7 +76,7 @@ def check_untyped(plain: object) -> list[Any]:
                 f"a {cls.__name__} in an untyped position would arrive as clear text; annotate it, or the class that "
                 "holds it"
             )
-        elif issubclass(cls, (*_CONTAINERS, deque)):
+        elif issubclass(cls, (*CONTAINERS, deque)):
             for one in objects:
                 check_attributes(one)
     return times
@@ -88,7 +84,7 @@ def check_untyped(plain: object) -> list[Any]:
 
 def check_finite(plain: object) -> None:
     """Raise TypeError for infinity and NaN, which msgspec writes to JSON as null."""
-    for cls, objects in _objects_in(plain, _PLAIN - {float}):
+    for cls, objects in objects_in(plain, PLAIN - {float}):
         if cls is float and not all(map(math.isfinite, objects)):
             raise TypeError("JSON has no infinity or NaN; register the class without codec='json'")
 
@@ -116,7 +112,7 @@ def trial_check(node: Node, decode: Callable[[bytes], Any], *, is_result: bool =
         if is_untried and len(payload) <= _TRIAL_BYTES_MAX:
             is_untried = False
         elif not any(map(type.__subclasses__, named)) or not any(
-            adds_fields(cls) and cls not in reported for cls, _ in _objects_in(value, _PLAIN)
+            adds_fields(cls) and cls not in reported for cls, _ in objects_in(value)
         ):
             return
         try:
@@ -142,52 +138,3 @@ def runs_own_code(node: Node) -> bool:
         if hooks.field_validators or hooks.model_validators or has_own_init:
             return True
     return any(getattr(node.cls, name, None) for name in _POST_INITS) or bool(node.markers & _CONVERTING)
-
-
-def _objects_in(value: object, skipped: frozenset[type]) -> Iterator[tuple[type, list[Any]]]:
-    """Yield the objects in `value` that are not of a `skipped` class, grouped by depth and class."""
-    level, depth = [value], 0
-    seen: set[int] = set()
-    while level:
-        if (depth := depth + 1) > _UNCHECKED_LEVELS:
-            level = _unseen(level, seen)
-        classes = set(map(type, level))
-        if classes <= skipped:
-            level = [] if classes.isdisjoint(_CONTAINERS) else items_in(_containers_in(level, classes))
-            continue
-        parts = items_in(_containers_in(level, classes))
-        for cls in classes - skipped:
-            objects = [one for one in level if type(one) is cls] if len(classes) > 1 else level
-            yield cls, objects
-            if (parts_of := _reader_of_parts(cls)) is not None:
-                parts += parts_of(objects if depth > _UNCHECKED_LEVELS else _unseen(objects, seen))
-        level = parts
-
-
-def _containers_in(level: list[Any], classes: set[type]) -> Iterable[object]:
-    """Built-in scalars refer to nothing, so they need not be removed."""
-    if classes <= _BUILT_IN:
-        return level
-    return compress(level, map(_CONTAINERS.__contains__, map(type, level)))
-
-
-def _unseen(objects: list[Any], seen: set[int]) -> list[Any]:
-    by_id = dict(zip(map(id, objects), objects, strict=True))
-    for key in seen.intersection(by_id):
-        del by_id[key]
-    seen.update(by_id)
-    return list(by_id.values())
-
-
-@lru_cache(maxsize=4096)
-def _reader_of_parts(cls: type) -> Callable[[list[Any]], Iterable[object]] | None:
-    """A function that returns the items or fields of several instances. None for a scalar class."""
-    if issubclass(cls, dict):
-        return lambda objects: chain(*map(dict.keys, objects), *map(dict.values, objects))
-    if issubclass(cls, (*_CONTAINERS, deque)):
-        return chain.from_iterable
-    names = ["plain"] if cls is TwoForms else field_names(cls)
-    if names is None:
-        return None
-    fields = [*names, EXTRA] if is_model(cls) else names
-    return lambda objects: chain(*(map(getattr, objects, repeat(name), repeat(None)) for name in fields))

@@ -1,0 +1,77 @@
+"""Finds the objects in a value level by level, which runs no Python code for each object.
+
+Encode the value first. That rejects a cycle, which would make the first levels grow exponentially.
+"""
+
+from __future__ import annotations
+
+import datetime
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
+from itertools import chain, compress, repeat
+from typing import Any, Final
+
+from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.message_copy import SCALAR_TYPES
+from dbgrains.serialization.plain import TwoForms
+from dbgrains.serialization.pydantic_api import EXTRA, is_model
+from dbgrains.util.introspection import items_in
+
+CONTAINERS: Final = frozenset({dict, list, tuple, set, frozenset})
+
+PLAIN: Final = CONTAINERS | SCALAR_TYPES - {datetime.datetime, datetime.time}
+
+_BUILT_IN: Final = frozenset(cls for cls in PLAIN if cls.__module__ == "builtins")
+
+_UNCHECKED_LEVELS: Final = 20
+"""Below this depth, containers are deduplicated too. A serializer may have hidden a cycle from the encoder."""
+
+
+def objects_in(value: object, skipped: frozenset[type] = PLAIN) -> Iterator[tuple[type, list[Any]]]:
+    """Yield the objects in `value` that are not of a `skipped` class, grouped by depth and class."""
+    level, depth = [value], 0
+    seen: set[int] = set()
+    while level:
+        if (depth := depth + 1) > _UNCHECKED_LEVELS:
+            level = _unseen(level, seen)
+        classes = set(map(type, level))
+        if classes <= skipped:
+            level = [] if classes.isdisjoint(CONTAINERS) else items_in(_containers_in(level, classes))
+            continue
+        parts = items_in(_containers_in(level, classes))
+        for cls in classes - skipped:
+            objects = [one for one in level if type(one) is cls] if len(classes) > 1 else level
+            yield cls, objects
+            if (parts_of := _reader_of_parts(cls)) is not None:
+                parts += parts_of(objects if depth > _UNCHECKED_LEVELS else _unseen(objects, seen))
+        level = parts
+
+
+def _containers_in(level: list[Any], classes: set[type]) -> Iterable[object]:
+    """Built-in scalars refer to nothing, so they need not be removed."""
+    if classes <= _BUILT_IN:
+        return level
+    return compress(level, map(CONTAINERS.__contains__, map(type, level)))
+
+
+def _unseen(objects: list[Any], seen: set[int]) -> list[Any]:
+    by_id = dict(zip(map(id, objects), objects, strict=True))
+    for key in seen.intersection(by_id):
+        del by_id[key]
+    seen.update(by_id)
+    return list(by_id.values())
+
+
+@lru_cache(maxsize=4096)
+def _reader_of_parts(cls: type) -> Callable[[list[Any]], Iterable[object]] | None:
+    """A function that returns the items or fields of several instances. None for a scalar class."""
+    if issubclass(cls, dict):
+        return lambda objects: chain(*map(dict.keys, objects), *map(dict.values, objects))
+    if issubclass(cls, (*CONTAINERS, deque)):
+        return chain.from_iterable
+    names = ["plain"] if cls is TwoForms else field_names(cls)
+    if names is None:
+        return None
+    fields = [*names, EXTRA] if is_model(cls) else names
+    return lambda objects: chain(*(map(getattr, objects, repeat(name), repeat(None)) for name in fields))
