@@ -99,7 +99,7 @@ def _stable_copy(
 def unshare(drafts: Iterable[Draft[Any]]) -> None:
     """Replace each mutable object that two values of a transaction share by a copy, in one of the two."""
     mutable = [draft for draft in drafts if is_mutable(draft.value)]
-    if len(mutable) < 2:
+    if len(mutable) < 2 or not _may_share(mutable):
         return
     parts = {draft: _shareable_parts(draft) for draft in mutable}
     if sum(map(len, parts.values())) == len(set[int]().union(*parts.values())):
@@ -116,6 +116,14 @@ def unshare(drafts: Iterable[Draft[Any]]) -> None:
                 copy = draft.memory.decode(draft.memory.encode(draft.value).payload)
                 draft.replace_by_equal(replace_parts(draft.value, shared, copy))
         taken |= parts[draft].keys() - shared
+
+
+def _may_share(drafts: list[Draft[Any]]) -> bool:
+    """A shared part is held from outside each of its two values. So the largest value need not be searched."""
+    if any(has_messages(draft.memory.spec.codec.node) for draft in drafts):
+        return True
+    smaller = sorted(drafts, key=lambda draft: draft.memory.stored_size)[:-1]
+    return any(parts_of(draft.memory, draft.references).held for draft in smaller)
 
 
 def _shareable_parts(draft: Draft[Any]) -> dict[int, object]:

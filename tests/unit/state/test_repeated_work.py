@@ -7,6 +7,7 @@ import pydantic
 import pytest
 
 from dbgrains import Cluster, Grain, GrainError, State, StateList, StorageUnavailableError, readonly, reentrant
+from dbgrains.state.commit import object_graph
 from dbgrains.state.encoding.versioned import VersionedCodec
 from dbgrains.testing import cluster_of
 from dbgrains.testing.cluster_fixture import MemorySite
@@ -60,6 +61,35 @@ async def test_changes_after_a_read_commit_or_roll_back(calls, expected):
                 await getattr(basket, name)(*arguments)
 
         assert await basket.read() == expected
+
+
+class Ledger(Grain, transactional=True):
+    rows = State(list[list[int]], default=[])
+    totals = State(dict[str, int], default={})
+
+    async def add(self, count: int, is_counted: bool) -> None:
+        self.rows.value.extend([number] for number in range(count))
+        if is_counted:
+            self.totals.value["rows"] = len(self.rows.value)
+
+
+async def test_a_second_value_adds_no_search_of_the_large_one(monkeypatch):
+    searched, find_suspects = [], object_graph._find_suspects
+
+    def record(node, *arguments):
+        searched.append(node.cls)
+        return find_suspects(node, *arguments)
+
+    async with Cluster("ledgers", kinds=[Ledger]) as cluster:
+        ledger = cluster.grain(Ledger, "one")
+        await ledger.add(100, True)
+        monkeypatch.setattr(object_graph, "_find_suspects", record)
+        await ledger.add(1, False)
+        alone = searched.count(list)
+        searched.clear()
+        await ledger.add(1, True)
+
+        assert searched.count(list) == alone
 
 
 def room_of(maxlen):
