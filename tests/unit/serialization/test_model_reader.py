@@ -25,6 +25,8 @@ from pydantic import (
 from dbgrains.extensions.json_api.method import to_json
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown
+from dbgrains.serialization.tree import node_of
+from tests.support.serialization import count_calls
 from tests.unit.serialization.nested_types import as_message, as_result, seen
 
 T = TypeVar("T")
@@ -214,3 +216,43 @@ def test_fresh_receiver_uses_sender_defaults(job):
 @pytest.mark.parametrize(("name", "value"), [("Dict", {"a": 1}), ("List", [1]), ("Set", {1})])
 def test_bare_typing_collection_works(name, value):
     assert as_result(getattr(typing, name), value) == value
+
+
+def test_list_is_validated_once_and_only_up_to_its_first_error():
+    validated = []
+
+    class Count(BaseModel):
+        value: int
+
+        @field_validator("value")
+        @classmethod
+        def check(cls, value):
+            validated.append(value)
+            if value < 0:
+                raise ValueError("it is negative")
+            return value
+
+    payload = msgspec.msgpack.encode([{"value": value} for value in (1, -2, -3)])
+
+    with pytest.raises(ValueError, match=r"(?s)it is negative.* - at `\$\[1\]`"):
+        AnnotationCodec(list[Count]).decode(payload)
+    assert validated == [1, -2]
+
+
+def test_list_for_web_clients_uses_an_overridden_model_dump():
+    class Masked(Policy):
+        def model_dump(self, **_):
+            return {"attempts": "hidden"}
+
+    assert to_json([Masked()], node_of(list[Masked], is_web=True)) == b'[{"attempts":"hidden"}]'
+
+
+def test_list_of_models_is_read_and_shown_without_python_code_for_each():
+    codec, node = AnnotationCodec(list[Policy]), node_of(list[Policy], is_web=True)
+
+    def calls_for(count):
+        payload = codec.pack([Policy(attempts=2)] * count)
+        to_json(codec.decode(payload), node)
+        return count_calls(lambda: to_json(codec.decode(payload), node))
+
+    assert calls_for(1000) == calls_for(100)
