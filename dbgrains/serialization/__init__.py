@@ -35,7 +35,7 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     after_decode                    checks constraints outside models, and fills in dataclass defaults
     losses, changes                 refuse a value by the classes in it; compare it with its round trip
     object_walk                     finds the objects in a value, by class
-    type_check                      recognizes the models that need no such comparison
+    type_check                      recognizes the models and JSON data that need no such comparison
     redaction                       removes input values from validation errors
     stable_digest                   recognizes equal arguments across processes and deployments
     json_trailer                    carries the web form of a message that has no keys

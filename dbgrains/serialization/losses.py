@@ -11,18 +11,14 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
-from itertools import chain, compress, repeat
 from typing import Any, Final
 
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.changes import Cause, changes, warn_of_changes
-from dbgrains.serialization.message_copy import SCALAR_TYPES
 from dbgrains.serialization.nodes import Node, Timestamp, Untyped, check_attributes
 from dbgrains.serialization.object_walk import CONTAINERS, PLAIN, objects_in
-from dbgrains.serialization.plain import TwoForms
-from dbgrains.serialization.pydantic_api import EXTRA, VALIDATORS, is_incomplete, is_model, is_secret
+from dbgrains.serialization.pydantic_api import VALIDATORS, is_incomplete, is_secret
 from dbgrains.serialization.times import needs_text
-from dbgrains.util.introspection import items_in
 
 type TrialCheck = Callable[[object, bytes], None]
 """Takes a value and its bytes."""

@@ -24,6 +24,8 @@ PLAIN: Final = CONTAINERS | SCALAR_TYPES - {datetime.datetime, datetime.time}
 
 _BUILT_IN: Final = frozenset(cls for cls in PLAIN if cls.__module__ == "builtins")
 
+_JSON: Final = frozenset({type(None), bool, int, float, str, bytes, list, dict})
+
 _UNCHECKED_LEVELS: Final = 20
 """Below this depth, containers are deduplicated too. A serializer may have hidden a cycle from the encoder."""
 
@@ -46,6 +48,17 @@ def objects_in(value: object, skipped: frozenset[type] = PLAIN) -> Iterator[tupl
             if (parts_of := _reader_of_parts(cls)) is not None:
                 parts += parts_of(objects if depth > _UNCHECKED_LEVELS else _unseen(objects, seen))
         level = parts
+
+
+def is_json(value: object) -> bool:
+    """True if `value` has only lists, dicts, bytes and the scalars of JSON, and is too shallow to fail a decoder."""
+    level = [value]
+    for _ in range(_UNCHECKED_LEVELS):
+        if not _JSON.issuperset(map(type, level)):
+            return False
+        if not (level := items_in(level)):
+            return True
+    return False
 
 
 def _containers_in(level: list[Any], classes: set[type]) -> Iterable[object]:

@@ -1,9 +1,9 @@
-"""Recognizes the pydantic values that certainly round-trip, so that a write needs no trial decode.
+"""Recognizes the pydantic values and the JSON data that certainly round-trip, so that a write needs no trial decode.
 
-A value passes if each part has exactly its declared class, and its field's rules leave it unchanged. The check is
-generated from pydantic's schema, which shows everything that validation would do. A false pass would store a value that
-does not load, so any part of a schema that is not listed here fails the check. That rejects nothing: the caller then
-makes the trial, which alone produces errors and warnings.
+A value passes if each part has exactly its declared class, and its field's rules leave it unchanged. For models, the
+check is generated from pydantic's schema, which shows everything that validation would do. A false pass would store a
+value that does not load, so any part of a schema that is not listed here fails the check. That rejects nothing: the
+caller then makes the trial, which alone produces errors and warnings.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import types
 import uuid
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final
 
 from dbgrains.serialization import pydantic_api as api
@@ -21,7 +22,8 @@ from dbgrains.serialization.losses import runs_own_code
 from dbgrains.serialization.message_copy import is_row
 from dbgrains.serialization.model_reader import PydanticRoot
 from dbgrains.serialization.models import METADATA, Model, distinct_members
-from dbgrains.serialization.nodes import Leaf, Node, Union
+from dbgrains.serialization.nodes import Entries, Items, Leaf, Node, Union, Untyped
+from dbgrains.serialization.object_walk import is_json
 from dbgrains.serialization.times import with_zone
 
 type TypeCheck = Callable[[object], bool]
@@ -87,6 +89,33 @@ def type_check(node: Node) -> TypeCheck | None:
             lines = source.lines(api.adapter(node.annotation).core_schema, "value")
             return None if lines == _FAIL else _without_errors(source.function(lines))
     return None
+
+
+def json_check(node: Node) -> TypeCheck | None:
+    """The check for untyped data in lists and dicts, as in `list[dict[str, Any]]`. Encode the value before it."""
+    levels: list[tuple[type, type | None]] = []  # the class of each typed container, and that of its keys
+    while type(node) is not Untyped:
+        if isinstance(node, Items) and node.cls is list:
+            levels.append((list, None))
+            node = node.items[0]
+        elif isinstance(node, Entries) and node.cls is dict and node.key.annotation in (str, int, Any):
+            levels.append((dict, None if node.key.annotation is Any else node.key.cls))
+            node = node.item
+        else:
+            return None
+
+    def passes(value: object) -> bool:
+        column: Any = [value]
+        for cls, key in levels:
+            column = list(column)
+            if not {cls}.issuperset(map(type, column)):
+                return False
+            if key is not None and not {key}.issuperset(map(type, chain.from_iterable(column))):
+                return False
+            column = chain.from_iterable(column if cls is list else map(dict.values, column))
+        return is_json(value)
+
+    return passes
 
 
 def _is_written_as_it_is(node: Node) -> bool:

@@ -6,6 +6,7 @@ import random
 from contextlib import suppress
 from dataclasses import make_dataclass
 from decimal import Decimal
+from functools import reduce
 from typing import Annotated, Any, Literal
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -209,6 +210,37 @@ def test_union_that_converts_its_value_gets_the_trial():
     model = create_model("Message", part=(int | str, Field(union_mode="left_to_right")))
 
     assert StateCodec("state", model).encode_and_load(model.model_construct(part="1"))[1].part == 1
+
+
+@pytest.mark.parametrize("annotation", [Any, list, list[dict], list[dict[str, Any]]])
+def test_json_data_needs_no_trial(annotation):
+    rows = [{"id": 2**70, "name": "\ud800", "tags": ["a", {1: None}], "price": 1.5}]
+    codec = StateCodec("state", annotation)
+
+    payload, loaded = codec.encode_and_load(rows)
+
+    assert loaded is rows
+    assert codec.decode(payload) == rows
+
+
+@pytest.mark.parametrize("row", [{1: "a"}, ["a"], None, {"day": NOON.date()}, {"tags": [("a",)]}, {"size": Size.SMALL}])
+def test_json_data_that_would_not_load_is_rejected(row):
+    with pytest.raises(TypeError, match=r"must be list|would load as another type"):
+        StateCodec("state", list[dict[str, Any]]).encode([{"id": 1}] * 20 + [row])
+
+
+def test_deep_json_data_gets_the_trial():
+    deep = reduce(lambda inner, _: [inner], range(50), [])
+
+    assert StateCodec("state", list).encode_and_load(deep)[1] is not deep
+
+
+def test_json_data_with_a_cycle_is_rejected():
+    rows = []
+    rows += [rows] * 10
+
+    with pytest.raises(TypeError, match="cannot be encoded"):
+        StateCodec("state", list).encode(rows)
 
 
 def test_pydantic_that_hides_a_rule_fails_the_probe(monkeypatch):

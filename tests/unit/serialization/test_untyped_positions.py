@@ -10,11 +10,14 @@ from typing import Annotated, Any, Generic, Literal, NamedTuple, TypedDict, Type
 
 import msgspec
 import pydantic
+import pydantic.dataclasses
 import pytest
 
 from dbgrains.extensions.json_api.method import to_json
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown
+from dbgrains.state.encoding.codec import StateCodec
+from tests.support.serialization import count_calls
 
 T = TypeVar("T")
 
@@ -283,3 +286,20 @@ def test_found_in_generic_dataclass_with_deque():
     assert (narrow.latest, narrow.others) == (deque([LOGIN]), deque([PLAIN]))
     assert wide.latest == deque([{"password": "secret words", "digest": "secret digest"}])
     assert b"secret" not in to_json(as_shown(codec.decode, payload))
+
+
+@pytest.mark.parametrize("step", ["result", "response", "state"])
+def test_json_data_runs_no_python_code_for_each_object(step):
+    annotation = list[dict[str, Any]]
+    encode = {
+        "result": AnnotationCodec(annotation, adds_web_form=True).pack,
+        "response": to_json,
+        "state": StateCodec("state", annotation).encode_and_copy,
+    }[step]
+
+    def calls_for(count):
+        rows = [{"id": number, "tags": ["a"]} for number in range(count)]
+        encode(rows)
+        return count_calls(lambda: encode(rows))
+
+    assert calls_for(1000) == calls_for(100)
