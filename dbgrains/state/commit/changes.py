@@ -24,6 +24,7 @@ from dbgrains.interfaces.state_store import (
 )
 from dbgrains.pubsub.rules import Position
 from dbgrains.reminders.rules import Plan
+from dbgrains.state.commit.changed_keys import ChangedKeys
 from dbgrains.state.commit.value_save import SaveKind, ValueSave
 
 
@@ -58,18 +59,27 @@ class ListChange:
 class MapChange:
     """A `MapWrite` into which later changes of the same map can be merged."""
 
-    __slots__ = ("clears", "drops_before", "entries")
+    __slots__ = ("_keys", "clears", "drops_before", "entries")
 
     def __init__(self, write: MapWrite) -> None:
         self.entries = dict(write.entries)
         self.clears = write.clears
         self.drops_before = write.drops_before
+        self._keys: ChangedKeys | None = None
+
+    @property
+    def keys(self) -> ChangedKeys:
+        if self._keys is None:
+            self._keys = ChangedKeys(self.entries)
+        return self._keys
 
     def add(self, later: MapChange) -> None:
         if later.clears:
-            self.entries, self.clears = later.entries, True
+            self.entries, self.clears, self._keys = later.entries, True, None
         else:
             self.entries |= later.entries
+            if self._keys is not None:
+                self._keys.add(later.entries)
 
 
 class HandledCall(NamedTuple):

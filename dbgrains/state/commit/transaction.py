@@ -37,6 +37,7 @@ from dbgrains.reminders.calls import is_acknowledged, mark_acknowledged
 from dbgrains.state.checks.call_check import report_if_left_open
 from dbgrains.state.checks.call_record import record_of
 from dbgrains.state.checks.mistakes import CALL_BEFORE_ROLLBACK, report_in_turn
+from dbgrains.state.commit.changed_keys import StoredFacts
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.draft import Draft
 from dbgrains.state.commit.outdated_objects import objects_used, shares_parts_with_state
@@ -112,7 +113,7 @@ class Transaction:
     _drafts: dict[ValueInMemory[Any], Draft[Any]]
     _outdated_objects: list[tuple[ValueInMemory[object], object, bytes | None]]
     """Objects that the running code read earlier and that are no longer the value, with their snapshots."""
-    _stored_keys: dict[str, dict[bytes, bool]]
+    _stored_facts: dict[str, StoredFacts]
     _sql: SqlTransaction | None = None
     """The database transaction, once `connection()` has started it."""
     _must_write: bool
@@ -180,9 +181,8 @@ class Transaction:
             outermost._tracked_objects = TrackedObjects()
         return outermost._tracked_objects
 
-    def stored_keys(self, name: str) -> dict[bytes, bool]:
-        """A cache of whether keys of a map are stored. The write lock keeps it valid."""
-        return self._outermost._stored_keys.setdefault(name, {})
+    def stored_facts(self, name: str) -> StoredFacts:
+        return self._outermost._stored_facts.setdefault(name, StoredFacts())
 
     @property
     def _uncommitted(self) -> Changes:
@@ -418,7 +418,7 @@ class Transaction:
         transaction takes a snapshot of `items` now, to detect that mutation at the commit.
         """
         session = self._session
-        self._changes, self._drafts, self._outdated_objects, self._stored_keys = Changes(is_commit=True), {}, [], {}
+        self._changes, self._drafts, self._outdated_objects, self._stored_facts = Changes(is_commit=True), {}, [], {}
         self._sql = self._nested_error = None
         self._nested, self._must_write = 0, False
         lock = session.lock if session.is_transactional else None
