@@ -1,10 +1,11 @@
 """A transaction's counts, scans and indexes include its own changes, and do not repeat the work of earlier ones."""
 
+import asyncio
 import random
 
 import pytest
 
-from dbgrains import Cluster, Grain, GrainError, StateList, StateMap
+from dbgrains import Cluster, Grain, GrainError, StateList, StateMap, group_commit, readonly
 from dbgrains.state.memory import MemoryStateStore
 
 
@@ -46,6 +47,23 @@ class Hall(Grain, transactional=True):
                 with pytest.raises(IndexError):
                     self.log[index]
 
+    @group_commit
+    async def edit(self, steps: list[tuple[str, int]]) -> None:
+        for action, key in steps:
+            if action == "fail":
+                raise GrainError("no", code="no")
+            await (
+                self.seats.put(key, 0)
+                if action == "put"
+                else self.seats.remove(key)
+                if action == "remove"
+                else self.seats.count()
+            )
+
+    @readonly
+    async def size(self) -> int:
+        return await self.seats.count()
+
     async def fill(self, capacity: int) -> None:
         while (count := await self.seats.count()) < capacity:
             await self.seats.put(count, 0)
@@ -58,24 +76,61 @@ async def test_reads_agree_with_plain_python(method, seed):
             await getattr(cluster.grain(Hall, "main"), method)(seed + number)
 
 
-async def test_a_loop_of_counts_reads_each_key_once_and_counts_in_the_store_once():
-    requests = []
+class Recording(MemoryStateStore):
+    def __init__(self):
+        super().__init__()
+        self.requests = []
 
-    class Recording(MemoryStateStore):
-        async def count(self, activation, name, key_range):
-            requests.append("count")
-            return await super().count(activation, name, key_range)
+    async def count(self, activation, name, key_range):
+        self.requests.append("count")
+        return await super().count(activation, name, key_range)
 
-        async def read(self, activation, name, keys):
-            requests.extend(keys)
-            return await super().read(activation, name, keys)
+    async def read(self, activation, name, keys):
+        self.requests.extend(keys)
+        return await super().read(activation, name, keys)
 
+
+@pytest.fixture
+async def recorded():
     cluster = Cluster("halls", kinds=[Hall])
     cluster.states = Recording()
     async with cluster:
-        await cluster.grain(Hall, "main").fill(50)
+        yield cluster.grain(Hall, "main"), cluster.states.requests
+
+
+async def test_a_loop_of_counts_reads_each_key_once_and_counts_in_the_store_once(recorded):
+    hall, requests = recorded
+    await hall.fill(50)
 
     assert len(requests) == len(set(requests)) == 51
+
+
+async def test_calls_that_count_and_change_a_large_map_count_in_the_store_once(recorded):
+    hall, requests = recorded
+    await hall.fill(1000)
+    requests.clear()
+    for capacity in range(1001, 1010):
+        await hall.fill(capacity)
+        assert await hall.size() == capacity
+
+    assert requests.count("count") == 1
+
+
+async def test_a_remembered_size_is_exact(recorded, seed):
+    (hall, _), draw, model = recorded, random.Random(seed), set(range(1100))
+    await hall.fill(1100)
+    for _ in range(100):
+        actions = ["count", "count", "put", "put", "remove", "fail"]
+        calls = [
+            [(draw.choice(actions), draw.randrange(1095, 1105)) for _ in range(3)] for _ in range(draw.randint(1, 4))
+        ]
+        await asyncio.gather(*(hall.edit(steps) for steps in calls), return_exceptions=True)
+        for steps in calls:
+            if all(action != "fail" for action, _ in steps):
+                for action, key in steps:
+                    {"put": model.add, "remove": model.discard}.get(action, int)(key)
+
+        assert await hall.size() == len(model)
 
 
 async def test_too_many_entries_are_refused_before_any_is_encoded():
