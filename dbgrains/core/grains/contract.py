@@ -227,8 +227,10 @@ class ContractReader:
         self._functions = dict(_methods_of(cls, bases))
         self._declarations = dict(_workflows_of(cls))
         self._workflows = {name: declared._function for name, declared in self._declarations.items()}
+        checked = {name: one.declaration.function for name, one in self._compiled.items()}
         for name, function in (self._functions | self._workflows).items():
-            _check_signature(cls, name, function)
+            if checked.get(name) is not function:
+                _check_signature(cls, name, function)
         for name, function in self._functions.items():
             _warn_if_override_is_hidden(cls, name, function)
         try:
@@ -480,8 +482,8 @@ def _check_shadows(cls: type, bases: tuple[type, ...]) -> None:
 
 
 def _check_signature(cls: type, name: str, function: Callable[..., object]) -> None:
-    plain = inspect.unwrap(function)
-    parameters = list(signature(plain).parameters.values())
+    declared = signature(inspect.unwrap(function))
+    parameters = list(declared.parameters.values())
     if not parameters:
         reject(cls, name, function, "it has no `self`")
     for parameter in parameters[1:]:
@@ -491,5 +493,5 @@ def _check_signature(cls: type, name: str, function: Callable[..., object]) -> N
             reject(
                 cls, name, function, f"parameter {parameter.name!r} has no annotation; write `{parameter.name}: str`"
             )  # fmt: skip
-    if signature(plain).return_annotation is inspect.Signature.empty:
+    if declared.return_annotation is inspect.Signature.empty:
         reject(cls, name, function, "its result has no annotation; write `-> None` if there is none")
