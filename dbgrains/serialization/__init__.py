@@ -37,6 +37,7 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     object_walk                     finds the objects in a value, by class
     type_check                      recognizes the models and JSON data that need no such comparison
     redaction                       removes input values from validation errors
+    nesting                         the limit on nested lists and dicts
     stable_digest                   recognizes equal arguments across processes and deployments
     json_trailer                    carries the web form of a message that has no keys
     web                             hides secrets from web clients, and reads and writes their JSON

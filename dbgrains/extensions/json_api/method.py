@@ -23,8 +23,10 @@ from dbgrains.core.grains.protobuf import request_class
 from dbgrains.core.grains.reference import GrainCalls
 from dbgrains.errors import Outcome, SerializationError
 from dbgrains.extensions.json_api.large_values import PROTOBUF_QUICK_BYTES_MAX
+from dbgrains.serialization.nesting import DEPTH_MAX, PAST_THE_LIMIT, TOO_DEEP, is_json_deeper, is_past_the_limit
 from dbgrains.serialization.nodes import MismatchError, Node
 from dbgrains.serialization.protobuf_input import check_json
+from dbgrains.serialization.pydantic_api import first_errors
 from dbgrains.serialization.references import in_name_of
 from dbgrains.serialization.tree import node_of
 from dbgrains.serialization.web import describable, json_reader, shown_json
@@ -105,7 +107,9 @@ class TypedJson:
             text, path = _explained(MismatchError(error))
             form = "" if arguments.lstrip()[:1] in b"{" else f"; pass the arguments as {self._form()}"
             raise ArgumentsError(name, text + form, path=path) from None
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        except RecursionError:
+            raise ArgumentsError(name, TOO_DEEP) from None
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise ArgumentsError(name, f"invalid JSON: {error}; expected {self._form()}", is_json=False) from None
         while values and values[-1] is self.parameters[len(values) - 1]:
             values.pop()  # trailing omitted arguments get the grain's own defaults
@@ -117,6 +121,7 @@ class TypedJson:
     def _decode(self, arguments: bytes) -> list[object]:
         """The arguments in parameter order. An omitted argument is represented by its `Parameter`."""
         raw_arguments = self._decoder.decode(arguments)
+        is_deep = is_json_deeper(arguments, DEPTH_MAX + 1)  # one level is the object of the arguments
         values = []
         for one in self.parameters:
             raw = getattr(raw_arguments, one.name)
@@ -125,6 +130,8 @@ class TypedJson:
                 values.append(one if is_omitted else self._readers[one.name](raw))
             except ValueError as error:
                 raise MismatchError(error, f".{one.name}") from None
+            if is_deep and not is_omitted and is_past_the_limit(node_of(one.annotation), values[-1]):
+                raise MismatchError(PAST_THE_LIMIT, f".{one.name}")
         return values
 
     def encode_response(self, value: object) -> bytes:
@@ -184,8 +191,10 @@ def to_json(value: object, node: Node | None = None) -> bytes:
 
 def _explained(error: MismatchError) -> tuple[str, str]:
     text, path = error.text, error.path.removeprefix(".")
-    if hasattr(error.origin, "errors"):  # pydantic's ValidationError
-        first = error.origin.errors(include_url=False, include_context=False, include_input=False)[0]
+    if hasattr(error.origin, "error_count"):  # pydantic's ValidationError
+        (first,) = first_errors(error.origin, 1)
+        if first["msg"].startswith("Recursion error"):
+            return TOO_DEEP, path
         return first["msg"], path + _joined(first["loc"])
     if field := _FIELD.search(text):
         path = f"{path}.{field[1]}" if path else field[1]
