@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 from dbgrains.serialization.models import NOT_SET
@@ -12,6 +13,8 @@ from dbgrains.util.failure_text import text_of
 ERROR_LENGTH_MAX: Final = 300
 
 _QUOTED_LENGTH_MIN: Final = 3
+
+_WORD: Final = re.compile(r"[^\W_]+")
 
 
 def reason_of(
@@ -26,8 +29,18 @@ def reason_of(
         plain = parse(stored)
     except ValueError, TypeError:
         plain = stored
-    text = _masked(text_of(error) or type(error).__name__, set(_texts_in(plain, field_keys)))
-    return " ".join(text.split())[:ERROR_LENGTH_MAX]
+    (reason,) = without_quoted_values([text_of(error) or type(error).__name__], plain, field_keys)
+    return reason
+
+
+def without_quoted_values(
+    messages: Sequence[str], plain: object, field_keys: Collection[str] | None = None
+) -> list[str]:
+    """Mask the parts of `plain` in each message, and shorten it to one line. Walks `plain` only once."""
+    words = {word for message in messages for word in _WORD.findall(message.lower())}
+    secrets = [one for one in set(_texts_in(plain, field_keys)) if words.issuperset(_WORD.findall(one.lower()))]
+    masked = {message: " ".join(_masked(message, secrets).split())[:ERROR_LENGTH_MAX] for message in set(messages)}
+    return [masked[message] for message in messages]
 
 
 def innermost(error: BaseException) -> BaseException:
@@ -51,13 +64,14 @@ def _texts_in(plain: object, field_keys: Collection[str] | None) -> Iterator[str
 
     The keys of a dict count as data too, if `field_keys` is given and does not have them.
     """
-    if isinstance(plain, dict):
-        other_keys = () if field_keys is None else plain.keys() - field_keys
-        values = [value for key, value in plain.items() if key != NOT_SET]  # a model's list of unset fields
-        yield from _texts_in([*other_keys, *values], field_keys)
-    elif isinstance(plain, list):
-        for item in plain:
-            yield from _texts_in(item, field_keys)
-    elif plain is not None:
-        yield repr(plain)
-        yield plain.decode(errors="replace") if isinstance(plain, bytes) else str(plain)
+    pending = [plain]
+    for one in pending:  # grows during the loop
+        if isinstance(one, dict):
+            pending += () if field_keys is None else one.keys() - field_keys
+            pending += [value for key, value in one.items() if key != NOT_SET]  # a model's list of unset fields
+        elif isinstance(one, list):
+            pending += one
+        elif one is not None:
+            with suppress(ValueError):  # an int with too many digits, which no message can quote either
+                yield repr(one)
+                yield one.decode(errors="replace") if isinstance(one, bytes) else str(one)

@@ -8,6 +8,7 @@ from functools import partial
 from typing import NamedTuple
 
 from dbgrains.migration.json_state.contents import ListContent, MapContent, ValueContent
+from dbgrains.migration.json_state.deep_values import extra_frames
 from dbgrains.migration.json_state.mistakes import InvalidJsonError
 from dbgrains.migration.json_state.states import StateJson
 from dbgrains.migration.json_state.to_json import Json
@@ -51,8 +52,9 @@ class Repair:
         names = [change.state.name for change in changes]
         self._check_no_conflict(names, stale_names)
         # An active grain sees a new value immediately, so values come after maps and lists, whose step may raise.
-        for change in sorted(changes, key=lambda change: not change.state.is_collection):
-            change.add_to_commit()
+        with extra_frames():
+            for change in sorted(changes, key=lambda change: not change.state.is_collection):
+                change.add_to_commit()
         return names if await locked.commit() else []
 
     async def _plan(self) -> tuple[list[_Change], set[str]]:
@@ -113,7 +115,8 @@ class Repair:
         """None if the state already equals `given`. Raises InvalidJsonError."""
         declared = state.declared
         if isinstance(declared, DeclaredValue):
-            return self._plan_value(state, declared, given, is_stale=is_stale)
+            with extra_frames():
+                return self._plan_value(state, declared, given, is_stale=is_stale)
         entries = {key: payload for key, payload in stored.items() if payload is not None}
         if isinstance(declared, DeclaredMap):
             return await self._plan_map(state, declared, entries, given)
@@ -149,9 +152,10 @@ class Repair:
         for start in range(0, len(given_entries), PAGE_SIZE):
             page = dict(given_entries[start : start + PAGE_SIZE])
             stored_page = [(key, stored[key]) for key in map(state.keys.key_of, page) if key in stored]
-            before = state.content_of(self._locked.stored, stored_page)
-            assert isinstance(before, MapContent)
-            after = before.after_put(page)
+            with extra_frames():
+                before = state.content_of(self._locked.stored, stored_page)
+                assert isinstance(before, MapContent)
+                after = before.after_put(page)
             writes |= after.writes_since(before)
             await asyncio.sleep(0)  # converting is slow, so let other grains run
         if not writes:
@@ -164,10 +168,13 @@ class Repair:
         """Replace all items of a `StateList` by the `given` ones. None if they are equal."""
         items: list[Value] = []
         for start in range(0, len(stored), PAGE_SIZE):
-            items += map(state.converter.read, stored[start : start + PAGE_SIZE])
+            with extra_frames():
+                items += map(state.converter.read, stored[start : start + PAGE_SIZE])
             await asyncio.sleep(0)  # converting is slow, so let other grains run
         before = ListContent(declared, state.converter, items)
-        if (after := before.after_put(given)) is before:
+        with extra_frames():
+            after = before.after_put(given)
+        if after is before:
             return None
         payloads = [item.payload for item in after.items if item.payload is not None]
         return _Change(state, partial(self._locked.replace_items, declared, payloads))

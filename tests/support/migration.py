@@ -126,7 +126,8 @@ class Site:
 
     async def put(self, cls, *lines, **options):
         """The numbers of changed and unchanged grains, and the reasons for the skipped ones."""
-        address, file = self.address(cls), io.BytesIO("\n".join(map(json.dumps, lines)).encode())
+        texts = (line if isinstance(line, str) else json.dumps(line) for line in lines)
+        address, file = self.address(cls), io.BytesIO("\n".join(texts).encode())
         self.differences = {}
         async with reading(backend_for(address, "")) as backend:
             self.result = await put_states(backend, address, file, Options(**options), self.differences.__setitem__)

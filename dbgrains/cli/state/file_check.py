@@ -16,13 +16,11 @@ from dbgrains.cli.state.line_plan import LinePlan, OnChange, StoredGrain
 from dbgrains.cli.state.lines import GivenLine, parse_line
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.migration.json_state.mistakes import InvalidJsonError
+from dbgrains.migration.json_state.deep_values import extra_frames
+from dbgrains.migration.json_state.mistakes import MISTAKES_MAX, InvalidJsonError
 from dbgrains.migration.json_state.states import StateJson, states_of
 from dbgrains.model.identity import key_form, name_digest
 from dbgrains.state.session import check_complete
-
-MISTAKES_MAX: Final = 1000
-"""The validation stops after this many."""
 
 BATCH_CHARACTERS_MAX: Final = 1_000_000
 
@@ -46,7 +44,8 @@ class FileCheck:
             lines = [(item.line, line) for item in batch if (line := self._parse(item)) is not None]
             async for number, line, stored in self._with_stored_grains(lines):
                 try:
-                    take(LinePlan(line, self._states_of(line.grain.kind), stored, self._on_change))
+                    with extra_frames():
+                        take(LinePlan(line, self._states_of(line.grain.kind), stored, self._on_change))
                 except InvalidJsonError as error:
                     self._add_mistakes(number, error, f" ({line.name})")
             show_progress(len(self._line_numbers))

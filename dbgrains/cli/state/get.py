@@ -12,6 +12,7 @@ from dbgrains.cli.backup.scan import Page, ScannedGrain, read_grains, scan_grain
 from dbgrains.cli.commands.export_commands import progress_reporter
 from dbgrains.cli.state.lines import Digests, Line, StateDigest, digest_of
 from dbgrains.errors import ConfigError
+from dbgrains.migration.json_state.deep_values import extra_frames
 from dbgrains.migration.json_state.states import StateJson, states_of
 from dbgrains.migration.json_state.to_json import ABSENT
 from dbgrains.migration.schemas.program import application_kinds
@@ -60,7 +61,8 @@ async def get_states(
     count, show_progress = 0, progress_reporter("grains read")
     async for batch in _batches(backend, selection, collections):
         async for read in _with_entries(backend, batch, collections):
-            write(_line_of(read, states, masks=masks))
+            with extra_frames():
+                write(_line_of(read, states, masks=masks))
         count += len(batch)
         show_progress(count)
 

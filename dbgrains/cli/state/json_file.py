@@ -7,10 +7,11 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterator
-from decimal import Decimal
+from decimal import Decimal, InvalidOperation
 from typing import IO, Any, Final, NamedTuple
 
 from dbgrains.errors import ConfigError
+from dbgrains.serialization.nesting import TOO_DEEP
 
 CHUNK_BYTES: Final = 65_536
 
@@ -60,8 +61,15 @@ def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
+def _fraction(text: str) -> Decimal:
+    try:
+        return Decimal(text)
+    except InvalidOperation:
+        raise ValueError("a number has an exponent that is out of range. Write one of at most 17 digits") from None
+
+
 _DECODER: Final = json.JSONDecoder(
-    parse_float=Decimal, parse_constant=lambda name: {"$float": name}, object_pairs_hook=_without_duplicates
+    parse_float=_fraction, parse_constant=lambda name: {"$float": name}, object_pairs_hook=_without_duplicates
 )
 
 
@@ -100,7 +108,7 @@ class _Text:
     def describe(self, error: Exception) -> str:
         """Explain an error of `parse`, without quoting the file."""
         if not isinstance(error, json.JSONDecodeError):
-            return "it is nested too deeply" if isinstance(error, RecursionError) else str(error)
+            return TOO_DEEP if isinstance(error, RecursionError) else str(error)
         line = self.line + self._buffer.count("\n", self.position, error.pos)
         return f"this is not valid JSON. {error.msg.removesuffix(' at')} in line {line}, column {error.colno}"
 

@@ -9,10 +9,12 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dbgrains.errors import DbgrainsError
+from dbgrains.migration.json_state.deep_values import JSON_LEVELS_MAX
 from dbgrains.migration.json_state.mistakes import EXACT_INT_MAX, InvalidJsonError, Mistakes, unknown_name
 from dbgrains.migration.json_state.to_json import Json
 from dbgrains.migration.put import encode_states
 from dbgrains.model.identity import ClusterIdentity, grain_name, read_grain_name
+from dbgrains.serialization.nesting import TOO_DEEP, depth_of
 
 _EXAMPLE: Final = '{"grain": "ticket/17", "state": {...}}'
 
@@ -77,11 +79,13 @@ def parse_line(line: Json) -> GivenLine:
     """Raises InvalidJsonError with all mistakes."""
     if type(line) is not dict:
         raise InvalidJsonError.at("", f"expected an object such as {_EXAMPLE}")
+    if depth_of(line, JSON_LEVELS_MAX + 1) > JSON_LEVELS_MAX:
+        raise InvalidJsonError.at("", TOO_DEEP)
     mistakes, version = Mistakes(), line.get("version")
     for key in line:
         if key not in Line.__struct_fields__:
             mistakes.add(key, unknown_name(key, Line.__struct_fields__, "a key of a line"))
-    if version is not None and (type(version) is not int or version < 0):
+    if version is not None and (type(version) is not int or not 0 <= version < 2**63):
         mistakes.add("version", "expected the number from `state get`, or no version for a new grain")
     if type(line.get("state")) is not dict:
         mistakes.add("state", "expected an object with the grain's states by name")

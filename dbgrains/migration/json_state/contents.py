@@ -15,11 +15,12 @@ import msgspec
 
 from dbgrains.migration.json_state.field_changes import differing_fields
 from dbgrains.migration.json_state.item_matching import match_items
-from dbgrains.migration.json_state.mistakes import InvalidJsonError, Mistakes, check_not_rounded
+from dbgrains.migration.json_state.mistakes import USE_EXPORT, InvalidJsonError, Mistakes, check_not_rounded
 from dbgrains.migration.json_state.to_json import ABSENT, Json
 from dbgrains.migration.json_state.values import NO_VALUE, Value, ValueConverter, are_equal
 from dbgrains.model.types import ITEM
 from dbgrains.state.access.declared import DeclaredList, DeclaredMap
+from dbgrains.state.commit.transaction import CHANGES_MAX
 from dbgrains.state.encoding.keys import KeyCodec
 
 _RAW_KEY: Final = "$bytes:"
@@ -109,7 +110,7 @@ class MapKeys:
             if name.startswith(_RAW_KEY):
                 return b64decode(name.removeprefix(_RAW_KEY), validate=True)
             return self._base_codec.encode(msgspec.convert(name, self._base_codec.cls, strict=False))
-        except ValueError as error:
+        except (ValueError, OverflowError) as error:
             path = f"{self.state.attribute}[{name!r:.80}]"
             raise InvalidJsonError.at(path, f"this is not a valid key: {error}") from None
 
@@ -139,6 +140,9 @@ class MapContent(Content):
         """The map with exactly the `given` entries, or `self` if it has them already. Raises InvalidJsonError."""
         if type(given) is not dict:
             raise InvalidJsonError.at(self.name, "expected an object with all entries of the map")
+        if (added := len(given) - len(self.entries)) > CHANGES_MAX:
+            reason = f"this adds {added:,} entries, and one write takes {CHANGES_MAX:,}. {USE_EXPORT}"
+            raise InvalidJsonError.at(self.name, reason)
         check_not_rounded(given, [value.plain for value in self.entries.values()], self.name)
         entries, mistakes = dict[bytes, Value](), Mistakes()
         for name, entry in given.items():
@@ -184,13 +188,18 @@ class ListContent(Content):
         """The list with exactly the `given` items, or `self` if it has them already. Raises InvalidJsonError."""
         if type(given) is not list:
             raise InvalidJsonError.at(self.name, "expected an array with all items of the list")
+        if len(given) != len(self.items):  # an unedited list may exceed a lowered `maxlen`
+            self._check_length(given)
         check_not_rounded(given, [item.plain for item in self.items], self.name)
         new = type(self)(self.state, self._converter, self._replace_items(given))
         if are_equal(new.json(masks=False), self.json(masks=False)):
             return self
-        if len(given) > self.state.maxlen:  # checked last: an unedited list may exceed a lowered `maxlen`
-            raise InvalidJsonError.at(self.name, f"{len(given):,} items; expected at most {self.state.maxlen:,}")
+        self._check_length(given)
         return new
+
+    def _check_length(self, given: list[Json]) -> None:
+        if len(given) > self.state.maxlen:
+            raise InvalidJsonError.at(self.name, f"{len(given):,} items; expected at most {self.state.maxlen:,}")
 
     def fields_differing_from(self, given: Json) -> set[str]:
         if type(given) is not list or len(given) != len(self.items):

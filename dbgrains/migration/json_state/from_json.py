@@ -149,7 +149,12 @@ class _Reader:
         if type(name) is str and fields.key_position.is_int:
             with suppress(ValueError):  # the class rejects it
                 return int(name)
-        return _hashable(self.read(fields.key_position, name, ABSENT, path))
+        try:
+            hash(key := _hashable(self.read(fields.key_position, name, ABSENT, path)))
+        except TypeError:  # it has a `$msgpack` that does not decode
+            self.mistakes.add(path, "expected a key in JSON, or in valid MessagePack")
+            return None
+        return key
 
 
 def _stored_items_for(given: list[Json], positions: list[Position], stored: Sequence[Any]) -> list[Any]:
@@ -158,7 +163,7 @@ def _stored_items_for(given: list[Json], positions: list[Position], stored: Sequ
     The items of a list may have been moved or removed, so they are matched by content.
     """
     is_tuple = len(set(positions)) > 1  # its indexes identify its items
-    if is_tuple or not (given and stored):
+    if is_tuple or not (given and stored) or len(given) == len(stored) == 1:
         return [stored[index] if index < len(stored) else ABSENT for index in range(len(given))]
     stored_keys = [comparison_keys_of(positions[0], item) for item in stored]
     indexes = match_items(given, stored_keys, has_secret=positions[0].has_secret)
@@ -207,7 +212,7 @@ def _with_omitted_fields(fields: Fields, new: dict[Any, Any], old: dict[Any, Any
 def _hashable(plain: Any) -> Hashable:
     """Make decoded data usable as the key of a dict, without changing its MessagePack."""
     if type(plain) is dict:
-        return msgspec.Raw(msgspec.msgpack.encode(plain))
+        return frozendict({key: _hashable(item) for key, item in plain.items()})
     return tuple(map(_hashable, plain)) if type(plain) is list else plain
 
 
@@ -238,7 +243,7 @@ def _fractional_number(position: Position, given: Decimal) -> str | int | float:
     """19.90 is stored as "19.90" in a `Decimal` field. 5.0, as pandas writes it, is stored as 5 in an `int` field."""
     if position.takes_decimal:
         return str(given)
-    is_whole = position.is_int and abs(given) <= EXACT_INT_MAX and given == int(given)
+    is_whole = position.is_int and -EXACT_INT_MAX <= given <= EXACT_INT_MAX and given == int(given)
     return int(given) if is_whole else float(given)
 
 
@@ -246,7 +251,7 @@ def _parsed(cls: type, text: Any) -> Any:
     parse, expected = _PARSERS[cls]
     try:
         return parse(text)
-    except ValueError, TypeError, AttributeError:  # their messages quote the text
+    except ValueError, TypeError, AttributeError, OverflowError:  # their messages quote the text
         raise ValueError(f"expected {expected}") from None
 
 
@@ -254,7 +259,7 @@ def _from_msgpack(text: str) -> Any:
     data = b64decode(text, validate=True)
     try:
         return unpacked(data)
-    except TypeError, ValueError:  # it has objects as keys, or its class will reject it
+    except TypeError, ValueError, RecursionError:  # it has objects as keys, or its class will reject it
         return msgspec.Raw(data)
 
 

@@ -13,6 +13,11 @@ EXACT_INT_MAX: Final = 2**53
 
 NAMES_LISTED_MAX: Final = 20
 
+MISTAKES_MAX: Final = 1000
+"""The validation stops after this many."""
+
+USE_EXPORT: Final = "Change it in several steps, or copy it with `dbgrains export` and `dbgrains import`"
+
 _FLOAT_MAX: Final = 2**1023
 
 
@@ -34,7 +39,10 @@ class InvalidJsonError(ValueError):
 
 
 class Mistakes:
-    """Collects the InvalidJsonError of each `with` block, so that an operator sees all mistakes at once."""
+    """Collects the InvalidJsonError of each `with` block, so that an operator sees all mistakes at once.
+
+    Raises them as soon as it has `MISTAKES_MAX`.
+    """
 
     def __init__(self) -> None:
         self._found: list[Mistake] = []
@@ -44,11 +52,16 @@ class Mistakes:
 
     def __exit__(self, _cls: object, error: BaseException | None, _traceback: object) -> bool:
         if isinstance(error, InvalidJsonError):
-            self._found += error.mistakes
+            self._extend(error.mistakes)
         return isinstance(error, InvalidJsonError)
 
     def add(self, path: str, reason: str) -> None:
-        self._found.append(Mistake(path, reason))
+        self._extend([Mistake(path, reason)])
+
+    def _extend(self, mistakes: Sequence[Mistake]) -> None:
+        self._found += mistakes
+        if len(self._found) >= MISTAKES_MAX:
+            self.raise_all()
 
     def raise_all(self) -> None:
         if self._found:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Hashable
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final
@@ -11,12 +12,14 @@ from typing import Any, Final
 import msgspec
 
 from dbgrains.errors import StorageUnavailableError
+from dbgrains.migration.json_state.deep_values import LEVELS_MAX, extra_frames, new_levels_max
 from dbgrains.migration.json_state.from_json import from_json
 from dbgrains.migration.json_state.mistakes import InvalidJsonError, Mistake
 from dbgrains.migration.json_state.positions import UNTYPED, Position, position_of
 from dbgrains.migration.json_state.to_json import ABSENT, Json, comparison_key, mask_count, to_json
-from dbgrains.migration.load_errors import innermost, reason_of
+from dbgrains.migration.load_errors import innermost, reason_of, without_quoted_values
 from dbgrains.serialization.defaults import DIGESTED
+from dbgrains.serialization.nesting import DEPTH_MAX, PAST_THE_LIMIT, TOO_DEEP, depth_of, is_past_the_limit
 from dbgrains.serialization.nodes import MismatchError
 from dbgrains.serialization.written_keys import with_written_keys
 from dbgrains.state.access.declared import DeclaredState, DeclaredValue
@@ -26,6 +29,9 @@ _VERSION, _VALUE = "$version", "$value"
 
 _PYDANTIC_MISTAKE: Final = re.compile(r"(?:\n(\S.*))?\n  (.*)")
 """A field and its message, in the format of `error_text`."""
+
+_OUT_OF_STACK: Final = re.compile("maximum recursion depth|Stack overflow|Recursion error|it is nested too deeply")
+"""How Python, pydantic and the codec report a value that is too deep for them."""
 
 
 @dataclass(eq=False)
@@ -98,7 +104,8 @@ class ValueConverter:
 
     def masked_json_of(self, loaded: object) -> Json:
         """For an object of the application. None if it cannot be encoded."""
-        return None if (value := self._unstored(loaded)) is NO_VALUE else value.masked
+        with extra_frames():
+            return None if (value := self._unstored(loaded)) is NO_VALUE else value.masked
 
     def is_valid(self, payload: bytes) -> bool:
         """True if the bytes of a `State` load, and fit its indexes."""
@@ -164,11 +171,12 @@ class ValueConverter:
     def _plain_of(self, payload: bytes) -> Any:
         """Decode bytes to dicts, lists and scalars, without validation. If that fails, wrap them as they are."""
         codec = self._state.codec
-        try:
-            return with_written_keys(codec.node, codec.unpack_plain(payload))
-        except ValueError, TypeError, RecursionError:  # it is damaged, or has objects as keys
-            _, body = split_version(payload)
-            return msgspec.Raw(body)
+        with suppress(ValueError, TypeError, RecursionError):  # it is damaged, or has objects as keys
+            plain = codec.unpack_plain(payload)
+            if len(payload) <= LEVELS_MAX or depth_of(plain, LEVELS_MAX + 1) <= LEVELS_MAX:
+                return with_written_keys(codec.node, plain)
+        _, body = split_version(payload)
+        return msgspec.Raw(body)
 
     def _unloadable(self, payload: bytes, error: Exception) -> Value:
         """The raw content of bytes that do not load, with the reason, so that an operator can correct it."""
@@ -197,13 +205,25 @@ class ValueConverter:
         return current, given
 
     def _encode(self, plain: Any, version: int, stored: Value, path: str) -> bytes:
-        """Let the class load and save `plain`, which validates and upgrades it."""
+        """Let the class load and save `plain`, which validates and upgrades it.
+
+        A value may keep the depth that it is stored with. A deeper one must be within the limit on nesting, and must
+        load and save with the stack that a grain has.
+        """
         state, codec = self._state, self._state.codec
+        depth = depth_of(plain, LEVELS_MAX + 1)
+        is_deeper = depth > DEPTH_MAX and depth > depth_of(stored.plain, depth)
+        if is_deeper and depth > new_levels_max():
+            raise InvalidJsonError.at(path, TOO_DEEP)
         try:
-            value = codec.decode(codec.pack_plain(plain, version), self._caller)
-            payload, loaded = codec.encode_and_load(value, self._caller, bytes_max=len(stored.payload or b""))
+            given = codec.pack_plain(plain, version)
+            with extra_frames(0) if is_deeper else nullcontext():
+                value = codec.decode(given, self._caller)
+                payload, loaded = codec.encode_and_load(value, self._caller, bytes_max=len(stored.payload or b""))
         except Exception as error:  # noqa: BLE001 - a validator may raise anything
             raise InvalidJsonError(_mistakes_in(error, plain, path)) from None
+        if is_deeper and is_past_the_limit(codec.node, value):
+            raise InvalidJsonError.at(path, PAST_THE_LIMIT)
         try:
             if isinstance(state, DeclaredValue):
                 state.check_indexable(loaded)
@@ -254,7 +274,10 @@ def _mistakes_in(error: BaseException, plain: object, path: str) -> list[Mistake
     """Split a validation error by field. Pydantic lists all mistakes, and msgspec only the first."""
     mismatch = MismatchError(innermost(error))
     by_field = _PYDANTIC_MISTAKE.findall(mismatch.text) or [("", mismatch.text or type(error).__name__)]
+    if any(_OUT_OF_STACK.search(text) for _, text in by_field):
+        return [Mistake(path, TOO_DEEP)]
+    reasons = without_quoted_values([text for _, text in by_field], plain)
     return [
-        Mistake(path + mismatch.path + (field and f".{field}"), reason_of(ValueError(text), b"", lambda _: plain))
-        for field, text in by_field
+        Mistake(path + mismatch.path + (field and f".{field}"), reason)
+        for (field, _), reason in zip(by_field, reasons, strict=True)
     ]

@@ -123,6 +123,10 @@ def put(state, given, before=NO_VALUE):
     return None if found.payload is None else state.declared.codec.decode(found.payload)
 
 
+def test_dict_with_objects_as_keys_is_put_as_pairs():
+    assert put(state_of(dict[Cell, str]), {"$map": [[{"row": 1}, "a"]]}) == {Cell(1): "a"}
+
+
 ZONES = st.sampled_from([UTC, timezone(timedelta(hours=9))])
 TIMES = st.datetimes(datetime(1900, 1, 1), datetime(2200, 1, 1), timezones=ZONES)
 TEXTS = st.text() | st.sampled_from(["NaN", "$bytes", "$map", "aGk=", "1", "2026-01-02T00:00:00Z"])
