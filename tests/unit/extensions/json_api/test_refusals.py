@@ -48,6 +48,10 @@ class Batch(BaseModel):
     lines: list[Line]
 
 
+class Counts(BaseModel):
+    counts: list[Annotated[int, AfterValidator(positive)]]
+
+
 class Tolerant(BaseModel):
     required: Batch
     optional: Batch
@@ -73,6 +77,7 @@ type Tree = list[Tree] | int
 
 class Shop(Grain):
     async def order(self, value: Order) -> None: ...
+    async def batches(self, value: list[Counts]) -> None: ...
     async def strict(self, value: StrictOrder) -> None: ...
     async def tolerant(self, value: Tolerant) -> None: ...
     async def anything(self, value: Any) -> None: ...
@@ -119,6 +124,11 @@ LINES = [{"count": 1}] + [{"count": 0}] * 500
 def test_validation_stops_at_the_first_invalid_item(method, value, path):
     assert refusal(method, json.dumps(value)).path == f"value.{path}.count"
     assert len(CHECKED) <= 4  # a strict model is tried in two modes
+
+
+def test_validation_stops_within_an_item_of_a_list_argument():
+    assert refusal("batches", json.dumps([{"counts": [0] * 500}] * 2)).path == "value[0].counts[0]"
+    assert CHECKED == [0]
 
 
 def test_wrap_validator_still_gets_all_errors():
