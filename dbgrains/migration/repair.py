@@ -8,7 +8,6 @@ from functools import partial
 from typing import NamedTuple
 
 from dbgrains.migration.json_state.contents import ListContent, MapContent, ValueContent
-from dbgrains.migration.json_state.deep_values import extra_frames
 from dbgrains.migration.json_state.mistakes import InvalidJsonError
 from dbgrains.migration.json_state.states import StateJson
 from dbgrains.migration.json_state.to_json import Json
@@ -21,6 +20,7 @@ from dbgrains.migration.put import (
     digest_of_stored,
     reason_to_skip,
 )
+from dbgrains.serialization.deep_values import extra_frames
 from dbgrains.state.access.declared import DeclaredList, DeclaredMap, DeclaredValue
 from dbgrains.state.access.locked import PAGE_SIZE, LockedState
 

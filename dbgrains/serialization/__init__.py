@@ -27,6 +27,7 @@ A type that the tree does not support is rejected where it is declared. Prefer t
     nodes, records, annotated       collections and unions; classes with fields; `Annotated`
     models, model_reader            write and read pydantic models
     protobuf, protobuf_input        Protobuf messages in stored values; what their JSON parser lets through
+    deep_values                     gives recursive conversions enough stack for any stored value
     aliases, name_fallback          read data from before a model gained aliases
     conversions                     finds the old keys that the application converts itself
     stored_names, stand_ins         `stored_as` of a dataclass field; applies it to a value without an annotation

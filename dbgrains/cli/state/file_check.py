@@ -16,10 +16,10 @@ from dbgrains.cli.state.line_plan import LinePlan, OnChange, StoredGrain
 from dbgrains.cli.state.lines import GivenLine, parse_line
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.migration.json_state.deep_values import extra_frames
 from dbgrains.migration.json_state.mistakes import MISTAKES_MAX, InvalidJsonError
 from dbgrains.migration.json_state.states import StateJson, states_of
 from dbgrains.model.identity import key_form, name_digest
+from dbgrains.serialization.deep_values import extra_frames
 from dbgrains.state.session import check_complete
 
 BATCH_CHARACTERS_MAX: Final = 1_000_000

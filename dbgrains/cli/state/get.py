@@ -12,11 +12,11 @@ from dbgrains.cli.backup.scan import Page, ScannedGrain, read_grains, scan_grain
 from dbgrains.cli.commands.export_commands import progress_reporter
 from dbgrains.cli.state.lines import Digests, Line, StateDigest, digest_of
 from dbgrains.errors import ConfigError
-from dbgrains.migration.json_state.deep_values import extra_frames
 from dbgrains.migration.json_state.states import StateJson, states_of
 from dbgrains.migration.json_state.to_json import ABSENT
 from dbgrains.migration.schemas.program import application_kinds
 from dbgrains.model.identity import grain_name, key_form
+from dbgrains.serialization.deep_values import extra_frames
 from dbgrains.state.session import check_complete
 
 ATTEMPTS: Final = 5

@@ -9,11 +9,11 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dbgrains.errors import DbgrainsError
-from dbgrains.migration.json_state.deep_values import JSON_LEVELS_MAX
 from dbgrains.migration.json_state.mistakes import EXACT_INT_MAX, InvalidJsonError, Mistakes, unknown_name
 from dbgrains.migration.json_state.to_json import Json
 from dbgrains.migration.put import encode_states
 from dbgrains.model.identity import ClusterIdentity, grain_name, read_grain_name
+from dbgrains.serialization.deep_values import JSON_LEVELS_MAX
 from dbgrains.serialization.nesting import TOO_DEEP, depth_of
 
 _EXAMPLE: Final = '{"grain": "ticket/17", "state": {...}}'

@@ -12,7 +12,6 @@ longer loads has JSON too, and no serializer of the application can hide or roun
     from_json      converts JSON back, and fills masks from the stored value
     item_matching  finds the stored item that an edited item of a list stands for
     field_changes  names the fields in which two JSON values differ
-    deep_values    gives the conversions enough stack for any stored value
     messages       the JSON of Protobuf messages
     mistakes       the errors of a file
 """

@@ -12,12 +12,12 @@ from typing import Any, Final
 import msgspec
 
 from dbgrains.errors import StorageUnavailableError
-from dbgrains.migration.json_state.deep_values import LEVELS_MAX, extra_frames, new_levels_max
 from dbgrains.migration.json_state.from_json import from_json
 from dbgrains.migration.json_state.mistakes import InvalidJsonError, Mistake
 from dbgrains.migration.json_state.positions import UNTYPED, Position, position_of
 from dbgrains.migration.json_state.to_json import ABSENT, Json, comparison_key, mask_count, to_json
 from dbgrains.migration.load_errors import innermost, reason_of, without_quoted_values
+from dbgrains.serialization.deep_values import LEVELS_MAX, extra_frames, new_levels_max
 from dbgrains.serialization.defaults import DIGESTED
 from dbgrains.serialization.nesting import DEPTH_MAX, PAST_THE_LIMIT, TOO_DEEP, depth_of, is_past_the_limit
 from dbgrains.serialization.nodes import MismatchError

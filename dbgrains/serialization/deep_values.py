@@ -1,4 +1,4 @@
-"""Lets the recursive conversions of this package reach the bottom of any stored value.
+"""Lets the recursive conversions in Python reach the bottom of any stored value.
 
 A member encodes many types in C, whereas these conversions need several Python frames for each level.
 """
