@@ -212,7 +212,7 @@ def _with_omitted_fields(fields: Fields, new: dict[Any, Any], old: dict[Any, Any
 def _hashable(plain: Any) -> Hashable:
     """Make decoded data usable as the key of a dict, without changing its MessagePack."""
     if type(plain) is dict:
-        return frozendict({key: _hashable(item) for key, item in plain.items()})
+        return frozendict({key: _hashable(item) for key, item in plain.items()})  # pyright: ignore[reportCallIssue]
     return tuple(map(_hashable, plain)) if type(plain) is list else plain
 
 
