@@ -170,7 +170,7 @@ async def test_file_with_mistakes_writes_nothing_and_names_each(site):
         "line 5 (ticket/4): notes['1']",
         "line 5 (ticket/4): status",
         "line 5 (ticket/4): log",
-        "line 6 (ticket/5): state",
+        "line 6 (ticket/5): notes",
         "line 7 (ticket/6): state",
         "line 8: verison",
     ]
