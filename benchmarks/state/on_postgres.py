@@ -146,7 +146,9 @@ async def rows(effort: Effort) -> list[Row]:
         async with host, caller:
             for factor in (1, 10):
                 async with aclosing(_pairs(caller, Table(connection), factor)) as pairs:
-                    found += [await _row(pair, effort.operations(50 // factor), effort) async for pair in pairs]
+                    found += [
+                        await _row(pair, max(2, int(50 * effort.scale) // factor), effort) async for pair in pairs
+                    ]
         await connection.close()
     return [row for both in zip(found[: len(found) // 2], found[len(found) // 2 :], strict=True) for row in both]
 
