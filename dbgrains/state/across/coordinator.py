@@ -246,11 +246,11 @@ class AcrossTransaction(JointTransaction):
             return
         asking = await self._prepare(list(self._parts))
         self._check_size()
-        if asking or self._others_write:
+        if asking or self._others_writes:
             check_may_change(self._session.context)
         if asking:
             await self._prepare(asking)
-        self._must_write |= self._receipt is not None and self._others_write  # also if the grain has no data
+        self._must_write |= self._receipt is not None and bool(self._others_writes)  # also if the grain has no data
         await super()._commit()
 
     async def _prepare(self, names: list[Name]) -> list[Name]:
@@ -264,15 +264,11 @@ class AcrossTransaction(JointTransaction):
         return asking
 
     @property
-    def _writes(self) -> list[Write]:
+    def _others_writes(self) -> list[Write]:
         return [part.write for part in self._parts.values() if part is not None and part.write is not None]
 
-    @property
-    def _others_write(self) -> bool:
-        return bool(self._writes)
-
     def _check_size(self) -> None:
-        own, writes = self._changes, self._writes
+        own, writes = self._changes, self._others_writes
         if own.size + sum(map(count_changes, writes)) > CHANGES_MAX:
             raise self._too_many_changes()
         size = sum(map(len, filter(None, own.values.values()))) + own.added_bytes() + sum(map(count_bytes, writes))
@@ -286,7 +282,7 @@ class AcrossTransaction(JointTransaction):
         cell, own = self._session.context, self._part(write)
         parts = sorted([own, *filter(None, self._parts.values())], key=lambda part: part.write is None)
         self._verdict = Verdict.UNKNOWN
-        with Operation(responsible_turns(cell), is_repeatable=write is not None or not self._others_write):
+        with Operation(responsible_turns(cell), is_repeatable=write is not None or not self._others_writes):
             try:
                 rejection = await resending(cell, lambda: self._request(parts), accepts=lambda found: found is None)
             except DbgrainsError as error:

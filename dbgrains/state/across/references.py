@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from functools import lru_cache
-from typing import Final
 
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.reference import GrainReference
 from dbgrains.serialization.message_copy import SCALAR_TYPES
+from dbgrains.state.commit.object_graph import RECORD_MARKERS
 from dbgrains.util.introspection import items_in
 
 type Name = tuple[str, str]
 """The kind and identity of a grain."""
-
-_RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_fields_set__")
 
 
 def references_in(arguments: Iterable[object]) -> set[Name]:
@@ -40,4 +38,4 @@ def references_in(arguments: Iterable[object]) -> set[Name]:
 def _is_container(cls: type) -> bool:
     if issubclass(cls, type | GrainBase):
         return False
-    return issubclass(cls, Collection) or any(hasattr(cls, marker) for marker in _RECORD_MARKERS)
+    return issubclass(cls, Collection) or any(hasattr(cls, marker) for marker in RECORD_MARKERS)

@@ -40,7 +40,7 @@ REFERENCES_MAX: Final = 20_000
 
 _IMMUTABLE: Final = (int, str, type(None), float, bytes, Enum, date, time, timedelta, Decimal, UUID)
 _COLLECTIONS: Final = (list, dict, set, frozenset, tuple, deque, bytearray)
-_RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
+RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
 
 _LEAD_EVERYWHERE: Final = (
     type, types.ModuleType, types.CodeType, types.FrameType, types.TracebackType, Context, asyncio.AbstractEventLoop,
@@ -329,4 +329,4 @@ def has_parts(cls: type) -> bool:
     """True for a collection or a record."""
     if issubclass(cls, Enum | type):  # constants, although a member may be a tuple, and a class lists its fields
         return False
-    return issubclass(cls, (*_COLLECTIONS, Message)) or any(hasattr(cls, marker) for marker in _RECORD_MARKERS)
+    return issubclass(cls, (*_COLLECTIONS, Message)) or any(hasattr(cls, marker) for marker in RECORD_MARKERS)
