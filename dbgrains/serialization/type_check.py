@@ -1,16 +1,19 @@
-"""Recognizes the pydantic values and the JSON data that certainly round-trip, so that a write needs no trial decode.
+"""Recognizes the models, dataclasses and JSON data that certainly round-trip, so that a write needs no trial decode.
 
 A value passes if each part has exactly its declared class, and its field's rules leave it unchanged. For models, the
-check is generated from pydantic's schema, which shows everything that validation would do. A false pass would store a
-value that does not load, so any part of a schema that is not listed here fails the check. That rejects nothing: the
-caller then makes the trial, which alone produces errors and warnings.
+check is generated from pydantic's schema, which shows everything that validation would do. Dataclasses get a schema of
+the same form. A false pass would store a value that does not load, so any part of a schema that is not listed here
+fails the check. That rejects nothing: the caller then makes the trial, which alone produces errors and warnings.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import decimal
+import enum
 import types
+import typing
 import uuid
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -24,6 +27,7 @@ from dbgrains.serialization.model_reader import PydanticRoot
 from dbgrains.serialization.models import METADATA, Model, distinct_members
 from dbgrains.serialization.nodes import Entries, Items, Leaf, Node, Union, Untyped
 from dbgrains.serialization.object_walk import is_json
+from dbgrains.serialization.records import Record
 from dbgrains.serialization.times import with_zone
 
 type TypeCheck = Callable[[object], bool]
@@ -45,6 +49,8 @@ _SCALARS: Final = {
     "datetime": "type({0}) is datetime and ({0}.tzinfo is UTC or has_simple_zone({0}))",
 }
 """The condition for each type of schema."""
+
+_SCALAR_CLASSES: Final = (bool, int, float, str, bytes, uuid.UUID, datetime.date, decimal.Decimal, datetime.datetime)
 
 _WITH_RULES: Final = ("int", "float", "str", "decimal")
 """The scalars whose constraints and `after` validators the check runs."""
@@ -68,6 +74,7 @@ _OPTIONS: Final = {
     "enum": {"cls", "members", "sub_type"},
     "model": {"cls", "schema", "config", "generic_origin", "frozen"},
     "model-fields": {"fields", "model_name", "computed_fields"},
+    "record": {"node"},
     "model-field": {"schema", "validation_alias", "serialization_alias", "serialization_exclude", "frozen"},
 }
 """The further keys that the check understands, by the type of a schema."""
@@ -89,6 +96,32 @@ def type_check(node: Node) -> TypeCheck | None:
             lines = source.lines(api.adapter(node.annotation).core_schema, "value")
             return None if lines == _FAIL else _without_errors(source.function(lines))
     return None
+
+
+def dataclass_check(node: Node) -> TypeCheck | None:
+    """The check for dataclasses outside models. None if `node` has no record, or if no value can pass."""
+    if not node.contains(Record):
+        return None
+    source = _Source(has_distinct_unions=False)
+    lines = source.lines(_schema_of(node), "value")
+    return None if lines == _FAIL else _without_errors(source.function(lines))
+
+
+def _schema_of(node: Node) -> _Schema:
+    """What pydantic's schema would be for a node that msgspec reads."""
+    if isinstance(node, Record):
+        return {"type": "record", "node": node}
+    if isinstance(node, Union) and len(node.members) == 1:
+        return {"type": "nullable", "schema": _schema_of(node.members[0])}
+    if isinstance(node, Items) and node.cls is list:
+        return {"type": "list", "items_schema": _schema_of(node.items[0])}
+    if isinstance(node, Entries) and node.cls is dict:
+        return {"type": "dict", "keys_schema": _schema_of(node.key), "values_schema": _schema_of(node.item)}
+    if node.cls is typing.Literal:
+        return {"type": "literal", "expected": typing.get_args(node.annotation)}
+    if isinstance(node.cls, enum.EnumType):
+        return {"type": "enum", "members": list(node.cls)}
+    return {"type": node.cls.__name__.lower() if node.cls in _SCALAR_CLASSES else "unknown"}
 
 
 def json_check(node: Node) -> TypeCheck | None:
@@ -147,7 +180,7 @@ def _without_errors(check: TypeCheck) -> TypeCheck:
 
 
 class _Source:
-    """Generates statements that return False unless a variable passes. Each model gets its own function."""
+    """Generates statements that return False unless a variable passes. Each class gets its own function."""
 
     def __init__(self, *, has_distinct_unions: bool) -> None:
         self._has_distinct_unions = has_distinct_unions
@@ -157,7 +190,7 @@ class _Source:
         }  # fmt: skip
         self._definitions: dict[str, _Schema] = {}
         self._checks: dict[int, str | None] = {}
-        """The function of each model, by the id of its schema. None if no instance can pass."""
+        """The function of each class, by the id of its schema or node. None if no instance can pass."""
 
     def function(self, lines: list[str]) -> TypeCheck:
         source = "\n".join(["def check(value):", *_indented([*lines, "return True"])])
@@ -190,6 +223,8 @@ class _Source:
                 return self._choice(schema, name)
             case "model":
                 return self._model(schema, name)
+            case "record":
+                return self._record(schema["node"], name)
             case scalar:
                 return _require(_SCALARS[scalar].format(name)) if scalar in _SCALARS else _FAIL
 
@@ -237,12 +272,33 @@ class _Source:
         return _require(f"type({name}) is {cls} and {name} in {allowed}")
 
     def _model(self, schema: _Schema, name: str) -> list[str]:
-        if id(schema) not in self._checks:
-            self._checks[id(schema)] = None  # so a recursion fails, because pydantic limits its depth
-            if _is_plain_model(schema) and (lines := self._fields(schema["cls"], schema["schema"]["fields"])):
-                self._checks[id(schema)] = self._constant(self.function(lines))
-        check = self._checks[id(schema)]
+        if not _is_plain_model(schema):
+            return _FAIL
+        return self._call(schema, name, lambda: self._fields(schema["cls"], schema["schema"]["fields"]))
+
+    def _record(self, node: Record, name: str) -> list[str]:
+        return self._call(node, name, lambda: self._attributes(node)) if _is_plain_dataclass(node) else _FAIL
+
+    def _call(self, described: object, name: str, body: Callable[[], list[str] | None]) -> list[str]:
+        """Call the function of a class, which is generated from `body` at its first use."""
+        if id(described) not in self._checks:
+            self._checks[id(described)] = None  # so a recursion fails, because decoders limit their depth
+            if lines := body():
+                self._checks[id(described)] = self._constant(self.function(lines))
+        check = self._checks[id(described)]
         return _FAIL if check is None else _require(f"{check}({name})")
+
+    def _attributes(self, node: Record) -> list[str] | None:
+        lines = _require(f"type(value) is {self._constant(node.cls)}")
+        has_dict = bool(node.cls.__dictoffset__)
+        if has_dict:  # only the decoded copy loses an attribute that is no field
+            lines += _require(f"len(values := value.__dict__) == {len(node.fields)}")
+        for field in node.fields:
+            if (check := self.lines(_schema_of(field.node), "part")) == _FAIL:
+                return None
+            key = self._constant(field.name)
+            lines += [f"part = values[{key}]" if has_dict else f"part = getattr(value, {key})", *check]
+        return lines
 
     def _fields(self, cls: type, fields: Mapping[str, _Schema]) -> list[str] | None:
         lines = _require(f"type(value) is {self._constant(cls)} and not value.{api.EXTRA}")
@@ -275,6 +331,16 @@ def _is_plain_model(schema: _Schema) -> bool:
         api.keys_of(name, cls.model_fields[name], cls) == (aliases[name],) for name in aliases
     )
     return are_separate and bool(are_read) and len(set(aliases.values()) - METADATA) == len(aliases)
+
+
+def _is_plain_dataclass(node: Record) -> bool:
+    """True if loading only sets the fields, and runs none of the application's code."""
+    cls = node.cls
+    if not hasattr(cls, "__dataclass_fields__") or node.needs_read or api.is_pydantic_dataclass(cls):
+        return False
+    has_descriptors = any(hasattr(getattr(cls, name, None), "__set__") for name in node.names) and cls.__dictoffset__
+    has_hooks = hasattr(cls, "__post_init__") or cls.__new__ is not object.__new__
+    return not (has_descriptors or has_hooks) and all(field.init for field in dataclasses.fields(cls))
 
 
 def _has_simple_zone(value: datetime.datetime) -> bool:

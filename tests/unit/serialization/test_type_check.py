@@ -4,7 +4,7 @@ import datetime as dt
 import enum
 import random
 from contextlib import suppress
-from dataclasses import make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from decimal import Decimal
 from functools import reduce
 from typing import Annotated, Any, Literal
@@ -134,6 +134,77 @@ def test_check_agrees_with_the_trial(first_seed):
                 assert (payload, list(changes(codec.node, value, copy))) == (expected, []), f"seed {seed}"
 
     assert 200 < passed < 1500
+
+
+def random_dataclass(rng, depth):
+    types = {name: random_field(rng, depth) for name in rng.sample(["a", "b", "_c"], rng.randint(1, 3))}
+    cls = make_dataclass("Record", [(name, one[0]) for name, one in types.items()], slots=rng.random() < 0.3)
+    subclass = make_dataclass("Sub", [("more", int, 1)], bases=(cls,))
+    return cls, lambda: (subclass if rng.random() < 0.05 else cls)(*(make() for _, make in types.values()))
+
+
+def random_field(rng, depth):
+    shape = rng.choice(["scalar"] * 3 + ["list", "dict", "optional", "dataclass"] * (depth > 0))
+    if shape == "dataclass":
+        return random_dataclass(rng, depth - 1)
+    if shape == "scalar":
+        annotation, values = rng.choice([*SCALARS[:14], (Labelled, list(Labelled)), (Any, [1, NOON])])
+        return annotation, lambda: rng.choice(STRAYS if rng.random() < 0.05 else values)
+    inner, make = random_field(rng, depth - 1)
+    if shape == "optional":
+        return inner | None, lambda: rng.choice([None, make()])
+    if shape == "list":
+        return list[inner], lambda: rng.choice([list] * 9 + [tuple])(make() for _ in range(rng.randrange(3)))
+    key, keys = rng.choice([(str, STRINGS), (int, INTS)])
+    return dict[key, inner], lambda: {rng.choice([*keys, True]): make()}
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("first_seed", range(0, 240, 120))
+def test_check_of_dataclasses_agrees_with_the_trial(first_seed):
+    passed = 0
+    for seed in range(first_seed, first_seed + 120):
+        cls, make = random_dataclass(random.Random(seed), depth=2)
+        codec = StateCodec("state", cls)
+        for value in (make() for _ in range(20)):
+            payload = loaded = None
+            with suppress(TypeError):
+                payload, loaded = codec.encode_and_load(value)
+            if loaded is value:
+                passed += 1
+                expected, copy = codec.encode_and_copy(value)
+                assert (payload, list(changes(codec.node, value, copy))) == (expected, []), f"seed {seed}"
+
+    assert 600 < passed < 2200
+
+
+@dataclass
+class Item:
+    name: str
+    size: Size | None = None
+    tags: list[str] = field(default_factory=list)
+
+
+@dataclass
+class Trimmed:
+    name: str
+
+    def __post_init__(self):
+        self.name = self.name.strip()
+
+
+def test_ordinary_dataclass_needs_no_trial():
+    items = [Item("a", Size.SMALL, ["b"]), Item("c")]
+
+    assert StateCodec("state", list[Item]).encode_and_load(items)[1] is items
+
+
+def test_dataclass_that_loads_differently_gets_the_trial():
+    cached, padded = Item("a"), Trimmed("a")
+    cached.total, padded.name = 3, " b "
+
+    assert not hasattr(StateCodec("state", Item).encode_and_load(cached)[1], "total")
+    assert StateCodec("state", Trimmed).encode_and_load(padded)[1].name == "b"
 
 
 class Line(BaseModel):
