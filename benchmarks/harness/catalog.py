@@ -16,7 +16,7 @@ ROOT: Final = Path(__file__).parents[2]
 SUBJECTS: Final = {
     "calls": (
         "local_request", "many_calls", "remote_request", "transports", "remote_peers", "typed_calls", "members",
-        "overload",
+        "overload", "features",
     ),
     "http": ("gateway", "durable_http", "transfers", "steady_state"),
     "workflows": ("workflows", "long_workflows", "backlog", "heavy_steps", "cluster_limit"),

@@ -8,24 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import cProfile
-from collections.abc import MutableMapping
 from functools import partial
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 from fastapi import Body, FastAPI
 
+from benchmarks.fixtures.asgi_client import post
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target
 from benchmarks.harness.runner import Case, Sample, interleave, measured
 from dbgrains import Cluster, Grain
 from dbgrains.asgi import gateway
 
-HEADERS: Final = (
-    (b"host", b"localhost"),
-    (b"user-agent", b"benchmark"),
-    (b"accept", b"*/*"),
-    (b"content-type", b"application/json"),
-)
 BODIES: Final = {"add": b'{"amount": 1}', "increment": b""}
 """The request body for each method."""
 
@@ -76,29 +70,10 @@ async def _compare(app: FastAPI, method: str, effort: Effort) -> list[Row]:
 
 
 async def _round(app: FastAPI, path: str, body: bytes, count: int) -> Sample:
-    return await measured(_requests(app, path, body, count), count)
+    return await measured(post(app, path, body, count), count)
 
 
 async def _function_calls(app: FastAPI, path: str, body: bytes) -> float:
     with cProfile.Profile() as profile:
-        await _requests(app, path, body, PROFILED_REQUESTS)
+        await post(app, path, body, PROFILED_REQUESTS)
     return sum(entry.callcount for entry in profile.getstats()) / PROFILED_REQUESTS
-
-
-async def _requests(app: FastAPI, path: str, body: bytes, count: int) -> None:
-    scope = {
-        "type": "http", "http_version": "1.1", "method": "POST", "scheme": "http", "path": path, "root_path": "",
-        "raw_path": path.encode(), "query_string": b"", "headers": HEADERS, "client": ("127.0.0.1", 50_000),
-    }  # fmt: skip
-    unread: list[dict[str, Any]] = []
-
-    async def receive() -> dict[str, Any]:
-        return unread.pop() if unread else await asyncio.Future[dict[str, Any]]()
-
-    async def send(message: MutableMapping[str, Any]) -> None:
-        if message["type"] == "http.response.start" and message["status"] != 200:
-            raise RuntimeError(f"POST {path}: got status {message['status']}")
-
-    for _ in range(count):
-        unread.append({"type": "http.request", "body": body})
-        await app(dict(scope), receive, send)

@@ -35,6 +35,7 @@ ROWS = {
     "scaling": 3,
     "long_workflows": 2,
     "outbox": 5,
+    "features": 14,
 }
 FLOORS = {"identity": 3, "scaling": 2, "long_workflows": 1, "outbox": 2, "pubsub": 0, "producer": 0, "members": 0}
 """How many rows have one, where that isn't all."""
