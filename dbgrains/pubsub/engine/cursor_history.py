@@ -46,14 +46,14 @@ class CursorHistory:
         """For each recent second, the cursors that were overwritten in it, as they were at its start."""
         self.has_lost = False
 
-    def needs_comparison(self, keys: Iterable[str]) -> bool:
+    def needs_comparison(self, positions: Mapping[str, Position | None]) -> bool:
         """True if the stored cursors must be read before these are written."""
         may_have_missed_failover = len(self._confirmed) <= FEW_CURSORS or self._now() - self._confirmed_at > PAUSE_S
-        return may_have_missed_failover and self._overwrites(keys)
+        return may_have_missed_failover and self._overwrites(positions)
 
-    def _overwrites(self, keys: Iterable[str]) -> bool:
-        """A new cursor hides no lost write. Any other does, even if it is stored with its confirmed position."""
-        return any(key in self._confirmed for key in keys)
+    def _overwrites(self, positions: Mapping[str, Position | None]) -> bool:
+        """A new or deleted cursor needs no rewind. Any other may hide a lost write, even at its confirmed position."""
+        return any(position is not None and key in self._confirmed for key, position in positions.items())
 
     def confirm(self, positions: Mapping[str, Position | None], started_at: float) -> None:
         """Record a successful write of cursors, whose first attempt began at `started_at`. None deletes a cursor.
@@ -63,7 +63,7 @@ class CursorHistory:
         now = self._now()
         if now - started_at > PAUSE_S:  # such a slow write may have spanned a failover
             self.mark_in_doubt(positions)
-        if not self._confirmed or self._overwrites(positions):  # new cursors were not compared, so they end no pause
+        if not self._confirmed or self._overwrites(positions):  # only a write that was compared ends a pause
             self._confirmed_at = now
         self._expire()
         overwritten = self._overwritten_by_second.setdefault(int(now), {})

@@ -123,9 +123,9 @@ class StoredCursors:
         unaffected = positions.keys() - self._history.in_doubt(self._at_least_once())
         return self._corrections() | {key: positions[key] for key in unaffected}
 
-    async def _detect_lost_writes(self, keys: Iterable[str]) -> None:
-        """Set `_history.has_lost` if a failover has undone writes of cursors, before a write of `keys` hides that."""
-        if self._history.needs_comparison(keys):
+    async def _detect_lost_writes(self, positions: Mapping[str, Position | None]) -> None:
+        """Set `_history.has_lost` if a failover has undone writes of cursors, before storing `positions` hides that."""
+        if self._history.needs_comparison(positions):
             stored = await self._log.store.positions(self._log.topic)
             if self._history.detect_lost_writes(stored):
                 self._on_lost_writes()

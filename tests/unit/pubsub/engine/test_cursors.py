@@ -82,20 +82,35 @@ async def test_subscribing_reads_no_other_positions():
         assert "grain:user/bob" in await store.log.positions("kept")
 
 
-def test_new_cursor_does_not_end_pause():
-    now = 0.0
+async def test_unsubscribing_reads_no_other_positions():
+    store = MemorySubscriberStore()
+    async with keeping(store, kinds=[user_kind({})]) as cluster:
+        for name in ("ada", "bob"):
+            await cluster.subscribe("kept", ClusterIdentity("user", name))
+
+        with patch.object(store.log, "positions", wraps=store.log.positions) as read:
+            await cluster.unsubscribe("kept", ClusterIdentity("user", "bob"))
+            await cluster.pubsub._runtime.dispatchers["kept"].log.cursors.committed()
+
+        assert read.call_count == 0
+        assert [key for key in await store.log.positions("kept") if "bob" in key] == []
+
+
+@pytest.mark.parametrize("change", [{"new": Position(1, 0)}, {"2": None}], ids=["new", "deleted"])
+def test_new_or_deleted_cursor_does_not_end_pause(change):
+    now, moved = 0.0, Position(1, 1)
     history = CursorHistory(lambda: now)
-    history.confirm({str(number): Position(1, 0) for number in range(FEW_CURSORS + 1)}, now)
-    assert not history.needs_comparison(["0"])
+    history.confirm({str(number): Position(1, 0) for number in range(FEW_CURSORS + 2)}, now)
+    assert not history.needs_comparison({"0": moved})
 
     now += 2 * PAUSE_S
-    assert not history.needs_comparison(["new"])
-    history.confirm({"new": Position(1, 0)}, now)
+    assert not history.needs_comparison(change)
+    history.confirm(change, now)
 
-    assert history.needs_comparison(["0"])
-    assert history.needs_comparison(["newer", "0"])
-    history.confirm({"0": Position(1, 1)}, now)
-    assert not history.needs_comparison(["1"])
+    assert history.needs_comparison({"0": moved})
+    assert history.needs_comparison({"newer": moved, "3": None, "0": moved})
+    history.confirm({"0": moved}, now)
+    assert not history.needs_comparison({"1": moved})
 
 
 async def test_quick_resubscribe_has_no_duplicates():
