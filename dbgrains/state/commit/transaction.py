@@ -114,6 +114,7 @@ class Transaction:
     _outdated_objects: list[tuple[ValueInMemory[object], object, bytes | None]]
     """Objects that the running code read earlier and that are no longer the value, with their snapshots."""
     _stored_facts: dict[str, StoredFacts]
+    _stored_reminders: Collection[str] | None
     _sql: SqlTransaction | None = None
     """The database transaction, once `connection()` has started it."""
     _must_write: bool
@@ -419,7 +420,7 @@ class Transaction:
         """
         session = self._session
         self._changes, self._drafts, self._outdated_objects, self._stored_facts = Changes(is_commit=True), {}, [], {}
-        self._sql = self._nested_error = None
+        self._sql = self._nested_error = self._stored_reminders = None
         self._nested, self._must_write = 0, False
         lock = session.lock if session.is_transactional else None
         self._deadlock = None if lock is None else deadlock_of(lock, session.context)

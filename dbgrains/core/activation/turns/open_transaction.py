@@ -25,6 +25,13 @@ class OpenTransaction(Protocol):
     _held_grains: Sequence[tuple[str, str]]
     """In a transaction across grains, the kinds and identities whose calls go to `_call_held`."""
 
+    _stored_reminders: Collection[str] | None
+    """In the outermost block, names of reminders that it has found to be stored. None until it has read them."""
+
+    @property
+    def _outermost(self) -> OpenTransaction:
+        """The block that commits: this one, unless it is nested."""
+
     @property
     def _is_of_running_code(self) -> bool:
         """False in another grain's turn that has inherited the context variable."""
