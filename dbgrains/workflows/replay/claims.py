@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final
@@ -16,6 +16,9 @@ SIGNAL_PREFIX: Final = "dbgrains.limit "
 
 QUEUED_MAX: Final = 32
 """The tickets that one run has in the queue of one limit. Those of further branches would bloat each of its writes."""
+
+type _Group = tuple[str, int, int | None, float | None]
+"""The claims that have reached a limit at the same time, as in a `gather`. They share one position in its queue."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -77,22 +80,47 @@ class Claims:
         is_alike = bool(ticket.concurrency) == bool(current.concurrency)
         return not ticket.is_granted and not (is_alike and bool(ticket.per_second) == bool(current.per_second))
 
+    def pass_on_slots(self, stored: Sequence[Ticket]) -> dict[str, Ticket]:
+        """Give the slots of closed claims to waiting claims of their group. Returns those tickets by their new signals.
+
+        A ticket keeps its key, so the limit is not involved. A claim that has queued its own ticket is chosen last,
+        because its grant may be in flight.
+        """
+        free = defaultdict[_Group, list[Ticket]](list)
+        for ticket in stored:
+            if ticket.is_granted and not ticket.per_second and ticket.signal not in self.open:
+                free[_group_of(ticket)].append(ticket)
+        is_granted = {ticket.signal: ticket.is_granted for ticket in stored}
+        passed: dict[str, Ticket] = {}
+        for claim in sorted(self.open.values(), key=lambda one: one.signal in is_granted) if free else ():
+            slots = free.get(_group_of(claim))
+            if slots and not is_granted.get(claim.signal) and self.are_granted(claim.enclosing):
+                passed[claim.signal] = replace(slots.pop(), signal=claim.signal)
+        return passed
+
     def assign_tickets(self, stored: Iterable[Ticket], new_id: Callable[[], str]) -> tuple[Ticket, ...]:
         """Return the tickets that the run needs now, and update each claim's `is_granted`.
 
         An open claim keeps its `stored` ticket, or gets a new one. The tickets of closed claims are left out. At most
         `QUEUED_MAX` tickets wait for one limit, because they enlarge each write of the run; further claims wait here.
+        So do those of a group that has a ticket for every slot, because `pass_on_slots` admits them.
         """
         by_signal = {ticket.signal: ticket for ticket in stored if not self.is_outdated(ticket)}
-        tickets, queued = list[Ticket](), Counter[str]()
+        tickets, queued, in_group = list[Ticket](), Counter[str](), Counter[_Group]()
         for claim in self.open.values():
-            ticket = by_signal.get(claim.signal)
+            ticket, group = by_signal.get(claim.signal), _group_of(claim)
+            needs_ticket = ticket is None and (claim.per_second or in_group[group] < (claim.concurrency or 0))
             # Nested limits are always taken from the outside in. Runs that took them in any order could deadlock.
-            if ticket is None and queued[claim.limit] < QUEUED_MAX and self.are_granted(claim.enclosing):
+            if needs_ticket and queued[claim.limit] < QUEUED_MAX and self.are_granted(claim.enclosing):
                 numbers = claim.concurrency, claim.per_second
                 ticket = Ticket(claim.limit, new_id(), claim.signal, claim.since_us, *numbers)
             claim.is_granted = ticket is not None and ticket.is_granted
             if ticket is not None:
                 tickets.append(ticket)
                 queued[claim.limit] += not ticket.is_granted
+                in_group[group] += 1
         return tuple(tickets)
+
+
+def _group_of(one: Claim | Ticket) -> _Group:
+    return one.limit, one.since_us, one.concurrency, one.per_second

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from contextvars import Context
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -24,6 +25,7 @@ from dbgrains.reminders.schedule import SECOND_US
 from dbgrains.reminders.store import idle_us_of, latest_us
 from dbgrains.util.full_database import freeing_memory, is_database_full
 from dbgrains.workflows.records import (
+    BATCH_ENTRIES_MAX,
     AnyInput,
     AttemptEnded,
     Cancel,
@@ -359,13 +361,23 @@ class Driver:
 
     def _deliver(self, inputs: Sequence[AnyInput], at_us: int, change: Change) -> None:
         """Add a journal entry for each input to `change`, with the method's decision if the method can run."""
-        for received in inputs:
+        for received in chain(inputs, self._grants_within_run(change)):
             entry = change.new_entry(received, at_us)
             if self._execution is not None and not self._execution.problem:
                 # After many retries, tracebacks are omitted to keep the journal small.
                 entry = replace(entry, input=self._execution.usage.trimmed(received))
                 entry = replace(entry, decision=self._execution.deliver(entry, entry.at_us))
             change.append(entry)
+
+    def _grants_within_run(self, change: Change) -> Iterator[Signal]:
+        """Pass the slots of `workflow.limit` that the delivered inputs have freed to other branches of the method."""
+        execution = self._execution
+        while execution and change.record.tickets and len(change.entries) < BATCH_ENTRIES_MAX:
+            has_stopped = execution.problem or execution.ending or execution.restart
+            if has_stopped or not (slots := execution.claims.pass_on_slots(change.record.tickets)):
+                return
+            change.record = transitions.passed_on(change.record, slots)
+            yield from map(Signal, filter(execution.claims.is_waiting_for, slots))
 
     def _next_record(self, execution: Execution, record: Record, finished: Finished) -> Record:
         """Return the run's record as it is to be stored, now that the method has handled the latest inputs.

@@ -7,6 +7,7 @@ is thus an activation that ran the code and ended without progress, which is tak
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from math import inf
 from random import Random
 from typing import Final
@@ -56,6 +57,13 @@ def blocked(record: Record, problem: str, deployment: str) -> Record:
 def granted(record: Record, ticket: Ticket) -> Record:
     tickets = (replace(one, is_granted=True) if one.id == ticket.id else one for one in record.tickets)
     return replace(record, tickets=tuple(tickets))
+
+
+def passed_on(record: Record, slots: Mapping[str, Ticket]) -> Record:
+    """Replace the tickets whose slots have passed to other signals, and drop the queued tickets of those signals."""
+    ids = {ticket.id for ticket in slots.values()}
+    others = (one for one in record.tickets if one.id not in ids and one.signal not in slots)
+    return replace(record, tickets=(*others, *slots.values()))
 
 
 def without_queued_tickets(record: Record) -> Record:

@@ -17,11 +17,15 @@ class Dock(Grain, transactional=False):
 
     @workflow
     async def unload(self) -> int:
-        """Returns the number of runs that were inside the block."""
+        """Returns the most branches that were inside the block. The second one gets its slot from the first."""
+        return max(await asyncio.gather(*(self._lift(waits=part == 1) for part in range(3))))
+
+    async def _lift(self, *, waits: bool) -> int:
         async with workflow.limit("crane", concurrency=1):
             inside = await self.count(1)
             await workflow.step("lift", asyncio.sleep, 0.05)
-            await workflow.wait("done")
+            if waits:
+                await workflow.wait("done")
             await self.count(-1)
         return inside
 

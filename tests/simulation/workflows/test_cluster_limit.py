@@ -46,6 +46,14 @@ class Order(Grain):
         async with workflow.limit("carrier", **self.CARRIER.numbers):
             await workflow.step("ship", self.CARRIER.ship, self.context.identity)
 
+    @workflow
+    async def fulfil_parts(self) -> None:
+        async def ship(part: int) -> None:
+            async with workflow.limit("carrier", **self.CARRIER.numbers):
+                await workflow.step("ship", self.CARRIER.ship, f"{self.context.identity} {part}")
+
+        await asyncio.gather(*map(ship, range(10)))
+
 
 def simulate(scenario, seed, *, seconds_max, **numbers):
     async def run(sim):
@@ -122,6 +130,23 @@ def test_limit_holds_through_faults(seed, runs):
         assert carrier.shortest_span(6) >= 0.99  # each member estimates the database's clock
 
     simulate(scenario, seed, seconds_max=10, concurrency=20, per_second=5)
+
+
+@pytest.mark.gate
+def test_limit_holds_for_branches_through_crashes(seed):
+    async def scenario(sim, client, carrier):
+        crashes = asyncio.create_task(crash_members(sim, carrier))
+        starts = [client.cluster.grain(Order, order).fulfil_parts.options(key="only").start for order in "wxyz"]
+        runs = [await insist(client, one) for one in starts]
+        await sim.until(lambda: carrier.crashes > 3, timeout_s=600)
+        crashes.cancel()
+
+        await sim.until(lambda: len(carrier.started_at) == 40, timeout_s=600)
+        for run in runs:
+            await insist(client, run.result)
+        assert carrier.most_holders == 3
+
+    simulate(scenario, seed, seconds_max=4, concurrency=3)
 
 
 @pytest.mark.gate

@@ -15,6 +15,7 @@ from dbgrains.core.activation.turns.queries import method_turns
 from dbgrains.management.member.call_meter import CallMeter
 from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.session import session_of
+from dbgrains.workflows.cluster_limit.updates import Action, UpdateQueue
 from dbgrains.workflows.records import Ending
 from dbgrains.workflows.replay.claims import QUEUED_MAX
 from dbgrains.workflows.runs.store import Change
@@ -308,6 +309,98 @@ async def test_branches_share_limit(cluster):
     assert await (await start(cluster, script)).result() == [*range(QUEUED_MAX + 5), 99]
     assert max(peaks) == 3
     assert await is_forgotten(cluster)
+
+
+@pytest.mark.parametrize("has_step", [True, False])
+@pytest.mark.parametrize(("per_second", "expected"), [(None, 2), (1000, 8)])
+async def test_branches_request_each_slot_once_without_rate(cluster, monkeypatch, per_second, expected, has_step):
+    requested, commit = set(), UpdateQueue.commit
+
+    async def counting(self, update, apply):
+        if update.action is Action.REQUEST:
+            requested.add(update.ticket.key)
+        await commit(self, update, apply)
+
+    async def script(self):
+        async def branch(number):
+            async with workflow.limit("carrier", concurrency=2, per_second=per_second):
+                if has_step:
+                    await workflow.step("enter", note, number)
+                return number
+
+        return await asyncio.gather(*map(branch, range(8)))
+
+    monkeypatch.setattr(UpdateQueue, "commit", counting)
+
+    assert await (await start(cluster, script)).result() == [*range(8)]
+    assert len(requested) == expected
+
+
+async def hold_in_branches(self):
+    async def branch(number):
+        async with workflow.limit("carrier", concurrency=deployed.get("concurrency", 1)):
+            assert deployed.get("bug") != number
+            await workflow.step("enter", note, number)
+            await workflow.wait("leave")
+
+    first = 10 * number_of_run()
+    await asyncio.gather(*map(branch, range(first, first + 3)))
+
+
+@pytest.mark.parametrize("end", ["cancel", "terminate"])
+async def test_passed_slot_survives_replay_and_audit_and_returns(cluster, end):
+    first, _ = await start_all(cluster, range(2), hold_in_branches)
+    await first.signal("leave")
+    await has_entered(0, 1)
+
+    await evict(cluster)
+    await cluster.reminders.pass_time(DAY)
+    assert effects == [0, 1]
+    await getattr(first, end)()
+
+    await has_entered(0, 1, 10)
+
+
+async def test_slot_does_not_pass_to_later_block_of_its_run(cluster):
+    async def script(self):
+        await hold(self)
+        await hold(self)
+
+    first, _ = await start_all(cluster, range(2), script)
+
+    await first.signal("leave")
+
+    await has_entered(0, 1)
+
+
+async def test_branch_that_blocks_its_run_keeps_passed_slot(cluster):
+    first, _ = await start_all(cluster, range(2), hold_in_branches)
+    deployed["bug"] = 1
+    await first.signal("leave")
+    await reaches(first, "blocked")
+
+    del deployed["bug"]
+    await first.retry()
+    await has_entered(0, 1)
+    await first.signal("leave")
+    await first.signal("leave")
+
+    await has_entered(0, 1, 2, 10)
+
+
+async def test_slot_does_not_pass_after_its_number_was_lowered(cluster):
+    deployed["concurrency"] = 2
+    (run,) = await start_all(cluster, [0], hold_in_branches)
+    await until(lambda: len(effects) == 2)
+    deployed["concurrency"] = 1
+    await evict(cluster)
+
+    await run.signal("leave")
+    await settle(cluster)
+    assert len(effects) == 2
+    await run.signal("leave")
+
+    await until(lambda: len(effects) == 3)
 
 
 async def test_passing_time_follows_rate(cluster):
