@@ -214,8 +214,12 @@ class ContractReader:
         `parents` are the readers of its other base classes.
         """
         self._compiled: dict[str, _CompiledMethod] = {}
+        self._hints: dict[Callable[..., object], dict[str, Any]] = {}
+        """The evaluated annotations of each function. A subclass reuses those of the methods that it inherits."""
         for parent in parents:
             self._compiled = parent._compiled | self._compiled
+            if all(name.startswith("_") for name in class_scope(vars(cls))):  # an attribute may redefine a type
+                self._hints |= parent._hints
         self._cls = cls
         self._kind = kind
         at_top = names is vars(sys.modules.get(cls.__module__, inspect))
@@ -273,15 +277,16 @@ class ContractReader:
 
     def _method(self, name: str, function: Callable[..., object]) -> GrainMethod:
         cls = self._cls
-        plain = inspect.unwrap(function)
         try:
-            hints = type_hints(plain, (self._names or {}) | class_scope(vars(cls)))
+            if function not in self._hints:
+                names = (self._names or {}) | class_scope(vars(cls))
+                self._hints[function] = type_hints(inspect.unwrap(function), names)
         except NameError:
             raise
         except Exception as error:  # noqa: BLE001 - evaluating an annotation can raise anything
             reject(cls, name, function, f"its annotations cannot be read: {summary_of(error)}")
         variables = self._variables[defining_class(cls, name)]
-        hints = {of: filled(_type_meant(cls, hint), variables) for of, hint in hints.items()}
+        hints = {of: filled(_type_meant(cls, hint), variables) for of, hint in self._hints[function].items()}
         hints = {of: typed.filled(hint, {typing.Self: cls}) for of, hint in hints.items()}
         declaration = _Declaration(function, hints, getattr(function, "__dbgrains__", frozenset()))
         full_name = f"{self._kind}.{name}"
