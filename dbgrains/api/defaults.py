@@ -33,13 +33,13 @@ from dbgrains.management.member.databases import install_database_health
 from dbgrains.management.member.operator import MetricsReporter, install_operator_service
 from dbgrains.migration.service import install_migration
 from dbgrains.reminders.store import CreatesReminderStore
-from dbgrains.state.across.messages import register_messages
-from dbgrains.state.across.participant import Hold
 from dbgrains.state.across.requirements import StoreCheck
 from dbgrains.state.loss_check import LossCheck
 from dbgrains.state.search.find import install_search
 lazy from dbgrains.jobs.extension import Reminders
 lazy from dbgrains.pubsub.topics import Topics
+lazy from dbgrains.state.across.messages import register_messages
+lazy from dbgrains.state.across.participant import Hold
 
 if TYPE_CHECKING:
     from dbgrains.backends.postgres.stores import PostgresStores
@@ -62,7 +62,7 @@ def install_builtins(cluster: CoreCluster, report_metrics: MetricsReporter) -> N
     install_json_calls(cluster, host_service)
     install_search(cluster, host_service)
     install_migration(cluster)
-    if cluster.remote is not None:
+    if cluster.remote is not None and cluster.kinds:  # only grains send these messages
         register_messages(cluster.remote.serializers, Hold)
 
 

@@ -19,6 +19,7 @@ commands that need no cluster, which are tested in `tests/unit/cli` and `tests/m
 
 from __future__ import annotations
 
+import atexit
 import gc
 import sys
 from typing import Final
@@ -36,6 +37,7 @@ def main() -> None:
         pid1.exit_on_sigterm()  # before the slow imports, ours and the application's
     elif not is_overview(sys.argv[1:]):
         _exit_without_memory()
+        atexit.register(gc.freeze)  # otherwise the exit collects the modules that are imported later, such as redis
     gc.disable()  # imports create little garbage, but collections take a fifth of their time
     try:
         from dbgrains.cli.application import application_for

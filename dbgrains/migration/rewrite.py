@@ -9,8 +9,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from dbgrains.core.grains.context import EditState
-from dbgrains.state.access.declared import DeclaredList, DeclaredMap, DeclaredState, DeclaredValue, declared_states
-from dbgrains.state.access.locked import LockedState, locked_state
+lazy from dbgrains.state.access.declared import DeclaredList, DeclaredMap, DeclaredState, DeclaredValue, declared_states
+lazy from dbgrains.state.access.locked import LockedState, locked_state
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell

@@ -10,7 +10,7 @@ from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.cluster.data_loss import on_possible_data_loss
 from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.errors import DbgrainsError
-from dbgrains.state.session import session_of
+lazy from dbgrains.state.session import session_of
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
