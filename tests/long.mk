@@ -78,7 +78,7 @@ rehearsal: $(VENV)/.dev  ## take the bank from 0.10.0 through a year's events, a
 	@$(BIN)/python -m tests.long.chaos.rehearsal $(ARGS)
 
 reminders: $(VENV)/.dev  ## run 100,000 reminders through a killed member, a Redis outage and a shutdown; ARGS="--count 1000"
-	$(BIN)/python -m tests.multiprocess.reminders.campaign $(ARGS)
+	$(BIN)/python -m tests.multiprocess.jobs.reminders.campaign $(ARGS)
 
 repairs: $(VENV)/.dev  ## load, read and repair 200,000 grains with `dbgrains state`; ARGS="--store postgres --grains 20000"
 	$(BIN)/python -m tests.multiprocess.cli.state_at_scale $(ARGS)

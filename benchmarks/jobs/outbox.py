@@ -32,7 +32,7 @@ from benchmarks.harness.figure import Figure
 from benchmarks.harness.report import Row, Target, ratio_text
 from benchmarks.harness.runner import Case, Sample, callers, interleave
 from dbgrains import Cluster, ClusterConfig, Grain, State
-from dbgrains.reminders.rules import Plan
+from dbgrains.jobs.queue.rules import Plan
 from dbgrains.testing.redis_server import EmbeddedRedis
 
 CALLS: Final = 2_000

@@ -26,9 +26,9 @@ from benchmarks.harness.runner import callers
 from benchmarks.jobs.reminder_member import register_of, reminder_cluster
 from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.reminders import RedisReminderStore
+from dbgrains.jobs.queue.rules import Plan
+from dbgrains.jobs.queue.store import ReminderStore
 from dbgrains.model.identity import key_form
-from dbgrains.reminders.rules import Plan
-from dbgrains.reminders.store import ReminderStore
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 

@@ -19,9 +19,9 @@ from benchmarks.fixtures.member import LOOKUPS, Site, a_site
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.loop_probe import LoopLag
 from benchmarks.harness.report import Row, Target
+from dbgrains.concurrency.time_slice import paced
 from dbgrains.lookups.handover.rules import Ownership
 from dbgrains.model.topology import Member, Topology, View
-from dbgrains.util.time_slice import paced
 
 MANY: Final = 100_000
 PROBES: Final = 16

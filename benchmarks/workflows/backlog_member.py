@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from dbgrains import Cluster, Grain, RemoteConfig, State, workflow
 from dbgrains.core.cluster.internals import internals
-from dbgrains.reminders.messages import QUEUE_KIND
+from dbgrains.jobs.queue.messages import QUEUE_KIND
 from dbgrains.run import run
 from dbgrains.testing.member_process import announce, parent_gone
 

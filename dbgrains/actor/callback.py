@@ -11,10 +11,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from dbgrains.logger import get_logger
-from dbgrains.util.failure import is_failure
-from dbgrains.util.failure_text import failure_fields, repr_of
-from dbgrains.util.tasks import TaskSet, ends_task
+from dbgrains.concurrency.tasks import TaskSet, ends_task
+from dbgrains.errors.failure import is_failure
+from dbgrains.errors.failure_text import failure_fields, repr_of
+from dbgrains.logs.logger import get_logger
 
 _log = get_logger(__name__)
 

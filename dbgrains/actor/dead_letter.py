@@ -13,10 +13,10 @@ from dbgrains.actor.messages import Terminated, TerminatedWhy, Watch
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.errors import DbgrainsError, NotHereError, Outcome
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
+from dbgrains.logs.throttle import LogThrottle
 from dbgrains.model.headers import OWN_MESSAGE_HEADER
 from dbgrains.serialization.message_copy import copied
-from dbgrains.util.rate_limit import LogThrottle
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

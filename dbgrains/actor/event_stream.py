@@ -15,12 +15,12 @@ from dbgrains.actor.callback import QUEUE_MAX, Callback
 from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.dead_letter import DeadLetterProcess
 from dbgrains.actor.pid import PID
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.config import check_count, check_function
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure import is_failure
+from dbgrains.errors.failure_text import failure_fields, repr_of
+from dbgrains.logs.logger import get_logger
 from dbgrains.serialization.message_copy import copied
-from dbgrains.util.failure import is_failure
-from dbgrains.util.failure_text import failure_fields, repr_of
-from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

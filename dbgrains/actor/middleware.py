@@ -36,7 +36,7 @@ from inspect import (
 )
 from typing import TYPE_CHECKING
 
-from dbgrains.util.awaitables import step_to_end
+from dbgrains.concurrency.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, handling_of
 
 if TYPE_CHECKING:

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.messages import STARTED, Lifecycle
 from dbgrains.actor.process import Headers
+from dbgrains.concurrency.awaitables import is_awaitable
 from dbgrains.model.headers import CAUSE_HEADER, QUEUED_HEADER, UNTRACED_HEADER
-from dbgrains.util.awaitables import is_awaitable
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable

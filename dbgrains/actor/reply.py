@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Keeper, ReplyTo, Sender, has_changed_nothing, passed_on
 from dbgrains.errors import ActorFailedError, DbgrainsError, GrainError, NoReplyError, Outcome
+from dbgrains.errors.failure_text import summary_of, text_of
 from dbgrains.serialization.message_copy import copied
-from dbgrains.util.failure_text import summary_of, text_of
 
 if TYPE_CHECKING:
     from dbgrains.actor.cells.cell import Cell

@@ -16,13 +16,13 @@ from multiprocessing.util import Finalize, is_exiting
 from typing import Any
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.concurrency.event_loop import loop_factory
+from dbgrains.concurrency.tasks import new_task
+from dbgrains.concurrency.thread_call import ThreadCall
 from dbgrains.errors import ClusterNotRunningError, ConfigError, DbgrainsError, Outcome, WrongLoopError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.pubsub.topics import Topics
-from dbgrains.util.event_loop import loop_factory
 from dbgrains.util.stacks import ThreadStack
-from dbgrains.util.tasks import new_task
-from dbgrains.util.thread_call import ThreadCall
 
 log = get_logger(__name__)
 

@@ -25,11 +25,11 @@ from dbgrains.api.unmoved_values import check_values_are_moved
 from dbgrains.backends.postgres.cluster_record import ClusterRecord, ClusterRecords
 from dbgrains.backends.redis.data_mark import DataMark
 from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError, StorageConfigError
 from dbgrains.interfaces.capabilities import storage_of
-from dbgrains.logger import get_logger
-from dbgrains.util.tasks import TaskSet
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.backends.postgres.pool import PostgresPool

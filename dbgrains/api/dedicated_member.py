@@ -20,18 +20,18 @@ from dataclasses import replace
 from typing import Any, Final, NoReturn
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.concurrency.event_loop import loop_factory
+from dbgrains.concurrency.tasks import new_task
 from dbgrains.config import described
 from dbgrains.core.cluster.garbage_collection.freezer import freezing
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import StopReason
 from dbgrains.errors import ConfigError, DbgrainsError, HandshakeError
-from dbgrains.logger import get_logger
-from dbgrains.util.event_loop import loop_factory
-from dbgrains.util.failure_text import failure_fields, summary_of
-from dbgrains.util.signals import FirstHandler
+from dbgrains.errors.failure_text import failure_fields, summary_of
+from dbgrains.errors.transient import is_transient
+from dbgrains.logs.logger import get_logger
+from dbgrains.process.signals import FirstHandler
 from dbgrains.util.stacks import ThreadStack
-from dbgrains.util.tasks import new_task
-from dbgrains.util.transient import is_transient
 
 log = get_logger(__name__)
 

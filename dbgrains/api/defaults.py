@@ -21,18 +21,18 @@ from dbgrains.core.cluster.cluster import CoreCluster
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ConfigError
 from dbgrains.extensions.eviction.evictor import Evictor
-from dbgrains.extensions.json_api.calls import install_json_calls
-from dbgrains.extensions.json_api.host_service import HostService
 from dbgrains.extensions.rebalancing.always_running import AlwaysRunning
 from dbgrains.extensions.rebalancing.balancer import Balancer
 from dbgrains.extensions.versioning.plugin import Versioning
 from dbgrains.interfaces.capabilities import capabilities_of, capability, storage_of
 from dbgrains.interfaces.plugins import ClusterProvider, ExtensionOf, IdentityLookup, OrderedProvider
-from dbgrains.logger import get_logger
+from dbgrains.jobs.queue.store import CreatesReminderStore
+from dbgrains.json_api.calls import install_json_calls
+from dbgrains.json_api.host_service import HostService
+from dbgrains.logs.logger import get_logger
 from dbgrains.management.member.databases import install_database_health
 from dbgrains.management.member.operator import MetricsReporter, install_operator_service
 from dbgrains.migration.service import install_migration
-from dbgrains.reminders.store import CreatesReminderStore
 from dbgrains.state.across.requirements import StoreCheck
 from dbgrains.state.loss_check import LossCheck
 from dbgrains.state.search.find import install_search

@@ -34,7 +34,7 @@ from dbgrains.core.grains.streams import buffered_items
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StreamLostError
 from dbgrains.extensions.django.hooks import headers_of_blocking_call
 from dbgrains.model.identity import ClusterIdentity, check_name
-from dbgrains.util.request_scope import is_in_request, lasting_context
+from dbgrains.process.request_scope import is_in_request, lasting_context
 from dbgrains.workflows.method import Workflow
 from dbgrains.workflows.records import RunState
 from dbgrains.workflows.sync import SyncRun, SyncWorkflow

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from dbgrains.reminders.rules import ATTEMPTS, JobStatus
+from dbgrains.jobs.queue.rules import ATTEMPTS, JobStatus
 
 if TYPE_CHECKING:
     from dbgrains.api.cluster import Cluster

@@ -7,7 +7,7 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.util.tasks import new_task
+from dbgrains.concurrency.tasks import new_task
 
 if TYPE_CHECKING:
     from starlette.requests import Request

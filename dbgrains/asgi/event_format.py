@@ -9,9 +9,9 @@ from urllib.parse import quote, unquote
 from dbgrains.asgi.event_stream import EventStream
 from dbgrains.asgi.grains import http_body
 from dbgrains.errors import SerializationError
-from dbgrains.extensions.json_api.large_values import write_response
-from dbgrains.extensions.json_api.method import JsonMethod, to_json
-from dbgrains.logger import get_logger
+from dbgrains.json_api.large_values import write_response
+from dbgrains.json_api.method import JsonMethod, to_json
+from dbgrains.logs.logger import get_logger
 from dbgrains.pubsub.messages import Unreadable
 from dbgrains.pubsub.rules import Position, TopicGap
 

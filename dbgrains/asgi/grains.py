@@ -32,8 +32,8 @@ from dbgrains.errors import (
     StorageUnavailableError,
     UnreachableError,
 )
-from dbgrains.extensions.json_api.method import ArgumentsError, to_json
-from dbgrains.extensions.json_api.public_text import encodable, is_for_callers, public_text
+from dbgrains.json_api.method import ArgumentsError, to_json
+from dbgrains.json_api.public_text import encodable, is_for_callers, public_text
 
 
 def grain[G: Grain | ServiceClient](

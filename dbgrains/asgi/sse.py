@@ -14,9 +14,9 @@ from dbgrains.asgi.lifespan import cluster_of
 from dbgrains.config import described
 from dbgrains.core.grains.streams import StreamReader
 from dbgrains.errors import ConfigError, DbgrainsError
-from dbgrains.extensions.json_api.method import json_method
-from dbgrains.extensions.json_api.public_text import is_only_for_the_log
-from dbgrains.logger import get_logger
+from dbgrains.json_api.method import json_method
+from dbgrains.json_api.public_text import is_only_for_the_log
+from dbgrains.logs.logger import get_logger
 from dbgrains.pubsub.persistence.replay import MessageReader
 from dbgrains.serialization.plain import as_shown
 

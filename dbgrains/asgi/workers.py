@@ -15,8 +15,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.logger import get_logger
-from dbgrains.util.web_worker import server_id
+from dbgrains.logs.logger import get_logger
+from dbgrains.process.web_worker import server_id
 
 log = get_logger(__name__)
 

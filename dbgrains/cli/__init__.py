@@ -25,7 +25,7 @@ import sys
 from typing import Final
 
 from dbgrains.cli.catalog import is_overview
-from dbgrains.util import pid1, process_memory
+from dbgrains.process import pid1, process_memory
 
 _IMPORTS_BYTES: Final = 45 * 2**20
 """The least memory that the imports of a command add to this process."""

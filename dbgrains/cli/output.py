@@ -21,8 +21,8 @@ lazy from rich.table import Table
 lazy from rich.text import Text
 
 from dbgrains.cli.encoding import is_utf8
+from dbgrains.concurrency.event_loop import loop_factory
 from dbgrains.errors import AccessDeniedError, DbgrainsError
-from dbgrains.util.event_loop import loop_factory
 from dbgrains.util.visible_text import one_line, one_line_of_json
 lazy from dbgrains.testing.member_process import ProcessFailedError
 lazy from dbgrains.testing.redis_server import RedisServerError

@@ -14,7 +14,7 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.api.sync_cluster import SyncCluster
 from dbgrains.config import described
 from dbgrains.errors import ConfigError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 
 log = get_logger(__name__)
 

@@ -13,7 +13,7 @@ from dbgrains.backends.redis.client.client import RedisClient
 from dbgrains.backends.redis.client.url import RedisTarget
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError, StateError, StorageError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.testing.redis_server import EmbeddedRedis
 
 FORGET_TIMEOUT_S: Final = 5.0

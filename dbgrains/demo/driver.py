@@ -16,10 +16,10 @@ from collections import Counter
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.dedicated_member import Signals
+from dbgrains.concurrency.event_loop import loop_factory
 from dbgrains.demo.load import Ledger, Load
 from dbgrains.demo.members import CLUSTER, EXIT_COULD_NOT_RUN, client_cluster, read_counters
 from dbgrains.errors import DbgrainsError
-from dbgrains.util.event_loop import loop_factory
 
 REPORT_INTERVAL_S = 1.0
 

@@ -19,11 +19,11 @@ import structlog
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.api.dedicated_member import code_of_failed_start, serve
+from dbgrains.concurrency.event_loop import loop_factory
 from dbgrains.config import RemoteConfig
 from dbgrains.demo.members import CLUSTER, LOOKUPS, member_cluster
 from dbgrains.errors import DbgrainsError
 from dbgrains.testing.member_process import announce, parent_gone
-from dbgrains.util.event_loop import loop_factory
 
 READY_INTERVAL_S: Final = 1.0
 

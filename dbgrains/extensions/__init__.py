@@ -3,6 +3,5 @@
 rebalancing   moves grains to members with less load
 eviction      deactivates idle grains before their number makes a member fail
 versioning    keeps calls working while members run different versions of a grain class
-json_api      calls with JSON arguments, for callers that do not have the grain classes
 django        threads and database connections for the turns that use Django's ORM
 """

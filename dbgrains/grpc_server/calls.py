@@ -33,18 +33,18 @@ from dbgrains.errors import (
     RequestError,
     RequestTimeoutError,
 )
-from dbgrains.extensions.json_api.authentication import is_unauthenticated
-from dbgrains.extensions.json_api.method import ArgumentsError
-from dbgrains.extensions.json_api.public_text import is_only_for_the_log
+from dbgrains.errors.failure_text import summary_of, traceback_of
 from dbgrains.grpc_server.service import ServedMethod, ServedService
 from dbgrains.grpc_server.status import status_of
-from dbgrains.logger import get_logger
+from dbgrains.json_api.authentication import is_unauthenticated
+from dbgrains.json_api.method import ArgumentsError
+from dbgrains.json_api.public_text import is_only_for_the_log
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import check_name
 from dbgrains.remote.authorization import RejectionLog
 from dbgrains.remote.transport.grpcio.listening import names_of_peer
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
 from dbgrains.telemetry.incoming import incoming_trace
-from dbgrains.util.failure_text import summary_of, traceback_of
 
 type Context = aio.ServicerContext[Any, Any]
 

@@ -11,13 +11,14 @@ import grpc.aio as aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.concurrency.tasks import cancel_and_wait, new_task
 from dbgrains.config import GrpcServerConfig, check_function, check_list, check_settings
 from dbgrains.core.cluster.extensions import EXTENSION_SHARE
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ConfigError
 from dbgrains.grpc_server.calls import Authenticate, Calls
 from dbgrains.grpc_server.service import ServedService, descriptions, services_of
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.remote.transport.addresses import is_open, join
 from dbgrains.remote.transport.certificates import CertificateFiles
 from dbgrains.remote.transport.grpcio.health_service import HealthService
@@ -25,7 +26,6 @@ from dbgrains.remote.transport.grpcio.listening import listen
 from dbgrains.remote.transport.grpcio.process import GRPC_PROCESS
 from dbgrains.remote.transport.grpcio.tls_server import TlsServer
 from dbgrains.remote.transport.health import SERVING, Health
-from dbgrains.util.tasks import cancel_and_wait, new_task
 
 GRACE_SHARE: Final = 0.7
 """Fraction of the stop timeout during which running calls may finish normally."""

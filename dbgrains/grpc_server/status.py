@@ -31,7 +31,7 @@ from dbgrains.errors import (
     RequestTimeoutError,
     StorageUnavailableError,
 )
-from dbgrains.extensions.json_api.public_text import encodable, is_for_callers, public_text
+from dbgrains.json_api.public_text import encodable, is_for_callers, public_text
 
 DETAILS: Final = "grpc-status-details-bin"
 """Metadata key from which gRPC clients read error details."""

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from dbgrains.core.cluster.extensions import Slot
 from dbgrains.core.cluster.internals import internals
-from dbgrains.reminders.slot import REMINDERS
+from dbgrains.jobs.queue.slot import REMINDERS
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster

@@ -10,23 +10,23 @@ from dbgrains.core.cluster.slots import JOB_TRACKER
 from dbgrains.jobs.attempts import check_reminder, record_attempt
 from dbgrains.jobs.grain_outbox import GrainOutbox
 from dbgrains.jobs.outbox import Outbox
-from dbgrains.reminders.calls import job_of, parse_job_header
-from dbgrains.reminders.job_entries import ended_jobs
-from dbgrains.reminders.runtime import ReminderRuntime
-from dbgrains.reminders.slot import REMINDERS
-from dbgrains.reminders.store import database_time_us
+from dbgrains.jobs.queue.calls import job_of, parse_job_header
+from dbgrains.jobs.queue.job_entries import ended_jobs
+from dbgrains.jobs.queue.runtime import ReminderRuntime
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.queue.store import database_time_us
 from dbgrains.state.receipts.job_journal import has_stored_steps
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.turns.turn import Turn
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.core.grains.context import ActivationContext, GrainBase
+    from dbgrains.jobs.queue.store import ReminderStore
     from dbgrains.model.identity import ClusterIdentity
-    from dbgrains.reminders.store import ReminderStore
 
 
 class JobRuntime(ReminderRuntime):
-    """Adds the parts of jobs that use a grain's state, which is a higher layer than `reminders`."""
+    """Adds the parts of jobs that use a grain's state, which is a higher layer than the queue."""
 
     def __init__(
         self, cluster: CoreCluster, store: ReminderStore | None, *, call_timeout_s: float, calls_max: int

@@ -7,10 +7,10 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.errors import DbgrainsError, OverloadedError, StorageError, StorageUnavailableError
-from dbgrains.logger import get_logger
-from dbgrains.util.failure_text import failure_fields, summary_of
-from dbgrains.util.tasks import TaskSet
+from dbgrains.errors.failure_text import failure_fields, summary_of
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.interfaces.plugins import Admission

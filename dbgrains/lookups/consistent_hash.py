@@ -17,9 +17,11 @@ import math
 from collections.abc import Sequence
 from typing import Final
 
+from dbgrains.concurrency.periodic import wait_for_event
+from dbgrains.concurrency.time_slice import TURNS_PER_STEP, paced
 from dbgrains.errors import ClusterNotRunningError
 from dbgrains.interfaces.plugins import Activation, Admission, ClusterServices, Elsewhere, Granted, Placement
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.lookups.handover.codec import HeldIdentity
 from dbgrains.lookups.handover.exchange import Handover
 from dbgrains.lookups.handover.lookup import NOT_STARTED, HandoverLookup, new_handover
@@ -27,8 +29,6 @@ from dbgrains.lookups.handover.rules import Ownership, Tenure, next_token
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.placement import SLOTS
 from dbgrains.model.topology import Member
-from dbgrains.util.periodic import wait_for_event
-from dbgrains.util.time_slice import TURNS_PER_STEP, paced
 
 DRAIN_TIMEOUT_S: Final = 5.0
 """Time that a running turn may continue when its grain has to move. It is then cancelled."""

@@ -19,7 +19,7 @@ import msgspec
 
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.plugins import ClusterServices
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.util.clock import SystemClock
 
 FOLDER_VARIABLE: Final = "DBGRAINS_PROCESS_LOCK_FOLDER"

@@ -14,10 +14,8 @@ A *finding* is a risk that stored values confirm. So is a *question*, but only a
     newer_fields  fails a save that would erase a field of newer code
     retirement    removes from the record what a migration has made obsolete
     rewrite       stores a grain's values in their current form, on the member that owns it
-    json_state/   converts stored state to plain JSON and back
-    put, repair   replace a grain's states by such JSON, on the member that owns it
     service       the requests of `dbgrains migrate`, `state put` and `doctor` to a member
 
-They reach declared state only through `state/access`. `cli/migrate` and `cli/state` drive them, and
-docs/design/migration.md explains the rules.
+They reach declared state only through `state/access`. `cli/migrate` drives them, and docs/design/migration.md explains
+the rules.
 """

@@ -7,8 +7,8 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
+from dbgrains.errors.failure_text import text_of
 from dbgrains.serialization.models import NOT_SET
-from dbgrains.util.failure_text import text_of
 
 ERROR_LENGTH_MAX: Final = 300
 

@@ -12,11 +12,13 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
+from dbgrains.concurrency.daemon_threads import in_new_thread
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.membership.member_list import TopologyChanged
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
 from dbgrains.interfaces.schema_store import SchemaStore
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.migration.schemas.edits import StateRemoved, edits_of
 from dbgrains.migration.schemas.history import Recorded
 from dbgrains.migration.schemas.program_review import ProgramReview
@@ -28,8 +30,6 @@ from dbgrains.model.type_edits import FieldRemoved
 from dbgrains.model.types import Default
 from dbgrains.serialization.defaults import DIGESTED
 from dbgrains.state.encoding.dropped_fields import Dropped
-from dbgrains.util.daemon_threads import in_new_thread
-from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.actor.event_stream import Subscription

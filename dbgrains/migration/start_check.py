@@ -12,11 +12,14 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from dbgrains.concurrency.daemon_threads import in_new_thread
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.interfaces.capabilities import capability
 from dbgrains.interfaces.schema_store import SchemaStore
-from dbgrains.logger import get_logger
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.queue.store import ListedReminders, ReminderStore, StoredReminder
+from dbgrains.logs.logger import get_logger
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.report import Report
 from dbgrains.migration.checks.work_check import WorkCheck
@@ -27,9 +30,6 @@ from dbgrains.migration.schemas.risks import Cause, Risk
 from dbgrains.migration.schemas.schema import Role, Subject
 from dbgrains.migration.schemas.varying_defaults import varying_defaults
 from dbgrains.pubsub.persistence.retention import KEEP_LABEL
-from dbgrains.reminders.slot import REMINDERS
-from dbgrains.reminders.store import ListedReminders, ReminderStore, StoredReminder
-from dbgrains.util.daemon_threads import in_new_thread
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from dbgrains.errors import ConnectionLostError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.remote.authorization import RejectionLog
 from dbgrains.remote.endpoint import RemoteParts
 from dbgrains.remote.endpoint_manager import EndpointManager

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 if TYPE_CHECKING:
     from dbgrains.actor.process import Process
     from dbgrains.errors import DbgrainsError
-    from dbgrains.logger import Logger
+    from dbgrains.logs.logger import Logger
     from dbgrains.remote.frame import Extras
     from dbgrains.remote.handshake import Hello
     from dbgrains.remote.inbound import Inbound

@@ -12,8 +12,10 @@ from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.errors import ConfigError, DbgrainsError, NotHereError, UnreachableError
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure_text import failure_fields
+from dbgrains.logs.logger import get_logger
 from dbgrains.remote.block_list import BlockList
 from dbgrains.remote.endpoint import ClientEndpoint, DialingEndpoint, Endpoint, RemoteParts
 from dbgrains.remote.events import EndpointConnected, EndpointTerminated
@@ -21,8 +23,6 @@ from dbgrains.remote.gone_peers import GonePeers
 from dbgrains.remote.handshake import CLIENT_PREFIX, Hello, Lane
 from dbgrains.remote.probes import greet_blocked, successor_of
 from dbgrains.remote.transport.addresses import split
-from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.actor.pid import PID

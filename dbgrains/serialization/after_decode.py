@@ -15,6 +15,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from dbgrains.errors.failure_text import summary_of
 from dbgrains.serialization import annotations as hints
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotated import AnnotatedNode
@@ -22,7 +23,6 @@ from dbgrains.serialization.changes import warn_once
 from dbgrains.serialization.nodes import Entries, Items, MismatchError, Node, Union, Wrapper
 from dbgrains.serialization.records import Record
 from dbgrains.serialization.writer_source import ABSENT
-from dbgrains.util.failure_text import summary_of
 
 type Step = Callable[[Any], Any]
 """Takes a value, and returns it or a replacement."""

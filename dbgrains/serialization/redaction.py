@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from dbgrains.util.failure_text import text_of
+from dbgrains.errors.failure_text import text_of
 
 NOT_DECLARED: Final = ": expected one of the values that its type declares"
 

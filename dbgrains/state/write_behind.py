@@ -3,7 +3,7 @@
 A value knows whether its save is *pending* (`ValueInMemory.has_pending_save`), and `save_schedule` when each grain is
 due. Its pending values are encoded between two of its turns, and written by a task, so that a slow write blocks no
 read. `save_slots` limits these tasks. If the schedule forecasts a missed deadline, saves start early. If that is not
-enough, `core/activation/held_grains` slows the callers down. `last_saves` has the saves of a grain that stops.
+enough, `core/overload/held_grains` slows the callers down. `last_saves` has the saves of a grain that stops.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from math import inf
 from typing import TYPE_CHECKING, Final, cast
 
 from dbgrains.actor.cells.queries import has_begun_to_stop, is_between_turns
+from dbgrains.concurrency.tasks import TaskSet, new_task
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.state.save_schedule import TICK_S, SaveSchedule
 from dbgrains.state.save_slots import RETRY_S, SaveSlots
 from dbgrains.state.session import StateSession, session_of
-from dbgrains.util.tasks import TaskSet, new_task
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell

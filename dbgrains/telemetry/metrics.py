@@ -14,7 +14,7 @@ from typing import Final
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.core.cluster.lifecycle import ClusterState
-from dbgrains.reminders.messages import JobProblem
+from dbgrains.jobs.queue.messages import JobProblem
 from dbgrains.telemetry import readers
 from dbgrains.telemetry.readers import Sample
 

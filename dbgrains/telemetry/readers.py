@@ -14,13 +14,13 @@ from dbgrains.core.membership.heartbeat import GossipKeys, MemberHeartbeat
 from dbgrains.interfaces.capabilities import capabilities_of, gauge_of, renewal_latency_of, storage_of
 from dbgrains.interfaces.plugins import StoredLookup
 from dbgrains.jobs.extension import Reminders
+from dbgrains.jobs.queue.messages import JobProblems
 from dbgrains.management.member.activity import longest_turns
 from dbgrains.management.member.databases import DATABASES
 from dbgrains.management.member.messages import TurnRow
+from dbgrains.process.process_memory import tightest_limit
 from dbgrains.pubsub.topics import Topics
-from dbgrains.reminders.messages import JobProblems
 from dbgrains.telemetry.call_metrics import CallMetrics, DurationHistogram
-from dbgrains.util.process_memory import tightest_limit
 from dbgrains.workflows.runs.hosting import Workflows
 
 type Sample = tuple[Mapping[str, str], float | DurationHistogram]

@@ -16,8 +16,8 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.member.messages import MetricsReport, ReportMetrics
+from dbgrains.process.web_worker import server_id
 from dbgrains.telemetry.prometheus import page
-from dbgrains.util.web_worker import server_id
 
 RESPONSE_S: Final = 2.0
 """Timeout for the other workers, well below Prometheus's default scrape timeout of 10 s."""

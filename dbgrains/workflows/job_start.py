@@ -10,19 +10,19 @@ from typing import TYPE_CHECKING
 
 from dbgrains.actor.process import passed_on
 from dbgrains.errors import ConfigError
+from dbgrains.jobs.queue.calls import MethodMissingError, job_of
+from dbgrains.jobs.queue.job_entries import find_job
+from dbgrains.jobs.queue.sending import job_call
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.queue.stepped_jobs import HAS_STEPS
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.reminders.calls import MethodMissingError, job_of
-from dbgrains.reminders.job_entries import find_job
-from dbgrains.reminders.sending import job_call
-from dbgrains.reminders.slot import REMINDERS
-from dbgrains.reminders.stepped_jobs import HAS_STEPS
 from dbgrains.state.receipts.job_journal import read_job_records
 from dbgrains.workflows.starting import start_run
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.reminders.messages import CallReminded
+    from dbgrains.jobs.queue.messages import CallReminded
 
 
 async def start_run_of_job(cluster: CoreCluster, request: CallReminded, workflow: GrainMethod) -> None:

@@ -6,8 +6,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dbgrains.core.cluster.internals import internals
+from dbgrains.jobs.queue.calls import names_of_parameters
 from dbgrains.model.identity import check_name
-from dbgrains.reminders.calls import names_of_parameters
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import StartRequest
 from dbgrains.workflows.replay.matching import digest_of

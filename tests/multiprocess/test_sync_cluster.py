@@ -59,7 +59,7 @@ def test_exit_waits_for_interrupted_close():
 
 def test_interrupted_call_ignores_later_mutations():
     ended = run("""
-        from dbgrains.util.thread_call import ThreadCall
+        from dbgrains.concurrency.thread_call import ThreadCall
         shop.start()
         numbers = [1, 2]
         shop._thread._loop.call_soon_threadsafe(may_go_on.wait)

@@ -10,9 +10,9 @@ from dbgrains import (
     PostgresStateStore,
     RedisIdentityStorage,
 )
-from dbgrains.cli.backup.databases import ExportBackend, PostgresExportBackend, RedisExportBackend
-from dbgrains.cli.backup.export import Exported, Imported, export_grains, import_grains
-from dbgrains.cli.backup.file_format import (
+from dbgrains.backup.databases import ExportBackend, PostgresExportBackend, RedisExportBackend
+from dbgrains.backup.export import Exported, Imported, export_grains, import_grains
+from dbgrains.backup.file_format import (
     FORMAT,
     ExportWriter,
     Head,

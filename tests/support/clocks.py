@@ -1,6 +1,6 @@
 """For tests that rely on the order of timestamps."""
 
-from dbgrains.reminders.slot import REMINDERS
+from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.testing import until
 
 

@@ -13,7 +13,7 @@ import msgspec
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ConfigError, Grain, RemoteConfig
-from dbgrains.cli.backup.databases import reading, schemas_in
+from dbgrains.backup.databases import reading, schemas_in
 from dbgrains.cli.commands.export_commands import backend_for
 from dbgrains.cli.migrate.migration import Accepted, check_data, migrate_data
 from dbgrains.cli.observer import Address

@@ -1,7 +1,7 @@
 """Leaves a job half-way through the `outbox.step` of 0.10.0. `multiprocess/jobs/test_upgrade.py` uses that release."""
 
 from dbgrains import Grain
-from dbgrains.reminders.calls import calling_outbox
+from dbgrains.jobs.queue.calls import calling_outbox
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.session import session_of
 

@@ -26,12 +26,8 @@ from dbgrains.interfaces.state_store import (
     StateStore,
     TransactionalStore,
 )
-from dbgrains.lookups.db.lookup import DbIdentityLookup
-from dbgrains.lookups.db.storage import IdentityStorage, PagedIndexStorage
-from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
-from dbgrains.lookups.single_node import SingleNodeIdentityLookup
-from dbgrains.reminders.memory import MemoryReminderStore
-from dbgrains.reminders.store import (
+from dbgrains.jobs.queue.memory import MemoryReminderStore
+from dbgrains.jobs.queue.store import (
     AddsEntries,
     CountsFailed,
     CreatesReminderStore,
@@ -40,6 +36,10 @@ from dbgrains.reminders.store import (
     ReadsInBulk,
     StagesJobs,
 )
+from dbgrains.lookups.db.lookup import DbIdentityLookup
+from dbgrains.lookups.db.storage import IdentityStorage, PagedIndexStorage
+from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
+from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.state.database_store import (
     BatchingStorage,
     DatabaseStateStore,

@@ -10,10 +10,10 @@ import pydantic
 import pytest
 import uvicorn
 
+from dbgrains.errors.failure import is_failure
+from dbgrains.process.request_scope import _HANDLERS
 from dbgrains.serialization import pydantic_api
 from dbgrains.state.commit.object_graph import has_parts
-from dbgrains.util.failure import is_failure
-from dbgrains.util.request_scope import _HANDLERS
 
 T = TypeVar("T")
 

@@ -35,8 +35,8 @@ from dbgrains.api.dedicated_member import (
 from dbgrains.core.cluster import debuggers
 from dbgrains.core.cluster.internals import internals
 from dbgrains.interfaces.plugins import ClusterServices
+from dbgrains.process import signals
 from dbgrains.run import run
-from dbgrains.util import signals
 from tests.support.waiting import until
 
 NUMBERS = (signal.SIGTERM, signal.SIGINT)

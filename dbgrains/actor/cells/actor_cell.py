@@ -37,9 +37,9 @@ from dbgrains.actor.props import Props, SpawnCall
 from dbgrains.actor.reply import Continuation, FencedReply, PassedOnReply
 from dbgrains.actor.scheduler.inline import InlineCaller
 from dbgrains.actor.timers import Timers
+from dbgrains.concurrency.tasks import task_that_cannot_exit
 from dbgrains.config.durations import check_seconds
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StoppedError
-from dbgrains.util.tasks import task_that_cannot_exit
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

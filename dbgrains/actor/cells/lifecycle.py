@@ -66,11 +66,11 @@ from dbgrains.actor.reply import actor_failed
 from dbgrains.actor.scheduler.workers import Waiting
 from dbgrains.actor.supervision import Failure, Guardian, Restart, Resume
 from dbgrains.errors import RequestError
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure import is_failure
+from dbgrains.errors.failure_text import repr_of
+from dbgrains.logs.logger import get_logger
 from dbgrains.util.backoff import pause_before_start_s
 from dbgrains.util.can_wait import Handling
-from dbgrains.util.failure import is_failure
-from dbgrains.util.failure_text import repr_of
 
 _log = get_logger(__name__)
 

@@ -10,10 +10,10 @@ from dbgrains.actor.cells.status import ASYNC, MAY_WAIT, SUSPENDED, UNSTARTED
 from dbgrains.actor.messages import STARTED, Lifecycle
 from dbgrains.actor.scheduler.turn_context import TurnRunner
 from dbgrains.actor.scheduler.workers import Waiting
-from dbgrains.logger import get_logger
-from dbgrains.util.awaitables import is_awaitable, returned_awaitable, step_to_end
-from dbgrains.util.failure import is_exit_by_signal, is_failure
-from dbgrains.util.failure_text import repr_of
+from dbgrains.concurrency.awaitables import is_awaitable, returned_awaitable, step_to_end
+from dbgrains.errors.failure import is_exit_by_signal, is_failure
+from dbgrains.errors.failure_text import repr_of
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.actor.cells.lifecycle import LifecycleCell

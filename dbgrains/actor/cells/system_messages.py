@@ -9,7 +9,7 @@ from dbgrains.actor.cells.children import is_undecided
 from dbgrains.actor.cells.status import BUSY, ENDED, SYSTEM, Phase
 from dbgrains.actor.messages import Stop
 from dbgrains.actor.supervision import Escalated, Failure, Restart, Resume, SupervisorStrategy
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.actor.cells.lifecycle import LifecycleCell

@@ -55,11 +55,11 @@ from dbgrains.actor.process import Headers, ReplyTo, Sender, is_abandoned, turn_
 from dbgrains.actor.reply import FencedReply, UnfencedReply
 from dbgrains.actor.scheduler.inline import NOT_INLINE, run_inline
 from dbgrains.actor.scheduler.workers import Waiting
+from dbgrains.concurrency.awaitables import is_awaitable, returned_awaitable
 from dbgrains.errors import NoReplyError, RequestError
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure_text import failure_fields
+from dbgrains.logs.logger import get_logger
 from dbgrains.serialization.message_copy import SCALAR_TYPES, copied
-from dbgrains.util.awaitables import is_awaitable, returned_awaitable
-from dbgrains.util.failure_text import failure_fields
 
 PURGE_LENGTH_MIN: Final = 2
 """The mailbox length at which purging of abandoned requests starts."""

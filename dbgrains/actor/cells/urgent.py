@@ -19,8 +19,8 @@ from dbgrains.actor.messages import Terminated
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.reply import Continuation
 from dbgrains.actor.scheduler.workers import Waiting
+from dbgrains.concurrency.tasks import new_task
 from dbgrains.errors import Outcome, RequestCancelledError
-from dbgrains.util.tasks import new_task
 
 if TYPE_CHECKING:
     from dbgrains.actor.cells.turns import TurnCell

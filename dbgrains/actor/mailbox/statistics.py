@@ -12,8 +12,8 @@ from collections.abc import Callable, Sequence
 from dbgrains.actor.mailbox import Mailbox, MailboxFactory, Overflow, Queued, SeesAll
 from dbgrains.actor.mailbox.wrapper import MailboxWrapper
 from dbgrains.actor.process import ReplyTo
-from dbgrains.logger import get_logger
-from dbgrains.util.failure_text import repr_of
+from dbgrains.errors.failure_text import repr_of
+from dbgrains.logs.logger import get_logger
 
 _log = get_logger(__name__)
 

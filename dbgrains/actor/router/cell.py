@@ -31,8 +31,8 @@ from dbgrains.errors import (
     RequestError,
     RequestTimeoutError,
 )
+from dbgrains.errors.failure_text import repr_of
 from dbgrains.serialization.message_copy import copied
-from dbgrains.util.failure_text import repr_of
 
 
 class RouterManagement:

@@ -14,9 +14,9 @@ from typing import Protocol
 from dbgrains.actor.pid import PID
 from dbgrains.config import check_function
 from dbgrains.errors import MessageError
+from dbgrains.errors.failure_text import repr_of
 from dbgrains.model.placement import Rendezvous
 from dbgrains.model.topology import Member
-from dbgrains.util.failure_text import repr_of
 
 type HashKey = str | bytes | int
 

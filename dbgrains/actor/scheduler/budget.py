@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.util.tasks import settle
-from dbgrains.util.time_slice import SLICE_S
+from dbgrains.concurrency.tasks import settle
+from dbgrains.concurrency.time_slice import SLICE_S
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

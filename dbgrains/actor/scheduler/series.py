@@ -17,8 +17,8 @@ from dbgrains.actor.cells.turns import TurnCell
 from dbgrains.actor.process import Headers, ReplyTo
 from dbgrains.actor.scheduler import inline
 from dbgrains.actor.scheduler.workers import WAITS
-from dbgrains.util.awaitables import is_awaitable, returned_awaitable
-from dbgrains.util.tasks import is_cancelled
+from dbgrains.concurrency.awaitables import is_awaitable, returned_awaitable
+from dbgrains.concurrency.tasks import is_cancelled
 
 _NEEDS_NEW_CONTEXT: Final = object()
 """A turn has set a context variable or cancelled its Task, which must not affect the next turn."""

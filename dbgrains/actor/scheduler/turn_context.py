@@ -19,7 +19,7 @@ from functools import partial
 from types import CoroutineType, GeneratorType, coroutine
 from typing import Any, Final, cast
 
-from dbgrains.util.awaitables import as_coroutine, is_awaitable
+from dbgrains.concurrency.awaitables import as_coroutine, is_awaitable
 
 _DECIMAL_SETTINGS: Final = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps")
 

@@ -22,9 +22,9 @@ from itertools import islice
 from typing import Any, Final, Protocol
 
 from dbgrains.actor.scheduler.turn_context import StartContext, WaitingTurnRunner
+from dbgrains.concurrency.tasks import is_cancelled, new_task
+from dbgrains.concurrency.time_slice import SLICE_S, TURNS_PER_STEP
 from dbgrains.util.clock import CoarseClock
-from dbgrains.util.tasks import is_cancelled, new_task
-from dbgrains.util.time_slice import SLICE_S, TURNS_PER_STEP
 
 PARKED_MAX: Final = 1024
 """Most idle workers to keep for the next burst. Creating one takes longer than most turns; a thousand need 3 MB."""

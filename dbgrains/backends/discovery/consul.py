@@ -22,8 +22,8 @@ from dbgrains.backends.discovery.kv_provider import RegistryProvider
 from dbgrains.backends.discovery.kv_rules import LIST, Entry
 from dbgrains.config.checks import check_installed, names_its_settings
 from dbgrains.errors import ConfigError, StorageAuthError, StorageConfigError, StorageError, StorageUnavailableError
+from dbgrains.errors.failure_text import summary_of
 from dbgrains.remote.transport.certificates import trusting
-from dbgrains.util.failure_text import summary_of
 
 if TYPE_CHECKING:
     from dbgrains.backends.discovery.http import HttpApi, HttpResponse

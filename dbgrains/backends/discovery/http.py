@@ -16,9 +16,9 @@ import aiohttp
 import msgspec
 from aiohttp.abc import AbstractResolver, ResolveResult
 
+from dbgrains.concurrency.reading_timeout import ReadingTimeout
 from dbgrains.errors import StorageConfigError, StorageError, StorageUnavailableError
 from dbgrains.remote.transport.dialing import addresses_of
-from dbgrains.util.reading_timeout import ReadingTimeout
 
 RESPONSE_BYTES_MAX: Final = 64 * 1024 * 1024
 """Limit on the size of a response. Thousands of members need only a few megabytes."""

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import timedelta
 
+from dbgrains.concurrency.periodic import PeriodicTask
 from dbgrains.config.durations import in_seconds
 from dbgrains.errors import ConfigError, StorageError
+from dbgrains.errors.failure_text import failure_fields
 from dbgrains.interfaces.plugins import ClusterServices
-from dbgrains.logger import get_logger
-from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.periodic import PeriodicTask
+from dbgrains.logs.logger import get_logger
 
 log = get_logger(__name__)
 

@@ -40,7 +40,7 @@ from dbgrains.core.membership.failure_detector import Contact
 from dbgrains.core.membership.gossiper import contact_of
 from dbgrains.errors import AlreadyStartedError, ConfigError, DbgrainsError, HandshakeError
 from dbgrains.interfaces.plugins import ClusterServices
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.topology import Member
 from dbgrains.remote.handshake import HandshakeRefusedError, RejectionCode
 from dbgrains.remote.transport.addresses import join, split

@@ -15,10 +15,10 @@ from collections import deque
 from collections.abc import MutableMapping
 from typing import Any, Final
 
+from dbgrains.concurrency.tasks import new_task
 from dbgrains.errors import ConfigError, ConnectionLostError, UnreachableError
 from dbgrains.remote.transport import Accept, Arrivals, Connection, Listener
 from dbgrains.remote.transport.addresses import join
-from dbgrains.util.tasks import new_task
 
 FRAMES_MAX: Final = 16
 """In-flight frames per direction before backpressure applies."""

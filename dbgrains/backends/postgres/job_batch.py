@@ -21,7 +21,7 @@ from dbgrains.backends.postgres.queue_locks import (
     locking,
 )
 from dbgrains.core.cluster.timeline import pinned_epoch
-from dbgrains.reminders.store import PAGE_MAX, StoredReminder
+from dbgrains.jobs.queue.store import PAGE_MAX, StoredReminder
 
 if TYPE_CHECKING:
     from asyncpg import Record

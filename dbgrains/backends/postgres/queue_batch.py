@@ -15,7 +15,7 @@ from dbgrains.backends.postgres.plans import PLAN_IS_CURRENT
 from dbgrains.backends.postgres.pool import PostgresPool
 from dbgrains.backends.postgres.queue_locks import EXCLUSIVE, EXCLUSIVE_IF_FREE, QUEUES, QueueStatements, locking
 from dbgrains.core.cluster.timeline import pinned, pinned_epoch
-from dbgrains.reminders.store import PAGE_MAX, ReminderChange
+from dbgrains.jobs.queue.store import PAGE_MAX, ReminderChange
 
 if TYPE_CHECKING:
     from asyncpg import Record

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.backends.postgres.pool import IDLE_S, PostgresPool, is_lock_timeout, may_be_committed
 from dbgrains.errors import StateError, StorageUnavailableError
+from dbgrains.jobs.queue.store import QUEUES_MIN
+from dbgrains.jobs.queue.store_clock import StoreClock
+from dbgrains.jobs.reminders.schedule import NEVER_US, SECOND_US
 from dbgrains.model.identity import shard_of
-from dbgrains.reminders.schedule import NEVER_US, SECOND_US
-from dbgrains.reminders.store import QUEUES_MIN
-from dbgrains.reminders.store_clock import StoreClock
 
 if TYPE_CHECKING:
     from asyncpg import Record

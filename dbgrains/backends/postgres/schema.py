@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.backends.postgres.search_path import PATH_ADVICE, unintended_schema
 from dbgrains.backends.postgres.tables import ALL_TABLES
 from dbgrains.errors import StorageConfigError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.backends.postgres.driver import Connection

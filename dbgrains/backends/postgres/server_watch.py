@@ -7,12 +7,12 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.backends.postgres.tables import STATE_TABLES
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.data_loss import POSSIBLE_DATA_LOSS
 from dbgrains.core.cluster.health import MemberNotice
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError
-from dbgrains.logger import get_logger
-from dbgrains.util.tasks import TaskSet
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.backends.postgres.pool import PostgresPool

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.reminders.store import StoredReminder
+from dbgrains.jobs.queue.store import StoredReminder
 
 if TYPE_CHECKING:
     from dbgrains.backends.postgres.driver import Connection

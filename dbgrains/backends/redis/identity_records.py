@@ -26,7 +26,7 @@ from dbgrains.backends.redis.identity_replies import (
 )
 from dbgrains.backends.redis.layout import LAYOUT_VERSION, default_shards
 from dbgrains.errors import StorageConfigError, StorageCorruptError, StorageUnavailableError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.lookups.db.storage import (
     ClaimReply,
     Corrupt,

@@ -20,12 +20,12 @@ from dbgrains.backends.redis.identity_base import RedisStorageBase, encode_chang
 from dbgrains.backends.redis.identity_replies import number, save_reply
 from dbgrains.backends.redis.reminders import RedisReminderStore, ReminderKeys, write_arguments
 from dbgrains.errors import StorageCorruptError, StorageUnavailableError
+from dbgrains.errors.full_database import FREES_MEMORY, is_database_full
 from dbgrains.interfaces.several_writes import FencedWrite, Rejection
 from dbgrains.interfaces.state_index import split_write_id
 from dbgrains.interfaces.state_store import KEYS, SCAN_MAX, UNNAMED, KeyRange, MapWrite, NamesPage, StoredValues, Write
 from dbgrains.interfaces.write_size import count_changes
 from dbgrains.lookups.db.storage import SaveReply
-from dbgrains.util.full_database import FREES_MEMORY, is_database_full
 
 _ONE_VALUE: Final = 9
 """Argument count of the `write` script for a single value, the common case."""

@@ -52,7 +52,7 @@ from dbgrains.errors import (
     StorageUnavailableError,
 )
 from dbgrains.interfaces.plugins import ClusterServices
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.topology import Member
 from dbgrains.remote.verified_peers import Renewal
 

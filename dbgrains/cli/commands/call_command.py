@@ -13,7 +13,7 @@ from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, GrainName, grain_named, inspects_cluster, typed_name
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, say, show_json
 from dbgrains.errors import GrainError, Outcome, RequestTimeoutError
-from dbgrains.extensions.json_api.calls import ITEMS_MAX, CallWithJson, JsonAnswer, call_with_json
+from dbgrains.json_api.calls import ITEMS_MAX, CallWithJson, JsonAnswer, call_with_json
 
 
 @inspects_cluster()

@@ -19,25 +19,25 @@ from dbgrains.backends.postgres.topics import PostgresSubscriberStore, PostgresT
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore, RedisTopics
 from dbgrains.backends.topic_database import TopicDatabase
-from dbgrains.cli.backup.databases import (
+from dbgrains.backup.databases import (
     TIMEOUT_S,
     ExportBackend,
     PostgresExportBackend,
     RedisExportBackend,
     schemas_in,
 )
-from dbgrains.cli.backup.export import Exported, Imported, export_grains, import_grains
-from dbgrains.cli.backup.file_format import FORMAT, FORMAT_WITHOUT_TOPICS, LINE_MB_MAX, ExportWriter, Head, check_export
-from dbgrains.cli.backup.topics import ImportedTopics, import_topics
+from dbgrains.backup.export import Exported, Imported, export_grains, import_grains
+from dbgrains.backup.file_format import FORMAT, FORMAT_WITHOUT_TOPICS, LINE_MB_MAX, ExportWriter, Head, check_export
+from dbgrains.backup.topics import ImportedTopics, import_topics
 from dbgrains.cli.observer import CLUSTER_VARIABLE, DEFAULT_REDIS_URL, POSTGRES_VARIABLE, Address
 from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, counted, say, show_json
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.capabilities import capability, storage_of
+from dbgrains.jobs.queue.memory import MemoryReminderStore
+from dbgrains.jobs.queue.store import ListedReminders
 from dbgrains.migration.schemas.record import Record
 from dbgrains.pubsub.topics import Topics
-from dbgrains.reminders.memory import MemoryReminderStore
-from dbgrains.reminders.store import ListedReminders
 
 PROGRESS_INTERVAL_S: Final = 2.0
 

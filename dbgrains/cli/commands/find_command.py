@@ -13,8 +13,8 @@ from dbgrains.cli.observer import PROGRAM_VARIABLE, Address, observing
 from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, json_lines, say, show_json
 from dbgrains.errors import ConfigError
-from dbgrains.extensions.json_api.host_service import ask_host
 from dbgrains.interfaces.state_index import IndexProgress
+from dbgrains.json_api.host_service import ask_host
 from dbgrains.state.declaration import DECLARED, indexes_of
 from dbgrains.state.search.find import AddToIndexes, FindTyped, find_entries, find_identities
 from dbgrains.state.value import State
@@ -108,7 +108,7 @@ async def _find_values(
 ) -> tuple[list[str], list[object], str]:
     """Like `_find`, with the JSON of one state of each grain. Its secrets are masked."""
     from dbgrains.cli.state.get import class_of  # other searches start faster without these
-    from dbgrains.migration.json_state.states import states_of
+    from dbgrains.repair.json_state.states import states_of
 
     assert address.program is not None
     cls: Any = class_of(address.program, asked.kind)

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 import typer
 
-from dbgrains.cli.backup.databases import reading
+from dbgrains.backup.databases import reading
 from dbgrains.cli.commands.export_commands import backend_for, progress_reporter
 from dbgrains.cli.observer import Address, Observer, observing
 from dbgrains.cli.options import AsJson, grain_named, inspects_cluster, who_asks

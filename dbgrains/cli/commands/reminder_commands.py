@@ -15,11 +15,11 @@ from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, console, counted, say, show_json, table
 from dbgrains.errors import ConfigError
+from dbgrains.jobs.queue.job_entries import parse_job_id
+from dbgrains.jobs.queue.messages import GiveUpReminder, ReminderGivenUp, ReminderRetried, ReminderRow, RetryReminder
+from dbgrains.jobs.queue.stepped_jobs import HAS_STEPS
+from dbgrains.jobs.reminders.schedule import from_us
 from dbgrains.management.client.reminders import ask_about_failed, ask_about_reminders, read_reminders
-from dbgrains.reminders.job_entries import parse_job_id
-from dbgrains.reminders.messages import GiveUpReminder, ReminderGivenUp, ReminderRetried, ReminderRow, RetryReminder
-from dbgrains.reminders.schedule import from_us
-from dbgrains.reminders.stepped_jobs import HAS_STEPS
 
 SHOWN: int = 100
 

@@ -39,10 +39,10 @@ from dbgrains.cli.workers.worker_processes import (
 from dbgrains.config.checks import check_installed
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ConfigError, DbgrainsError
+from dbgrains.errors.tracebacks import traceback_after
+from dbgrains.errors.transient import is_transient
 from dbgrains.lookups.process_lock import PROCESSES_MAX
 from dbgrains.testing.redis_server import EmbeddedRedis, Options, RedisServerError
-from dbgrains.util.tracebacks import traceback_after
-from dbgrains.util.transient import is_transient
 
 WORKER_VARIABLE: Final = "DBGRAINS_WORKER"
 """Set to the worker count in the children of a supervising `dbgrains run`. They exit with their parent."""

@@ -13,13 +13,13 @@ from typing import Final, NoReturn
 import msgspec
 import typer
 
-from dbgrains.cli.backup.queue_entries import EntriesInDatabase, EntriesInExport
-from dbgrains.cli.backup.runs import runs_in_database, runs_in_export
+from dbgrains.backup.queue_entries import EntriesInDatabase, EntriesInExport
+from dbgrains.backup.runs import runs_in_database, runs_in_export
 from dbgrains.cli.commands.export_commands import backend_for, progress_reporter
 from dbgrains.cli.observer import Address
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, counted, say, show_json
 from dbgrains.errors import ConfigError
-from dbgrains.reminders.stepped_jobs import REMEDY
+from dbgrains.jobs.queue.stepped_jobs import REMEDY
 from dbgrains.workflows.checks.check import CheckOutcome, Prediction, RunChecker, RunCopy, UnreadableRun
 from dbgrains.workflows.checks.entry_check import EntryChecker, EntryOutcome, EntryProblem, StoredEntries
 from dbgrains.workflows.replay.probe import check_python

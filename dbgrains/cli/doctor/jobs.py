@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.cli.doctor.finding import Finding
+from dbgrains.jobs.queue.messages import JobProblem, ReminderRow
+from dbgrains.jobs.queue.stepped_jobs import HAS_STEPS, REMEDY
 from dbgrains.management.client.reminders import read_job_problems
-from dbgrains.reminders.messages import JobProblem, ReminderRow
-from dbgrains.reminders.stepped_jobs import HAS_STEPS, REMEDY
 
 if TYPE_CHECKING:
     from dbgrains.api.cluster import Cluster

@@ -19,7 +19,7 @@ from dbgrains.cli.doctor.finding import Finding
 from dbgrains.cli.doctor.latency import examine_latency
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import StateError, StorageError
-from dbgrains.util.full_database import KEYS_HINT
+from dbgrains.errors.full_database import KEYS_HINT
 
 VERSION_MIN: Final = 12
 

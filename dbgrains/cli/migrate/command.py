@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from dbgrains.cli.backup.databases import reading
+from dbgrains.backup.databases import reading
 from dbgrains.cli.commands.export_commands import backend_for
 from dbgrains.cli.migrate.file_check import compare_with_file, print_file_result
 from dbgrains.cli.migrate.migration import Accepted, check_data, migrate_data

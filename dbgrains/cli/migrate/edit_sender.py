@@ -11,7 +11,6 @@ from dbgrains.actor.pid import PID
 from dbgrains.cli.observer import Observer
 from dbgrains.cli.options import who_asks
 from dbgrains.errors import ClusterStateError, DbgrainsError, Outcome
-from dbgrains.migration.put import PutState
 from dbgrains.migration.rewrite import RewriteState
 from dbgrains.migration.service import (
     EDIT_TIMEOUT_S,
@@ -20,6 +19,7 @@ from dbgrains.migration.service import (
     EditStates,
     StatesEdited,
 )
+from dbgrains.repair.put import PutState
 
 if TYPE_CHECKING:
     from dbgrains.model.topology import Member

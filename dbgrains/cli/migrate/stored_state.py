@@ -6,10 +6,11 @@ import asyncio
 from collections.abc import AsyncIterator, Collection
 from typing import Final
 
-from dbgrains.cli.backup.databases import ExportBackend
-from dbgrains.cli.backup.scan import ScannedGrain, read_grains, scan_grains
+from dbgrains.backup.databases import ExportBackend
+from dbgrains.backup.scan import ScannedGrain, read_grains, scan_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
 from dbgrains.cli.migrate.edit_sender import WRITES_MAX, EditSender
+from dbgrains.concurrency.tasks import new_task
 from dbgrains.errors import ConfigError
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.state_check import MigrationFlags, StateCheck
@@ -20,7 +21,6 @@ from dbgrains.migration.schemas.schema import Role, Subject
 from dbgrains.model.identity import ClusterIdentity, is_system_kind, key_form
 from dbgrains.state.access.declared import fingerprint_of
 from dbgrains.state.session import check_complete
-from dbgrains.util.tasks import new_task
 
 KEYS_MAX: Final = 1000
 """Entries that are rewritten concurrently."""

@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator
 import msgspec
 
 from dbgrains.backends.topic_database import TopicDatabase
-from dbgrains.cli.backup.databases import ExportBackend
-from dbgrains.cli.backup.queue_entries import EntriesInDatabase
-from dbgrains.cli.backup.runs import runs_in_database
-from dbgrains.cli.backup.topics import retained_pages
+from dbgrains.backup.databases import ExportBackend
+from dbgrains.backup.queue_entries import EntriesInDatabase
+from dbgrains.backup.runs import runs_in_database
+from dbgrains.backup.topics import retained_pages
 from dbgrains.cli.commands.workflows_check import RunReport, check_all
+from dbgrains.jobs.queue.store import StoredReminder
 from dbgrains.migration.checks.work_check import WorkCheck
 from dbgrains.model.identity import from_key_form
-from dbgrains.reminders.store import StoredReminder
 from dbgrains.serialization.plain import unpacked
 from dbgrains.workflows.checks.check import RunChecker, RunCopy, UnreadableRun
 from dbgrains.workflows.names import RunName

@@ -1,4 +1,4 @@
-"""`dbgrains state get` and `put`. `migration/json_state` has the conversions, and defines *exact* and *masked* JSON.
+"""`dbgrains state get` and `put`. `repair/json_state` has the conversions, and defines *exact* and *masked* JSON.
 
 command      the options, and the output
 lines        the format of a line, with the digests that show what was edited

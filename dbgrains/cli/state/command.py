@@ -11,7 +11,7 @@ from urllib.parse import unquote
 import msgspec
 import typer
 
-from dbgrains.cli.backup.databases import reading
+from dbgrains.backup.databases import reading
 from dbgrains.cli.commands.export_commands import backend_for
 from dbgrains.cli.observer import PROGRAM_VARIABLE, Address
 from dbgrains.cli.options import AsJson, grain_named, inspects_cluster

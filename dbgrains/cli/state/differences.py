@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from dbgrains.cli.state.line_plan import Change
-from dbgrains.migration.json_state.contents import Content, MapContent
-from dbgrains.migration.json_state.to_json import ABSENT, Json, comparison_key
-from dbgrains.migration.put import encode_states
+from dbgrains.repair.json_state.contents import Content, MapContent
+from dbgrains.repair.json_state.to_json import ABSENT, Json, comparison_key
+from dbgrains.repair.put import encode_states
 
 SHOWN_CHARACTERS_MAX: Final = 200
 

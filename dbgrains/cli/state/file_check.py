@@ -7,8 +7,8 @@ from functools import cache
 from typing import Final
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.cli.backup.databases import ExportBackend
-from dbgrains.cli.backup.scan import BATCH_SIZE, ScannedGrain, read_grains
+from dbgrains.backup.databases import ExportBackend
+from dbgrains.backup.scan import BATCH_SIZE, ScannedGrain, read_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
 from dbgrains.cli.state.get import class_of
 from dbgrains.cli.state.json_file import Item
@@ -16,9 +16,9 @@ from dbgrains.cli.state.line_plan import LinePlan, OnChange, StoredGrain
 from dbgrains.cli.state.lines import GivenLine, parse_line
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.migration.json_state.mistakes import MISTAKES_MAX, InvalidJsonError
-from dbgrains.migration.json_state.states import StateJson, states_of
 from dbgrains.model.identity import key_form, name_digest
+from dbgrains.repair.json_state.mistakes import MISTAKES_MAX, InvalidJsonError
+from dbgrains.repair.json_state.states import StateJson, states_of
 from dbgrains.serialization.deep_values import extra_frames
 from dbgrains.state.session import check_complete
 

@@ -7,15 +7,15 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from typing import Final, NamedTuple
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.cli.backup.databases import ExportBackend
-from dbgrains.cli.backup.scan import Page, ScannedGrain, read_grains, scan_grains
+from dbgrains.backup.databases import ExportBackend
+from dbgrains.backup.scan import Page, ScannedGrain, read_grains, scan_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
 from dbgrains.cli.state.lines import Digests, Line, StateDigest, digest_of
 from dbgrains.errors import ConfigError
-from dbgrains.migration.json_state.states import StateJson, states_of
-from dbgrains.migration.json_state.to_json import ABSENT
 from dbgrains.migration.schemas.program import application_kinds
 from dbgrains.model.identity import grain_name, key_form
+from dbgrains.repair.json_state.states import StateJson, states_of
+from dbgrains.repair.json_state.to_json import ABSENT
 from dbgrains.serialization.deep_values import extra_frames
 from dbgrains.state.session import check_complete
 

@@ -12,14 +12,14 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Final, NamedTuple
 
-from dbgrains.cli.backup.scan import Page
+from dbgrains.backup.scan import Page
 from dbgrains.cli.state.lines import GivenLine, StateDigest, digest_of
 from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.migration.json_state.contents import Content, ValueContent
-from dbgrains.migration.json_state.mistakes import InvalidJsonError, Mistakes, unknown_name
-from dbgrains.migration.json_state.states import StateJson
-from dbgrains.migration.json_state.to_json import ABSENT, mask_count
-from dbgrains.migration.put import changed_since, conflict_in, reason_to_skip
+from dbgrains.repair.json_state.contents import Content, ValueContent
+from dbgrains.repair.json_state.mistakes import InvalidJsonError, Mistakes, unknown_name
+from dbgrains.repair.json_state.states import StateJson
+from dbgrains.repair.json_state.to_json import ABSENT, mask_count
+from dbgrains.repair.put import changed_since, conflict_in, reason_to_skip
 
 _EDITED_SECRET: Final = (
     "conflict: you have replaced or removed a mask in {}, and the grain has changed since its line was read, so that "

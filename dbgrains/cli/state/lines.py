@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 import msgspec
 
 from dbgrains.errors import DbgrainsError
-from dbgrains.migration.json_state.mistakes import EXACT_INT_MAX, InvalidJsonError, Mistakes, unknown_name
-from dbgrains.migration.json_state.to_json import Json
-from dbgrains.migration.put import encode_states
 from dbgrains.model.identity import ClusterIdentity, grain_name, read_grain_name
+from dbgrains.repair.json_state.mistakes import EXACT_INT_MAX, InvalidJsonError, Mistakes, unknown_name
+from dbgrains.repair.json_state.to_json import Json
+from dbgrains.repair.put import encode_states
 from dbgrains.serialization.deep_values import JSON_LEVELS_MAX
 from dbgrains.serialization.nesting import TOO_DEEP, depth_of
 

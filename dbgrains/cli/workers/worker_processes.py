@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Final
 
 from dbgrains.api.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, EXIT_WORK_LOST
+from dbgrains.process.signals import StopRequest
 from dbgrains.util.backoff import backoff_s
-from dbgrains.util.signals import StopRequest
 
 EXIT_NOT_LOADED: Final = 80
 """A worker's exit code if the application raised while it was loaded."""

@@ -9,5 +9,4 @@ Start with `activator`, which receives requests for grains that are not active.
     activation, typed_cell      one active grain; `protocols` has what it needs from the activator and the sending side
     methods/                    constructs the grain object, and calls its methods and hooks
     turns/                      the record of each running call; other packages find it with `turns/queries`
-    shedding, overtaking        which calls an overloaded member or grain runs
 """

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.actor.propagation import queued
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.activation.delivery import deliver, reject
-from dbgrains.core.activation.held_grains import HeldGrains
 from dbgrains.core.activation.hosted_kind import HostedKind
 from dbgrains.core.activation.lifecycle.activate import ActivationStarter, MigrationHooks
 from dbgrains.core.activation.lifecycle.collector import collect_idle
@@ -24,16 +24,16 @@ from dbgrains.core.activation.lifecycle.deactivate import ActivationStopper
 from dbgrains.core.activation.lifecycle.drain_forecast import warn_of_slow_drain
 from dbgrains.core.activation.one_way import accept_buffered
 from dbgrains.core.activation.pending_activation import PendingActivation, Phase
-from dbgrains.core.activation.shedding import LoadShedder
 from dbgrains.core.activation.short_outage import StoreOutage
 from dbgrains.core.activation.turns.call_chain import chain_id_of
 from dbgrains.core.activation.turns.deadlock import any_turn_waits_for, deadlock_error
 from dbgrains.core.grains.context import DataRequest
+from dbgrains.core.overload.held_grains import HeldGrains
+from dbgrains.core.overload.shedding import LoadShedder
 from dbgrains.errors import DbgrainsError, MovedError, NotHereError, OverloadedError, RequestError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, PROBE_HEADER, RESENT_HEADER, UNSURE_HEADER
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued

@@ -16,10 +16,10 @@ from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.mailbox.batching import MessageBatch
 from dbgrains.core.activation.idempotency.idempotency_caches import IdempotencyCaches
 from dbgrains.core.activation.methods.call_checks import CallChecks
-from dbgrains.core.activation.nested_timeouts import TurnLimit
-from dbgrains.core.activation.overtaking import Overtaking
 from dbgrains.core.activation.pending_activation import ACTIVATING, RECEIVING, PendingActivation, Phase
 from dbgrains.core.activation.request_queue import QueueLimit, RequestQueue
+from dbgrains.core.overload.nested_timeouts import TurnLimit
+from dbgrains.core.overload.overtaking import Overtaking
 from dbgrains.errors import DbgrainsError, MovedError, StorageUnavailableError
 from dbgrains.util.backoff import backoff_s
 

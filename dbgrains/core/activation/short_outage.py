@@ -47,9 +47,9 @@ from dbgrains.core.activation.turns.turn import Turn, deadline_of, method_turn
 from dbgrains.core.grains.method import CallMessage, GrainMethod, InvalidValue
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import DbgrainsError, Outcome, RequestError, StorageUnavailableError
+from dbgrains.errors.full_database import is_database_full
 from dbgrains.model.error_messages import REPLY_WITHHELD
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, REMINDER_HEADER, RUN_HEADER
-from dbgrains.util.full_database import is_database_full
 
 if TYPE_CHECKING:
     from dbgrains.actor.fence import Fence

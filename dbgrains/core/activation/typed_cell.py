@@ -19,6 +19,7 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, Sender, passed_on
 from dbgrains.actor.propagation import queued
 from dbgrains.actor.scheduler.workers import Waiting
+from dbgrains.concurrency.awaitables import is_awaitable
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.lifecycle.pending_work import has_oneway_calls
 from dbgrains.core.activation.methods.failures import report_callback_error
@@ -31,15 +32,14 @@ from dbgrains.core.activation.methods.invoker import GrainActor
 from dbgrains.core.activation.methods.streams import stream_message
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
 from dbgrains.core.activation.one_way import OnewayLine, OnewaySender, is_accepted_oneway, post_oneway
-from dbgrains.core.activation.overtaking import STORED_CALL_HEADERS
 from dbgrains.core.activation.turns.open_transaction import check_direct_effect
 from dbgrains.core.activation.turns.queries import has_running_methods, interleaved_turn
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, method_turn
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.core.grains.streams import StreamCancel, StreamNext
+from dbgrains.core.overload.overtaking import STORED_CALL_HEADERS
 from dbgrains.errors import ConfigError, Outcome, RequestCancelledError, RequestError
-from dbgrains.util.awaitables import is_awaitable
 from dbgrains.util.clock import SWEEP_S
 
 if TYPE_CHECKING:

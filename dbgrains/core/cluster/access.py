@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from dbgrains.config import AccessPolicy, Action, Names, name_of
 from dbgrains.core.cluster.client_guard import ClientGuard
 from dbgrains.errors import AccessDeniedError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.remote.authorization import RejectionLog
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.messaging.relay import NAMESPACE as RELAY
 from dbgrains.errors import AccessDeniedError, ClusterStateError, DbgrainsError
 from dbgrains.interfaces.state_index import FindGrains
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER
 from dbgrains.model.identity import LIMIT_KIND, ClusterIdentity, encoded, from_key_form
 from dbgrains.model.reach import Call, Read

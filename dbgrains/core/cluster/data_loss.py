@@ -4,7 +4,7 @@ What remains is consistent, but memory is now ahead of it, and would skip the wo
 part that mirrors stored data compares itself with its store. Most signals are false alarms, such as a clean restart.
 
     sent by     `lookups/db/lease_loop` for Redis, and `backends/postgres/server_watch`
-    handled by  `state/loss_check`, `reminders/queue` and `pubsub/topics`
+    handled by  `state/loss_check`, `jobs/queue/grain` and `pubsub/topics`
 
 The signal arrives a little late, and at different times on different members. Code that acknowledges a duplicate
 without a write therefore does not rely on it, and asks the store.

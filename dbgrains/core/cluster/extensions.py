@@ -13,10 +13,10 @@ from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.concurrency.tasks import ends_task
 from dbgrains.errors import ConfigError
-from dbgrains.logger import get_logger
-from dbgrains.util.failure_text import failure_fields, repr_of
-from dbgrains.util.tasks import ends_task
+from dbgrains.errors.failure_text import failure_fields, repr_of
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Process

@@ -23,8 +23,8 @@ from dbgrains.core.cluster.garbage_collection.rules import is_caused_by_collecti
 from dbgrains.core.cluster.garbage_collection.throttle import throttle
 from dbgrains.core.membership.heartbeat import ActorStatistics, MemberHeartbeat, MemberState
 from dbgrains.errors import ConfigError
-from dbgrains.logger import Logger, get_logger
-from dbgrains.util import pid1
+from dbgrains.logs.logger import Logger, get_logger
+from dbgrains.process import pid1
 from dbgrains.util.clock import SHORTEST_TIMER_S
 from dbgrains.util.stacks import ThreadStack
 from dbgrains.version import __version__

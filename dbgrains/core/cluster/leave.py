@@ -23,9 +23,9 @@ from dbgrains.core.cluster.phase import JoinPolicy, Phase
 from dbgrains.core.membership.heartbeat import MemberState
 from dbgrains.core.membership.withdrawal import withdrawn
 from dbgrains.core.messaging.relay import asker_of, close_relay
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure_text import failure_fields
+from dbgrains.logs.logger import get_logger
 from dbgrains.remote.link import LinkReply
-from dbgrains.util.failure_text import failure_fields
 
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued

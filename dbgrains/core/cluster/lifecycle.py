@@ -18,15 +18,15 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.actor.system import STOPPING
+from dbgrains.concurrency.tasks import is_cancelled, new_task
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.core.cluster import debuggers
 from dbgrains.core.cluster.extensions import ExtensionHost
 from dbgrains.core.cluster.slow_shutdown import SLOW_SHUTDOWN_S, log_slow_shutdown
 from dbgrains.errors import ClusterNotRunningError, DbgrainsError, StorageError, StorageUnavailableError
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure_text import failure_fields
+from dbgrains.logs.logger import get_logger
 from dbgrains.util.backoff import Failures, RestartPolicy, backoff_s
-from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.tasks import is_cancelled, new_task
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster

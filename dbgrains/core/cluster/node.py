@@ -49,7 +49,7 @@ from dbgrains.core.messaging.placement import MemberChooser
 from dbgrains.core.messaging.relay import MemberRequests, relay_name
 from dbgrains.errors import ClusterNotRunningError, UnreachableError
 from dbgrains.interfaces.plugins import OrderedProvider
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.contract import Fingerprints
 from dbgrains.model.topology import NO_VIEW, Member, Topology, View
 from dbgrains.remote.events import EndpointRejected

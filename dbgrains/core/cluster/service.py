@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Any
 
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
+from dbgrains.concurrency.tasks import TaskSet, ends_task
 from dbgrains.core.messaging.relay import asker_of
 from dbgrains.errors import ActorFailedError, DbgrainsError, Outcome, OverloadedError, RequestCancelledError
+from dbgrains.errors.failure_text import failure_fields, summary_of, text_of
 from dbgrains.interfaces.plugins import Answer
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.remote.link import LinkReply
-from dbgrains.util.failure_text import failure_fields, summary_of, text_of
-from dbgrains.util.tasks import TaskSet, ends_task
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

@@ -34,7 +34,7 @@ class JobTracker(Protocol):
         ...
 
     async def has_steps(self, job: tuple[str, str], receiver: ClusterIdentity) -> bool:
-        """True if the receiver's stored journal has steps of the job: see `reminders/stepped_jobs`."""
+        """True if the receiver's stored journal has steps of the job: see `jobs/queue/stepped_jobs`."""
         ...
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.node import Node

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from dbgrains.core.membership.block_list import MemberBlocked, MemberCleared
 from dbgrains.core.membership.heartbeat import GossipKeys
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.topology import Member, Topology, View, by_age
 from dbgrains.remote.transport import addresses
 

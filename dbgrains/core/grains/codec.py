@@ -31,6 +31,7 @@ import msgspec
 
 from dbgrains.core.grains.method import BytesCall, InvalidValue
 from dbgrains.errors import SerializationError
+from dbgrains.errors.failure_text import summary_of
 from dbgrains.model.contract import Shape
 from dbgrains.serialization.after_decode import BrokenConstraintError
 from dbgrains.serialization.annotations import name_of
@@ -42,7 +43,6 @@ from dbgrains.serialization.references import NO_CALLER, in_name_of
 from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_digest
 from dbgrains.serialization.times import without_zones
 from dbgrains.serialization.tree import dump, node_of
-from dbgrains.util.failure_text import summary_of
 from dbgrains.util.introspection import positional_count, type_hints
 
 BARE: Final = frozenset(

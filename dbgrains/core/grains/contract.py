@@ -35,7 +35,8 @@ from dbgrains.core.grains.method import GrainMethod
 from dbgrains.core.grains.reentrancy import turn_mode
 from dbgrains.core.grains.streams import STREAM_MESSAGES
 from dbgrains.errors import ConfigError
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure_text import summary_of
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.contract import (
     ContractShape,
     ContractTypes,
@@ -48,7 +49,6 @@ from dbgrains.model.contract import (
 from dbgrains.model.identity import check_name
 from dbgrains.serialization import annotations as typed
 from dbgrains.serialization.description import CallDescriber
-from dbgrains.util.failure_text import summary_of
 from dbgrains.util.introspection import annotations_of, class_scope, signature, type_hints
 
 if TYPE_CHECKING:

@@ -11,7 +11,7 @@ from dbgrains.core.grains.class_errors import reject
 from dbgrains.core.grains.hooks import HOOKS
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import ConfigError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.serialization.references import is_grain_class
 
 if TYPE_CHECKING:

@@ -12,8 +12,8 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import suppress
 
+from dbgrains.concurrency.tasks import new_task
 from dbgrains.errors import StreamLostError
-from dbgrains.util.tasks import new_task
 
 
 class PageReader[T](AsyncIterator[T]):

@@ -16,10 +16,10 @@ from google.protobuf.message import Message
 from dbgrains.core.grains.method import BytesCall, GrainMethod, InvalidValue
 from dbgrains.core.grains.reentrancy import turn_mode
 from dbgrains.errors import SerializationError
+from dbgrains.errors.failure_text import summary_of
 from dbgrains.model.contract import MethodShape, ParameterShape, Shape
 from dbgrains.serialization.protobuf_any import repacked
 from dbgrains.serialization.protobuf_errors import PARSE_ERRORS
-from dbgrains.util.failure_text import summary_of
 
 _TYPES: Final = {
     number: name.removeprefix("TYPE_").lower() for name, number in vars(FieldDescriptor).items() if name[:5] == "TYPE_"

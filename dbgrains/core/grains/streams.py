@@ -26,11 +26,11 @@ import msgspec
 
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers
+from dbgrains.concurrency.tasks import new_task
 from dbgrains.core.grains.page_reader import PageReader
 from dbgrains.errors import DbgrainsError, Outcome, SerializationError, StreamLostError
 from dbgrains.serialization.plain import as_shown
 from dbgrains.serialization.references import in_name_of
-from dbgrains.util.tasks import new_task
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

@@ -15,17 +15,17 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.concurrency.tasks import settle
 from dbgrains.config import check_function, check_positive
 from dbgrains.config.durations import in_seconds
 from dbgrains.core.membership.codec import Value
 from dbgrains.core.membership.gossip_state import Agreement, State, StateEntry, Update, agreement
 from dbgrains.core.membership.heartbeat import GossipKeys
 from dbgrains.errors import ConfigError, MessageTooLargeError
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure_text import failure_fields
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import check_name, plain
 from dbgrains.remote.serializer import Serializers
-from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.tasks import settle
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

@@ -15,6 +15,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
+from dbgrains.concurrency.tasks import cancel_and_wait, new_task
 from dbgrains.core.membership import codec as gossip_codec
 from dbgrains.core.membership.failure_detector import Contact
 from dbgrains.core.membership.gossip_state import Update
@@ -37,11 +38,10 @@ from dbgrains.core.membership.steps import (
     ViewChanged,
 )
 from dbgrains.errors import DbgrainsError, MessageError, NotHereError, UnreachableError
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure_text import failure_fields
+from dbgrains.logs.logger import get_logger
 from dbgrains.remote.handshake import Lane
 from dbgrains.remote.link import LinkReply
-from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.tasks import cancel_and_wait, new_task
 from dbgrains.wire import gossip_pb2 as wire
 
 if TYPE_CHECKING:

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 
+from dbgrains.concurrency.tasks import settle
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.placement import MemberFilter
 from dbgrains.model.topology import Member, Topology, delta
-from dbgrains.util.tasks import settle
 
 SUSPICION_S = 3.0
 """Time that placement avoids a member after its connection breaks, unless it reconnects sooner."""

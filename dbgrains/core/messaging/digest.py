@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 from google.protobuf.message import Message
 
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import DIGEST_HEADER, REPACKED_DIGEST_HEADER
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.annotations import field_names

@@ -29,6 +29,8 @@ from typing import TYPE_CHECKING, Final, cast
 
 from dbgrains.actor.fence import rejection
 from dbgrains.actor.scheduler.budget import Slices
+from dbgrains.concurrency.awaitables import step_to_end
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.activation.request_queue import QueueLimit, RequestQueue
 from dbgrains.core.messaging.call import ClusterCall
 from dbgrains.core.messaging.leaving_members import LeavingMembers
@@ -43,11 +45,9 @@ from dbgrains.errors import (
     RequestTimeoutError,
     TransactionAbortedError,
 )
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity, check_name
-from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, handling_of
-from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

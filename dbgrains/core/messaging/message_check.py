@@ -7,7 +7,7 @@ from typing import Final
 from dbgrains.core.grains.call_size import size_above
 from dbgrains.core.grains.method import CallMessage, GrainMethod, ReplyMessage
 from dbgrains.errors import MessageError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.message_copy import copied
 from dbgrains.util.introspection import module_of

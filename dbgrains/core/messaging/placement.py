@@ -12,6 +12,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.errors import ConfigError
+from dbgrains.errors.failure_text import summary_of
 from dbgrains.interfaces.state_index import INDEX_LABEL
 from dbgrains.model.placement import (
     MemberStrategy,
@@ -21,7 +22,6 @@ from dbgrains.model.placement import (
     candidates,
 )
 from dbgrains.model.topology import Member
-from dbgrains.util.failure_text import summary_of
 
 if TYPE_CHECKING:
     from dbgrains.core.grains.kind import ClusterKind

@@ -37,14 +37,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
 from dbgrains.actor.mailbox.backpressure import held_bytes
+from dbgrains.concurrency.tasks import TaskSet, settle
 from dbgrains.core.activation.delivery import Activate
 from dbgrains.core.grains.method import CallMessage, SharedCall
 from dbgrains.core.messaging.location_cache import target_name
 from dbgrains.errors import DbgrainsError, RequestCancelledError, RequestError
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure_text import summary_of
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import IN_LINE_HEADER, ONEWAY_CALLER_HEADER, PROBE_HEADER, RESENT_HEADER
-from dbgrains.util.failure_text import summary_of
-from dbgrains.util.tasks import TaskSet, settle
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers

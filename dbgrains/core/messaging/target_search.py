@@ -29,8 +29,8 @@ from dbgrains.errors import (
     RequestError,
     StorageUnavailableError,
 )
-from dbgrains.logger import get_logger
-from dbgrains.util.failure_text import failure_fields, summary_of
+from dbgrains.errors.failure_text import failure_fields, summary_of
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.core.messaging.dispatcher import Dispatcher

@@ -15,7 +15,7 @@ from importlib import import_module
 from typing import Any, Final
 
 from dbgrains.extensions.django.pool import Pool, Pooled
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 
 RETRY_S: Final = 0.1
 WARN_EVERY_S: Final = 10.0

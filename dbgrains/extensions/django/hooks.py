@@ -11,7 +11,7 @@ from typing import Final
 
 from dbgrains.actor.process import Headers
 from dbgrains.core.cluster.cluster import CoreCluster
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 
 STEP_TASK: Final = ContextVar[weakref.ref[asyncio.Task[object]] | None]("dbgrains_step_task", default=None)
 """The task of an async step, whose tasks share its session. A strong reference would be a cycle."""

@@ -15,14 +15,14 @@ from functools import cache, partial
 from importlib import import_module
 from typing import Any, Final
 
+from dbgrains.concurrency.daemon_threads import DaemonThreads
 from dbgrains.core.cluster.cluster import CoreCluster
 from dbgrains.core.cluster.internals import internals
 from dbgrains.extensions.django.connections import close_if_broken, share_if_in_memory
 from dbgrains.extensions.django.hooks import close_connections
 from dbgrains.extensions.django.pool import IDLE_S
 from dbgrains.extensions.django.turns import TurnExecutor, awaited_tasks_of
-from dbgrains.logger import get_logger
-from dbgrains.util.daemon_threads import DaemonThreads
+from dbgrains.logs.logger import get_logger
 
 STARTER_WAIT_S: Final = 2.0
 ASGIREF_MIN: Final = (3, 8, 1)

@@ -11,10 +11,10 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
+from dbgrains.concurrency.daemon_threads import run_into
 from dbgrains.extensions.django.connections import TurnConnections
 from dbgrains.extensions.django.hooks import close_connections
 from dbgrains.extensions.django.pool import Pool
-from dbgrains.util.daemon_threads import run_into
 
 
 class Call(NamedTuple):

@@ -13,10 +13,10 @@ from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.actor.cells.queries import has_timers
+from dbgrains.concurrency.time_slice import SCANS_PER_STEP, paced
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.lifecycle.pending_work import has_unsaved_state
 from dbgrains.core.activation.lifecycle.reasons_to_stay import reason_to_stay
-from dbgrains.util.time_slice import SCANS_PER_STEP, paced
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell

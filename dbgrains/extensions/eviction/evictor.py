@@ -7,6 +7,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
+from dbgrains.concurrency.time_slice import TURNS_PER_STEP, paced
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.core.cluster.internals import internals
@@ -18,7 +19,6 @@ from dbgrains.extensions.eviction.gauge import Gauge
 from dbgrains.extensions.eviction.notices import Notices
 from dbgrains.extensions.eviction.usage import Limit, Usage, activation_usage
 from dbgrains.extensions.eviction.watched_kind import WatchedKind
-from dbgrains.util.time_slice import TURNS_PER_STEP, paced
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.cluster.garbage_collection.rules import tolerated_pause_s
 from dbgrains.extensions.eviction.usage import MB, Usage, memory_usage, pause_usage
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
+from dbgrains.process.process_memory import return_freed_memory, tightest_limit
 from dbgrains.util.clock import SystemClock
-from dbgrains.util.process_memory import return_freed_memory, tightest_limit
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.node import Node

@@ -8,7 +8,7 @@ from dbgrains.actor.cells.queries import has_timers
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.extensions.eviction.usage import Limit
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -22,6 +22,7 @@ from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.membership.heartbeat import MemberState
 from dbgrains.errors import DbgrainsError
+from dbgrains.errors.failure_text import failure_fields
 from dbgrains.extensions.rebalancing.rules import (
     CLEARLY,
     JOINED_S,
@@ -37,12 +38,11 @@ from dbgrains.extensions.rebalancing.rules import (
     share_of,
 )
 from dbgrains.interfaces.capabilities import capabilities_of, trouble_of
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import is_system_kind
 from dbgrains.model.placement import weights_of
 from dbgrains.util.backoff import backoff_s
-from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.rate_limit import TokenBucket
+from dbgrains.util.token_bucket import TokenBucket
 
 if TYPE_CHECKING:
     from collections.abc import Callable

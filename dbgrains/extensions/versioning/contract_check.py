@@ -21,15 +21,15 @@ from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.concurrency.tasks import new_task
 from dbgrains.core.cluster.service import Service
 from dbgrains.core.membership.heartbeat import GossipKeys
 from dbgrains.errors import DbgrainsError, MessageError
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure_text import failure_fields
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.contract import ContractShape, Fingerprints, decorator_differences, differences
 from dbgrains.model.topology import by_age, is_older
 from dbgrains.util.backoff import backoff_s
-from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.tasks import new_task
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.node import Node

@@ -21,7 +21,7 @@ from dbgrains.core.activation.turns.call_chain import call_name, calls_in
 from dbgrains.errors import ActivationFailedError, MessageError, MovedError, RequestError
 from dbgrains.extensions.versioning.rerouting import Rerouting, rejected_by
 from dbgrains.interfaces.plugins import Admission, Elsewhere, Later
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import is_older
 

@@ -7,15 +7,15 @@ from itertools import batched
 from typing import Final
 
 from dbgrains.actor.fence import Fence
+from dbgrains.concurrency.periodic import StopSignal
+from dbgrains.concurrency.time_slice import TURNS_PER_STEP, paced
 from dbgrains.errors import StorageError
 from dbgrains.interfaces.plugins import Activation, ClusterServices
-from dbgrains.logger import get_logger
+from dbgrains.logs.log_summary import LogSummary
+from dbgrains.logs.logger import get_logger
 from dbgrains.lookups.db.lease import ReassertCode
 from dbgrains.lookups.db.local_activations import ActivationsByFence, LocalActivations
 from dbgrains.lookups.db.reconcile import Reconciler
-from dbgrains.util.log_summary import LogSummary
-from dbgrains.util.periodic import StopSignal
-from dbgrains.util.time_slice import TURNS_PER_STEP, paced
 
 AUDIT_PERIOD_S: Final = 60.0
 """Target time for auditing every record: half between rounds, half for a round. A member with more than about 15,000

@@ -11,11 +11,13 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from dbgrains.actor.fence import Fence
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.core.activation.short_outage import allow_retries, is_outage
 from dbgrains.errors import DbgrainsError, OverloadedError, StorageCorruptError, StorageError, StorageUnavailableError
+from dbgrains.errors.failure_text import failure_fields
 from dbgrains.interfaces.plugins import Admission, Asker, Elsewhere, Granted, Later
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.lookups.batching import AwaitedAdmission, Batcher
 from dbgrains.lookups.db.claim_rules import (
     AskLater,
@@ -38,8 +40,6 @@ from dbgrains.lookups.db.lease import (
 )
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import Corrupt, IdentityStorage, Record
-from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.tasks import TaskSet
 
 QUEUED_REQUESTS_MAX: Final = 1_024
 """Limit on queued claims, and on queued reads, if `waiting_line` is not configured."""

@@ -13,14 +13,14 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final
 
+from dbgrains.concurrency.periodic import StopSignal
 from dbgrains.errors import StorageError
 from dbgrains.interfaces.plugins import ClusterServices
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.lookups.db.lease import reason_not_to_claim
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import IdentityStorage, SweepCode
 from dbgrains.lookups.process_lock import LockOwner, ProcessLock
-from dbgrains.util.periodic import StopSignal
 
 SWEPT_PER_S_MAX: Final = 2_000
 """Rate limit per member, so that sweeping a large member causes no load spike."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from dbgrains.config import LeaseConfig
-from dbgrains.logger import Logger
+from dbgrains.logs.logger import Logger
 from dbgrains.lookups.db.claim_rules import closed_for
 from dbgrains.lookups.db.lease import reason_not_to_claim
 from dbgrains.lookups.db.shard import Shard

@@ -7,6 +7,8 @@ import itertools
 from collections.abc import Mapping, Sequence
 from itertools import batched
 
+from dbgrains.concurrency.periodic import StopSignal
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.health import HardFence
 from dbgrains.core.membership.heartbeat import GossipKeys
 from dbgrains.errors import (
@@ -14,7 +16,7 @@ from dbgrains.errors import (
     StorageError,
 )
 from dbgrains.interfaces.plugins import ClusterServices
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.lookups.db import lease as decide
 from dbgrains.lookups.db.audit import Auditor
 from dbgrains.lookups.db.claims import Claims, RecordReads, Releases, queued_requests_max
@@ -29,8 +31,6 @@ from dbgrains.lookups.db.storage import IdentityStorage
 from dbgrains.lookups.process_lock import ProcessLock, lock_process
 from dbgrains.model.identity import shard_of
 from dbgrains.model.token_floor import floors_to_publish, merge_floors
-from dbgrains.util.periodic import StopSignal
-from dbgrains.util.tasks import TaskSet
 
 log = get_logger(__name__)
 

@@ -11,8 +11,9 @@ from collections.abc import Callable
 
 from dbgrains.core.cluster.data_loss import POSSIBLE_DATA_LOSS
 from dbgrains.errors import HandshakeError, StorageError, StorageUnavailableError
+from dbgrains.errors.failure_text import failure_fields
 from dbgrains.interfaces.plugins import ClusterServices
-from dbgrains.logger import Logger, get_logger
+from dbgrains.logs.logger import Logger, get_logger
 from dbgrains.lookups.db import lease as decide
 from dbgrains.lookups.db.lease import (
     DropAll,
@@ -28,7 +29,6 @@ from dbgrains.lookups.db.lease import (
 from dbgrains.lookups.db.shard import Shard
 from dbgrains.lookups.db.storage import IdentityStorage
 from dbgrains.util.clock import SHORTEST_TIMER_S
-from dbgrains.util.failure_text import failure_fields
 
 log = get_logger(__name__)
 

@@ -7,9 +7,9 @@ from collections.abc import Mapping, Sequence
 
 from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.fence import Fence
+from dbgrains.concurrency.tasks import TaskSet
+from dbgrains.concurrency.time_slice import SCANS_PER_STEP, paced
 from dbgrains.interfaces.plugins import Activation, ClusterServices
-from dbgrains.util.tasks import TaskSet
-from dbgrains.util.time_slice import SCANS_PER_STEP, paced
 
 type ActivationsByFence = Mapping[Fence, Sequence[Activation]]
 """A snapshot of activations by the strict fence of their era. Each may have stopped or changed its era since."""

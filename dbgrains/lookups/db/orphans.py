@@ -7,7 +7,7 @@ from itertools import batched
 from typing import NamedTuple, cast
 
 from dbgrains.interfaces.plugins import Activation, ClusterServices
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.lookups.db import lease as decide
 from dbgrains.lookups.db.claims import Claims
 from dbgrains.lookups.db.shard import Shard

@@ -7,6 +7,8 @@ import itertools
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
 
+from dbgrains.concurrency.tasks import TaskSet
+from dbgrains.concurrency.time_slice import paced
 from dbgrains.errors import RequestError
 from dbgrains.interfaces.plugins import Activation, ClusterServices
 from dbgrains.lookups.handover.codec import RPC_TIMEOUT_S, SERVICE, HeldIdentity, chunk_to_wire
@@ -26,8 +28,6 @@ from dbgrains.lookups.handover.rules import (
 from dbgrains.model.identity import NAME_BYTES_MAX
 from dbgrains.model.topology import Member, View, ViewTag
 from dbgrains.util.backoff import backoff_s
-from dbgrains.util.tasks import TaskSet
-from dbgrains.util.time_slice import paced
 from dbgrains.wire.lookup_pb2 import ChunkReply
 
 BACKOFF_MIN_S: Final = 0.02

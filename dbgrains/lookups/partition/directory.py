@@ -13,12 +13,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from dbgrains.concurrency.time_slice import paced
 from dbgrains.interfaces.plugins import Admission, Elsewhere, Granted, Later, Placement
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.lookups.handover.codec import HeldIdentity
 from dbgrains.lookups.handover.exchange import Handover
 from dbgrains.lookups.handover.rules import DirectoryEntry, Ownership, Tenure, merge, next_token
-from dbgrains.util.time_slice import paced
 
 log = get_logger(__name__)
 

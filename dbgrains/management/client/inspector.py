@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.concurrency.tasks import cancel_and_wait
 from dbgrains.errors import ClusterStateError, DbgrainsError
 from dbgrains.management.member.operator import ask_member
-from dbgrains.util.tasks import cancel_and_wait
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster

@@ -7,8 +7,8 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+from dbgrains.concurrency.tasks import new_task
 from dbgrains.errors import DbgrainsError
-from dbgrains.util.tasks import new_task
 
 
 class SharedResponse[T]:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from dbgrains.concurrency.tasks import new_task
 from dbgrains.errors import AccessDeniedError, DbgrainsError, RequestTimeoutError
 from dbgrains.management.client.bottlenecks import LONG_S, Bottleneck, by_age, find_bottlenecks
 from dbgrains.management.client.lost_members import LostMember, find_lost_members
@@ -28,7 +29,6 @@ from dbgrains.management.member.messages import (
     TurnRow,
 )
 from dbgrains.model.identity import is_system_kind
-from dbgrains.util.tasks import new_task
 
 if TYPE_CHECKING:
     from dbgrains.management.client.inspector import Inspector

@@ -23,6 +23,7 @@ from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.core.grains.reference import GENERATED_FILE
 from dbgrains.errors import MovedError
+from dbgrains.errors.failure_text import text_of
 from dbgrains.management.member.messages import (
     ROWS_MAX,
     ActivationReport,
@@ -32,7 +33,6 @@ from dbgrains.management.member.messages import (
     WaitingRow,
 )
 from dbgrains.model.identity import from_key_form
-from dbgrains.util.failure_text import text_of
 from dbgrains.util.stacks import await_stack
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from dbgrains.extensions.versioning.plugin import Versioning
 from dbgrains.interfaces.capabilities import renewal_latency_of, trouble_of
 from dbgrains.management.member.activation import awaited_by, last_awaited, turn_name, waiting_count
 from dbgrains.management.member.messages import KINDS_MAX, ROWS_MAX, ActivityReport, KindRow, TopicRow, TurnRow
-from dbgrains.util.process_memory import MemoryLimit, resident_bytes, tightest_limit
+from dbgrains.process.process_memory import MemoryLimit, resident_bytes, tightest_limit
 from dbgrains.version import __version__
 
 if TYPE_CHECKING:

@@ -11,19 +11,19 @@ from collections.abc import Sequence
 from math import inf
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.concurrency.reading_timeout import ReadingTimeout
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.extensions import Slot
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.errors import DbgrainsError
 from dbgrains.interfaces.capabilities import storage_of
 from dbgrains.interfaces.database_check import CheckedStore, DatabaseCheck
-from dbgrains.logger import get_logger
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.logs.logger import get_logger
 from dbgrains.management.member.messages import DatabaseReport, DatabaseStatus
-from dbgrains.reminders.slot import REMINDERS
-from dbgrains.util.reading_timeout import ReadingTimeout
-from dbgrains.util.tasks import TaskSet
+lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
 lazy from dbgrains.pubsub.topics import Topics
-lazy from dbgrains.reminders.runtime import ReminderRuntime
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster

@@ -12,16 +12,16 @@ from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.core.grains.method import GrainMethod
 from dbgrains.errors import ConfigError, UnknownMessageTypeError
+from dbgrains.jobs.queue.calls import id_of, is_publish, names_of_parameters
+from dbgrains.jobs.queue.rules import Plan, StoredCall
+from dbgrains.jobs.queue.sending import check_parameters, job_call
+from dbgrains.jobs.queue.store import StoredReminder
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.value_check import CheckedValue, RoundTrip, unreadable
 from dbgrains.migration.schemas.risks import Cause, Risk
 from dbgrains.migration.schemas.schema import MESSAGES, Role, Subject
 from dbgrains.model.identity import from_key_form
 from dbgrains.pubsub.codec import read_stored
-from dbgrains.reminders.calls import id_of, is_publish, names_of_parameters
-from dbgrains.reminders.rules import Plan, StoredCall
-from dbgrains.reminders.sending import check_parameters, job_call
-from dbgrains.reminders.store import StoredReminder
 from dbgrains.remote.serializer import JSON, split_wire_type
 from dbgrains.serialization.plain import unpacked
 from dbgrains.serialization.references import in_name_of

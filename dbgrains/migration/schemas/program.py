@@ -12,13 +12,13 @@ from msgspec.structs import replace
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.core.grains.internal_kinds import internal_kind_names
+from dbgrains.errors.failure_text import summary_of
 from dbgrains.migration.schemas.schema import MESSAGES, Form, Layout, Role, Schema, Subject, UpgradeFunction
 from dbgrains.model.types import UNKNOWN_DEFAULT, Default, Field, Object, Scalar
 from dbgrains.serialization.defaults import DIGESTED, Defaults
 from dbgrains.serialization.description import Describer, scalar_of
 from dbgrains.serialization.nodes import Node
 from dbgrains.state.access.declared import DeclaredList, DeclaredMap, DeclaredState, DeclaredValue, declared_states
-from dbgrains.util.failure_text import summary_of
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster

@@ -13,6 +13,7 @@ from typing import Final, Self
 
 import msgspec
 
+from dbgrains.concurrency.daemon_threads import in_new_thread
 from dbgrains.interfaces.schema_store import SchemaStore
 from dbgrains.migration.schemas.history import History, Recorded
 from dbgrains.migration.schemas.old_record import OLD_SCHEMA, OldRecord
@@ -20,7 +21,6 @@ from dbgrains.migration.schemas.renamed_kinds import renamed_kind, resembles
 from dbgrains.migration.schemas.schema import MESSAGES, Layout, Schema, Subject, digest_of
 from dbgrains.model.types import Object
 from dbgrains.serialization.stored import decode_stored
-from dbgrains.util.daemon_threads import in_new_thread
 
 _KIND: Final = "kind "
 _CLASS: Final = "class "

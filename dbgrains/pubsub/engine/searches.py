@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from dbgrains.actor.scheduler.budget import Slices
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.util.tasks import TaskSet
+    from dbgrains.concurrency.tasks import TaskSet
 
 SEARCHES_MAX: Final = 500
 

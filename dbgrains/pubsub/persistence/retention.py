@@ -16,7 +16,7 @@ import msgspec
 from dbgrains.config import described
 from dbgrains.config.durations import timedelta_or_none
 from dbgrains.errors import ConfigError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import check_topic, plain
 from dbgrains.pubsub.messages import REDELIVERED_TOPIC
 

@@ -20,9 +20,9 @@ from dbgrains.errors import (
     RequestTimeoutError,
     StorageUnavailableError,
 )
+from dbgrains.errors.full_database import is_database_full
 from dbgrains.model.error_messages import DELIVERY_UNKNOWN, REPLY_WITHHELD
 from dbgrains.util.backoff import backoff_s
-from dbgrains.util.full_database import is_database_full
 
 BACKOFF_FIRST_S: Final = 0.05
 

@@ -23,6 +23,7 @@ from enum import Enum
 from math import inf
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.concurrency.tasks import ends_task, new_task
 from dbgrains.config import BatchingProducerConfig, described_type
 from dbgrains.config.durations import in_seconds
 from dbgrains.config.topics import BatchAction, PublishingErrorDecision, PubSubBatch
@@ -42,15 +43,14 @@ from dbgrains.errors import (
     TopicOverloadedError,
     WrongLoopError,
 )
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure_text import failure_fields
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import check_topic
 from dbgrains.pubsub.publishing.outage import ATTEMPT_MIN_S, Outage, is_key_retained, is_reply_withheld, may_be_outage
 from dbgrains.pubsub.publishing.producer_queue import Produced, ProducerBatch, ProducerQueue
 from dbgrains.pubsub.publishing.publisher import object_of
 from dbgrains.pubsub.rules import RetryBatch, after_error
 from dbgrains.serialization.message_copy import SCALAR_TYPES
-from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.tasks import ends_task, new_task
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

@@ -16,9 +16,9 @@ from dbgrains.pubsub.rules import batch_length
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
     from dbgrains.errors import PublishResult
+    from dbgrains.logs.log_summary import LogSummary
     from dbgrains.pubsub.messages import Payload
     from dbgrains.pubsub.publishing.outage import Outage
-    from dbgrains.util.log_summary import LogSummary
 
 LINE_MAX: Final = 1_000_000
 """Callers that may wait for queue space; more are rejected. An `asyncio.gather` of 50,000 messages must work."""

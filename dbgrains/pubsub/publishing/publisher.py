@@ -28,7 +28,9 @@ from dbgrains.errors import (
     RequestTimeoutError,
     TopicOverloadedError,
 )
-from dbgrains.logger import get_logger
+from dbgrains.errors.failure_text import text_of
+from dbgrains.errors.full_database import StillFullError, is_database_full
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import DIGEST_HEADER, ONLY_ASKS_HEADER, UNSURE_HEADER
 from dbgrains.model.identity import TOPIC_KIND, check_topic
 from dbgrains.pubsub.messages import (
@@ -44,8 +46,6 @@ from dbgrains.pubsub.messages import (
 from dbgrains.pubsub.rules import longest_s
 from dbgrains.remote.serializer import UnreadableMessageError
 from dbgrains.serialization.message_copy import SCALAR_TYPES, copied, copied_and_shared, is_immutable
-from dbgrains.util.failure_text import text_of
-from dbgrains.util.full_database import StillFullError, is_database_full
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers

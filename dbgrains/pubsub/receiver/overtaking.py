@@ -2,7 +2,7 @@
 
 A smaller window cannot do this. A burst fills the window before the handler's time is known, and each call has its own
 deadline. Calls that can wait keep their position, and so see the effects of the messages before them. Jobs have no
-such order, so `core/activation/overtaking` lets every call pass them.
+such order, so `core/overload/overtaking` lets every call pass them.
 
 A prediction can be wrong, as when the first messages fill a cache. So a call waits as long as it can while keeping a
 third of its time. It never passes an earlier call, and never makes one overtake.
@@ -18,8 +18,8 @@ from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.mailbox import BoundedMailbox, Mailbox, Queued, WaitingMailbox
 from dbgrains.actor.messages import PoisonPill
 from dbgrains.actor.process import ReplyTo
-from dbgrains.core.activation.overtaking import is_stored_call, pinned_steps
 from dbgrains.core.grains.context import ForgetGrain
+from dbgrains.core.overload.overtaking import is_stored_call, pinned_steps
 from dbgrains.model.headers import TIMER_HEADER
 
 SLOW_S: Final = 0.002

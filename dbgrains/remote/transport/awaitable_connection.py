@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
+from dbgrains.concurrency.tasks import settle
 from dbgrains.errors import ConnectionLostError
 from dbgrains.remote.transport import Connection
-from dbgrains.util.tasks import settle
 
 
 class AwaitableConnection:

@@ -18,7 +18,7 @@ from typing import Final
 
 from dbgrains.config import TlsConfig
 from dbgrains.errors import ConfigError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 
 _FIELDS: Final = ("certificate_path", "key_path", "ca_path")
 

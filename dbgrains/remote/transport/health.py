@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from dbgrains.util.tasks import settle
+from dbgrains.concurrency.tasks import settle
 
 SERVING: Final = 1
 

@@ -19,6 +19,7 @@ from msgspec.msgpack import Ext
 from msgspec.structs import replace
 
 from dbgrains.errors import ClusterStateError, GrainError
+from dbgrains.errors.failure_text import Placeholder, cut_text
 from dbgrains.serialization.exceptions.failure_record import (
     ENUM,
     ITSELF,
@@ -33,7 +34,6 @@ from dbgrains.serialization.exceptions.failure_record import (
 from dbgrains.serialization.exceptions.kept_attributes import restore_attributes
 from dbgrains.serialization.exceptions.validation_errors import is_pydantic_error, new_pydantic_error
 from dbgrains.serialization.stored import decode_stored
-from dbgrains.util.failure_text import Placeholder, cut_text
 from dbgrains.util.subclasses import subclasses_of
 
 _FAILURE: Final = msgspec.msgpack.Decoder(Failure)

@@ -15,7 +15,7 @@ from typing import Final
 from uuid import UUID
 
 from dbgrains.errors import GrainError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.exceptions.failure_record import Attribute, name_of, slots_in, slots_of
 from dbgrains.util.introspection import type_hints

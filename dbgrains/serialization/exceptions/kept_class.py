@@ -12,7 +12,7 @@ from functools import lru_cache
 import msgspec
 
 from dbgrains.errors import GrainError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.serialization.exceptions.failure_copy import copy_with_text, kept_class_named
 from dbgrains.serialization.exceptions.failure_record import Failure, name_of
 from dbgrains.serialization.exceptions.recorder import flat_record

@@ -17,6 +17,7 @@ from msgspec.msgpack import Ext
 from msgspec.structs import replace
 
 from dbgrains.errors import DbgrainsError, GrainError
+from dbgrains.errors.failure_text import cut_text, text_of
 from dbgrains.serialization.exceptions.failure_copy import text_of_copy
 from dbgrains.serialization.exceptions.failure_record import (
     ENUM,
@@ -33,7 +34,6 @@ from dbgrains.serialization.exceptions.failure_record import (
 )
 from dbgrains.serialization.exceptions.kept_attributes import encode_attributes
 from dbgrains.serialization.exceptions.validation_errors import is_pydantic_error, other_attributes
-from dbgrains.util.failure_text import cut_text, text_of
 from dbgrains.util.visible_text import escape_surrogates
 
 VALUE_BYTES_MAX: Final = 16_000

@@ -30,6 +30,7 @@ from dbgrains.errors import (
     TransactionAbortedError,
     UnknownMessageTypeError,
 )
+from dbgrains.errors.full_database import is_database_full
 from dbgrains.interfaces.write_size import count_bytes, count_changes
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.state.across.holds import TICK_S, Holds
@@ -40,7 +41,6 @@ from dbgrains.state.across.requirements import check_store
 from dbgrains.state.commit.transaction import CHANGES_MAX, Phase, Transaction
 from dbgrains.state.commit.writer_state import Ended
 from dbgrains.state.receipts.keyed_call import handler_of
-from dbgrains.util.full_database import is_database_full
 
 if TYPE_CHECKING:
     from dbgrains.actor.future import Future

@@ -22,8 +22,8 @@ from dbgrains.interfaces.state_store import (
     Write,
     are_of_keys,
 )
+from dbgrains.jobs.queue.rules import Plan
 from dbgrains.pubsub.rules import Position
-from dbgrains.reminders.rules import Plan
 from dbgrains.state.commit.changed_keys import ChangedKeys
 from dbgrains.state.commit.value_save import SaveKind, ValueSave
 

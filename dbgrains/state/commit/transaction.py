@@ -32,8 +32,8 @@ from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.errors import ConfigError, DbgrainsError, ReminderOutdatedError, StateError, StateFencedError
 from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
+from dbgrains.jobs.queue.calls import is_acknowledged, mark_acknowledged
 from dbgrains.model.headers import TRANSACTION_HEADER
-from dbgrains.reminders.calls import is_acknowledged, mark_acknowledged
 from dbgrains.state.checks.call_check import report_if_left_open
 from dbgrains.state.checks.call_record import record_of
 from dbgrains.state.checks.mistakes import CALL_BEFORE_ROLLBACK, report_in_turn

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.cells.urgent import run_later
 from dbgrains.errors import DbgrainsError
-from dbgrains.logger import get_logger
+from dbgrains.jobs.queue.calls import FORGET
+from dbgrains.jobs.queue.rules import Plan
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.reminders.schedule import SECOND_US
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import REMINDER_HEADER
 from dbgrains.model.identity import encoded, key_form
-from dbgrains.reminders.calls import FORGET
-from dbgrains.reminders.rules import Plan
-from dbgrains.reminders.schedule import SECOND_US
-from dbgrains.reminders.slot import REMINDERS
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers

@@ -25,13 +25,13 @@ from dbgrains.errors import ConfigError, StateFencedError
 from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import KEYS, MapWrite, ReminderWrite
+from dbgrains.jobs.queue.calls import CallId, calling_outbox
+from dbgrains.jobs.queue.job_entries import drop_later_successor, find_job, remove_job, without_later_successor
+from dbgrains.jobs.queue.rules import Plan
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.queue.store import ReminderStore, StoredReminder, exact_time_us
 from dbgrains.model.identity import key_form
 from dbgrains.pubsub.slot import PUBSUB
-from dbgrains.reminders.calls import CallId, calling_outbox
-from dbgrains.reminders.job_entries import drop_later_successor, find_job, remove_job, without_later_successor
-from dbgrains.reminders.rules import Plan
-from dbgrains.reminders.slot import REMINDERS
-from dbgrains.reminders.store import ReminderStore, StoredReminder, exact_time_us
 from dbgrains.state.commit.changes import Changes, stores_job
 from dbgrains.state.commit.writer_state import Ended
 from dbgrains.state.declaration import declarations_of, new_session

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from dbgrains.core.activation.turns.queries import method_turns
+from dbgrains.jobs.queue.calls import CallId, calling_outbox, job_of
+from dbgrains.jobs.queue.job_entries import ended_jobs
+from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.model.identity import key_form
-from dbgrains.reminders.calls import CallId, calling_outbox, job_of
-from dbgrains.reminders.job_entries import ended_jobs
-from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.session import StateSession
 
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import cache
 from typing import Annotated, Any, Literal
 
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.type_check import type_check
 

@@ -10,12 +10,12 @@ import msgspec
 from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError, GrainError, MessageError, Outcome
+from dbgrains.errors.failure_text import text_of
 from dbgrains.remote.failure import decode_failure, encode_failure, plain_error
 from dbgrains.serialization.exceptions.kept_class import class_record_of, with_kept_class
 from dbgrains.serialization.references import in_name_of
 from dbgrains.serialization.web import dump_shown
 from dbgrains.state.encoding.renamed_fields import renamed_fields
-from dbgrains.util.failure_text import text_of
 from dbgrains.wire.remote_pb2 import Failure
 
 if TYPE_CHECKING:

@@ -14,9 +14,9 @@ from dbgrains.actor.scheduler.load import yield_to_other_writes
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.core.grains.method import ACROSS, GROUP_COMMIT, IS_TRANSACTION
 from dbgrains.errors import GrainError
+from dbgrains.jobs.queue.calls import SKIPS_DUPLICATES, is_acknowledged, is_called_by_queue, is_method, is_queue_call
+from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.model.headers import TOPIC_HEADER
-from dbgrains.reminders.calls import SKIPS_DUPLICATES, is_acknowledged, is_called_by_queue, is_method, is_queue_call
-from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.receipts.keyed_call import KeyReceipt
 from dbgrains.state.receipts.message_dedup import MessageReceipt, handles_message
 from dbgrains.state.receipts.receipt import Receipt

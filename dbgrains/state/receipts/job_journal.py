@@ -6,7 +6,7 @@ that finds this record is skipped. `grain` is the one with which the job is stor
 Records are fenced writes of the activation. They are pruned some time after their job has left the outbox. A duplicate
 that arrives even later finds no stored job, and so commits nothing.
 
-A record whose name has further words is a step of 0.10.0 or earlier: see `reminders/stepped_jobs`. Those releases have
+A record whose name has further words is a step of 0.10.0 or earlier: see `jobs/queue/stepped_jobs`. Those releases have
 also stored the signals for such jobs.
 """
 
@@ -22,10 +22,10 @@ import msgspec
 
 from dbgrains.actor.cells.urgent import run_later
 from dbgrains.errors import ConfigError, DbgrainsError
-from dbgrains.reminders.calls import CallId
-from dbgrains.reminders.job_entries import ended_jobs
-from dbgrains.reminders.schedule import SECOND_US
-from dbgrains.reminders.slot import REMINDERS
+from dbgrains.jobs.queue.calls import CallId
+from dbgrains.jobs.queue.job_entries import ended_jobs
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.serialization.stored import decode_stored
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.reader import StateReader
@@ -34,8 +34,8 @@ from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.jobs.queue.store import ReminderStore
     from dbgrains.model.identity import ClusterIdentity
-    from dbgrains.reminders.store import ReminderStore
     from dbgrains.state.session import StateSession
 
 PREFIX: Final = "@call "

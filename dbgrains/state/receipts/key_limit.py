@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 from weakref import WeakKeyDictionary
 
-from dbgrains.util.rate_limit import TokenBucket
+from dbgrains.util.token_bucket import TokenBucket
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell

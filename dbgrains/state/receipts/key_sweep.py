@@ -15,8 +15,9 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from dbgrains.errors.full_database import freeing_memory
 from dbgrains.interfaces.state_store import KEYS, SCAN_MAX, MapWrite, ReminderWrite
-from dbgrains.reminders.slot import REMINDERS
+from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.receipts.key_entries import (
     ERASED,
@@ -29,7 +30,6 @@ from dbgrains.state.receipts.key_entries import (
     walk_names,
 )
 from dbgrains.state.receipts.stored_keys import Progress
-from dbgrains.util.full_database import freeing_memory
 
 if TYPE_CHECKING:
     from dbgrains.state.session import StateSession

@@ -18,7 +18,7 @@ from dbgrains.actor.reply import PassedOnReply
 from dbgrains.core.activation.methods.invoker import GrainActor
 from dbgrains.core.grains.method import IS_TRANSACTION
 from dbgrains.errors import Outcome, StateError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import DEAD_LETTER_HEADER
 from dbgrains.model.identity import encoded
 from dbgrains.pubsub.messages import TopicMessage

@@ -23,12 +23,12 @@ import msgspec
 
 from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_store import BUCKETS, KEYS, MapWrite, ReminderWrite
+from dbgrains.jobs.queue.calls import FORGET
+from dbgrains.jobs.queue.rules import Plan
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.model.headers import REMINDER_HEADER
 from dbgrains.model.identity import encoded, key_form
-from dbgrains.reminders.calls import FORGET
-from dbgrains.reminders.rules import Plan
-from dbgrains.reminders.schedule import SECOND_US
-from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.receipts.key_entries import (
     bucket_in,

@@ -17,6 +17,7 @@ from functools import reduce
 from operator import and_
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.config import described_type
 from dbgrains.errors import ClusterStateError, ConfigError
 from dbgrains.interfaces.capabilities import capability
@@ -31,11 +32,10 @@ from dbgrains.interfaces.state_index import (
     joined,
 )
 from dbgrains.interfaces.state_store import KeyRange, StateStore
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import encoded
 from dbgrains.state.search.index import UPGRADES_MARK, ClassIndexes, Condition
 from dbgrains.state.search.index_build import IndexBuild, check_hosts, not_ready
-from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster

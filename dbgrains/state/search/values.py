@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from dbgrains.errors import StorageCorruptError, StorageUnavailableError
+from dbgrains.errors.failure_text import summary_of, text_of
 from dbgrains.interfaces.capabilities import capability
 from dbgrains.interfaces.state_index import END_OF_VALUE, LISTED, FindGrains, ReadValues, ValuesRead, identity_in
 from dbgrains.interfaces.state_store import KEYS_ONLY, OWNER, UNNAMED, BatchReadableStore, StoredValues
@@ -18,7 +19,6 @@ from dbgrains.model.identity import ClusterIdentity
 from dbgrains.state.reader import StateReader, look_at_each
 from dbgrains.state.search.index import ClassIndexes
 from dbgrains.state.store_selection import declared_state_store
-from dbgrains.util.failure_text import summary_of, text_of
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster

@@ -12,12 +12,12 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from dbgrains.concurrency.periodic import PeriodicTask
 from dbgrains.core.membership.protocol import is_majority
 from dbgrains.interfaces.plugins import ClusterServices
 from dbgrains.model.topology import Member
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
 from dbgrains.testing.virtual_clock import EPOCH_S
-from dbgrains.util.periodic import PeriodicTask
 
 RESPONSE_TIMEOUT_S: Final = 0.2
 

@@ -8,17 +8,17 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
 
 import msgspec
 
+from dbgrains.jobs.queue.calls import FORGET, CallId, id_of, is_publish
+from dbgrains.jobs.queue.stepped_jobs import WAKE_UP, shows_steps
+from dbgrains.jobs.queue.store import PAGE_MAX
 from dbgrains.model.identity import ClusterIdentity, from_key_form
-from dbgrains.reminders.calls import FORGET, CallId, id_of, is_publish
-from dbgrains.reminders.stepped_jobs import WAKE_UP, shows_steps
-from dbgrains.reminders.store import PAGE_MAX
 from dbgrains.state.receipts.job_journal import JobRecords
 from dbgrains.workflows.names import RunName
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.reminders.rules import Plan
-    from dbgrains.reminders.store import StoredReminder
+    from dbgrains.jobs.queue.rules import Plan
+    from dbgrains.jobs.queue.store import StoredReminder
 
 EntryOutcome = Literal["missing", "started", "has_steps", "unhosted"]
 Role = Literal["reminder", "job", "failure handler"]

@@ -15,11 +15,11 @@ from dbgrains.api.grain import Grain
 from dbgrains.core.activation.turns.queries import method_turns
 from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.grains.grain import idempotent, internal, reentrant
+from dbgrains.jobs.queue.calls import running_job
+from dbgrains.jobs.queue.job_entries import ended_jobs
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.reminders.schedule import NEVER_US, SECOND_US, from_us
 from dbgrains.model.identity import LIMIT_KIND, key_form
-from dbgrains.reminders.calls import running_job
-from dbgrains.reminders.job_entries import ended_jobs
-from dbgrains.reminders.schedule import NEVER_US, SECOND_US, from_us
-from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.map import StateMap
 from dbgrains.state.session import session_of

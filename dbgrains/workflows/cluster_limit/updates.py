@@ -19,7 +19,7 @@ from dbgrains.backends.group_commit import FILL_ROUNDS
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import FencedError, Outcome, StateFencedError
-from dbgrains.reminders.calls import SKIPS_DUPLICATES, CallId, mark_acknowledged
+from dbgrains.jobs.queue.calls import SKIPS_DUPLICATES, CallId, mark_acknowledged
 from dbgrains.workflows.records import Ticket
 
 UPDATES_MAX: Final = 200

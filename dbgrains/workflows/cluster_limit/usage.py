@@ -16,7 +16,7 @@ from typing import Final
 
 import msgspec
 
-from dbgrains.reminders.schedule import NEVER_US, SECOND_US
+from dbgrains.jobs.reminders.schedule import NEVER_US, SECOND_US
 from dbgrains.workflows.records import Ticket
 
 CATCH_UP_US: Final = SECOND_US // 10

@@ -9,7 +9,7 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
-from dbgrains.reminders.schedule import NEVER_US, from_us
+from dbgrains.jobs.reminders.schedule import NEVER_US, from_us
 from dbgrains.workflows.records import (
     AttemptEnded,
     AttemptOutcome,

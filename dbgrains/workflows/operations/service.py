@@ -11,15 +11,15 @@ from dbgrains.config import Action
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.search import Page
 from dbgrains.errors import ClusterStateError, DbgrainsError, GrainError, StorageUnavailableError
-from dbgrains.extensions.json_api.host_service import HOST_SERVICE, HostService
+from dbgrains.errors.full_database import is_database_full
 from dbgrains.interfaces.capabilities import capability
 from dbgrains.interfaces.state_store import ReadableStore
-from dbgrains.logger import get_logger
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.reminders.schedule import from_us, to_us
+from dbgrains.json_api.host_service import HOST_SERVICE, HostService
+from dbgrains.logs.logger import get_logger
 from dbgrains.management.member.operator import NAME_LENGTH_MAX
-from dbgrains.reminders.schedule import from_us, to_us
-from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.store_selection import declared_state_store
-from dbgrains.util.full_database import is_database_full
 from dbgrains.workflows.listing.latest import CURSOR_MARK, LatestRuns
 from dbgrains.workflows.listing.search import CAUSES, count_runs, find_runs
 from dbgrains.workflows.listing.unhosted import UNHOSTED, unhosted_workflows

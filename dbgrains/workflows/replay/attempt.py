@@ -6,12 +6,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Protocol
 
-from dbgrains.reminders.rules import PAUSE_MAX_S, PAUSE_MIN_S
+from dbgrains.errors.bugs import is_bug, is_deliberate
+from dbgrains.errors.failure_text import headline_of, traceback_of
+from dbgrains.errors.non_retryable import is_non_retryable
+from dbgrains.jobs.queue.rules import PAUSE_MAX_S, PAUSE_MIN_S
 from dbgrains.serialization.exceptions.recorder import encode_failure
 from dbgrains.util.backoff import backoff_s
-from dbgrains.util.bugs import is_bug, is_deliberate
-from dbgrains.util.failure_text import headline_of, traceback_of
-from dbgrains.util.non_retryable import is_non_retryable
 from dbgrains.workflows.records import FAILING_ATTEMPTS, FAILING_BACKOFF_S, AttemptEnded, AttemptId
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from typing import Final, NoReturn
 from msgspec.structs import replace
 
 from dbgrains.errors import ConfigError
-from dbgrains.util.failure_text import headline_of, traceback_of
+from dbgrains.errors.failure_text import headline_of, traceback_of
 from dbgrains.workflows.records import (
     AnyInput,
     AttemptEnded,

@@ -18,10 +18,10 @@ from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
 
 from dbgrains.errors import ConfigError
-from dbgrains.logger import get_logger
-from dbgrains.reminders.schedule import NEVER_US, SECOND_US
-from dbgrains.util.failure import is_exit_by_signal
-from dbgrains.util.failure_text import failure_fields
+from dbgrains.errors.failure import is_exit_by_signal
+from dbgrains.errors.failure_text import failure_fields
+from dbgrains.jobs.reminders.schedule import NEVER_US, SECOND_US
+from dbgrains.logs.logger import get_logger
 from dbgrains.workflows.records import Fired
 from dbgrains.workflows.replay import cpython
 from dbgrains.workflows.replay.branches import Branches

@@ -16,7 +16,7 @@ from functools import cache
 from typing import Final
 
 from dbgrains.errors import ConfigError
-from dbgrains.util.failure_text import headline_of
+from dbgrains.errors.failure_text import headline_of
 from dbgrains.workflows.replay import legacy_cleanup
 from dbgrains.workflows.replay.cleanup import cleanup_depth
 from dbgrains.workflows.replay.loop import WorkflowLoop, call_outside_task

@@ -9,9 +9,9 @@ from __future__ import annotations
 from asyncio import CancelledError
 
 from dbgrains.errors import GrainError
+from dbgrains.errors.bugs import is_deliberate
+from dbgrains.errors.failure_text import headline_of, leaves_of, summary_of, text_of
 from dbgrains.serialization.exceptions.recorder import encode_failure
-from dbgrains.util.bugs import is_deliberate
-from dbgrains.util.failure_text import headline_of, leaves_of, summary_of, text_of
 from dbgrains.util.visible_text import escape_surrogates
 from dbgrains.workflows.records import AttemptId, Ending
 

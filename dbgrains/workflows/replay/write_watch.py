@@ -18,7 +18,7 @@ from types import BuiltinFunctionType, FrameType
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from dbgrains.util.log_summary import LogSummary
+    from dbgrains.logs.log_summary import LogSummary
 
 INPUTS_MAX: Final = 200
 """Outside development, a member watches only this many inputs of each workflow, so that it then runs at full speed."""

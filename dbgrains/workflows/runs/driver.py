@@ -21,9 +21,9 @@ from msgspec.structs import replace
 
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, StateError, StorageUnavailableError
-from dbgrains.reminders.schedule import SECOND_US
-from dbgrains.reminders.store import idle_us_of, latest_us
-from dbgrains.util.full_database import freeing_memory, is_database_full
+from dbgrains.errors.full_database import freeing_memory, is_database_full
+from dbgrains.jobs.queue.store import idle_us_of, latest_us
+from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.workflows.records import (
     BATCH_ENTRIES_MAX,
     AnyInput,

@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.past_activation import PastActivation
 from dbgrains.interfaces.state_store import ReminderWrite, SaveCode, Write
-from dbgrains.reminders.calls import RUN_JOB
-from dbgrains.reminders.rules import Expiry
-from dbgrains.reminders.schedule import SECOND_US
-from dbgrains.reminders.slot import REMINDERS
+from dbgrains.jobs.queue.calls import RUN_JOB
+from dbgrains.jobs.queue.rules import Expiry
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.state.store_selection import declared_state_store
 
 if TYPE_CHECKING:

@@ -11,8 +11,8 @@ from dbgrains.core.grains.contract import WorkflowDeclaration, defining_class
 from dbgrains.core.grains.hooks import awaitable
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import FencedError, GrainError, IdentityRefusedError, Outcome
-from dbgrains.reminders.calls import names_of_parameters
-from dbgrains.reminders.schedule import NEVER_US
+from dbgrains.jobs.queue.calls import names_of_parameters
+from dbgrains.jobs.reminders.schedule import NEVER_US
 from dbgrains.serialization.references import in_name_of
 from dbgrains.workflows.records import AttemptOutcome, EndState
 from dbgrains.workflows.replay.execution import Execution, require_execution

@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.slots import RUN_STARTER
 from dbgrains.core.grains.contract import WorkflowDeclaration
@@ -15,12 +16,11 @@ from dbgrains.core.grains.kind import ClusterKind, GrainKind
 from dbgrains.errors import ActivationFailedError, DbgrainsError, GrainError
 from dbgrains.interfaces.capabilities import capability
 from dbgrains.interfaces.state_index import PagedIndexStore
-from dbgrains.logger import get_logger
+from dbgrains.jobs.queue.slot import REMINDERS, RUN_JOBS
+from dbgrains.logs.logger import get_logger
 from dbgrains.management.client.shared_response import SharedResponse
-from dbgrains.reminders.slot import REMINDERS, RUN_JOBS
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.state.store_selection import declared_state_store
-from dbgrains.util.tasks import TaskSet
 from dbgrains.workflows.cluster_limit.grain import LimitGrain
 from dbgrains.workflows.job_start import start_run_of_job
 from dbgrains.workflows.listing.search import CAUSES, Counts, Filter, count_runs, find_runs, workflow_names
@@ -39,9 +39,9 @@ if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.core.grains.method import CallMessage, GrainMethod
+    from dbgrains.jobs.queue.messages import CallReminded
+    from dbgrains.jobs.queue.rules import Expiry
     from dbgrains.model.identity import ClusterIdentity
-    from dbgrains.reminders.messages import CallReminded
-    from dbgrains.reminders.rules import Expiry
 
 CHECK_S: Final = IDLE_S / 3
 LEAVING_CHECK_S: Final = 0.05

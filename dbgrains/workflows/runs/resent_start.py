@@ -14,7 +14,7 @@ from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.core.grains.idempotency_key import unsure_since
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import GrainError, Outcome, RequestError
-from dbgrains.reminders.calls import job_of
+from dbgrains.jobs.queue.calls import job_of
 
 _MAY_HAVE_EXPIRED: Final = "run_may_have_expired"
 

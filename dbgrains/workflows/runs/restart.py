@@ -11,7 +11,7 @@ from typing import Final, NoReturn
 
 from msgspec.structs import replace
 
-from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.workflows.records import NO_ENTRIES, Decision, Entry, KeyGeneration, Start, StartRequest
 from dbgrains.workflows.replay.execution import Execution, require_execution
 from dbgrains.workflows.runs.store import Change, RunStore

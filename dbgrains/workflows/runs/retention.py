@@ -18,8 +18,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from dbgrains.errors import DbgrainsError, GrainError
-from dbgrains.reminders.schedule import SECOND_US
-from dbgrains.util.full_database import freeing_memory
+from dbgrains.errors.full_database import freeing_memory
+from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.workflows.records import Ending, Record, Retained
 from dbgrains.workflows.runs.store import Change, RunStore
 

@@ -20,9 +20,9 @@ from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.grains.grain import idempotent, internal, reentrant
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import DbgrainsError, GrainError, IdentityRefusedError, NonRetryableError, OverloadedError
+from dbgrains.jobs.queue.calls import calling_outbox
+from dbgrains.jobs.queue.store import separate_databases_error
 from dbgrains.model.headers import CHAIN_HEADER
-from dbgrains.reminders.calls import calling_outbox
-from dbgrains.reminders.store import separate_databases_error
 from dbgrains.workflows.cluster_limit.grain import LimitGrain
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import SIGNALS_UNTIL, ChildEnded, Entry, Record, Signal, StartRequest, Ticket, Watcher

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from dbgrains.logger import get_logger
-from dbgrains.util.bugs import is_bug
+from dbgrains.errors.bugs import is_bug
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
-    from dbgrains.util.log_summary import LogSummary
+    from dbgrains.logs.log_summary import LogSummary
     from dbgrains.workflows.names import RunName
     from dbgrains.workflows.records import Record
     from dbgrains.workflows.replay.execution import Execution

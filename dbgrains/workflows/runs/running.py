@@ -10,10 +10,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.actor.process import Headers
-from dbgrains.logger import get_logger
+from dbgrains.concurrency.tasks import TaskSet
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import key_form, shard_of
-from dbgrains.reminders.slot import REMINDERS
-from dbgrains.util.tasks import TaskSet
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, AttemptEnded, AttemptId
 from dbgrains.workflows.runs.member_limits import STEP_SLOT, StepSlot, WorkflowLimits

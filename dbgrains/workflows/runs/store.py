@@ -22,13 +22,14 @@ from dbgrains.core.activation.short_outage import without_waiting
 from dbgrains.core.cluster.timeline import Epochs
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.errors import StateFencedError, StorageCorruptError, StorageUnavailableError
+from dbgrains.errors.full_database import is_database_full
 from dbgrains.interfaces.state_index import lacks
 from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, StoredValues
+from dbgrains.jobs.queue.calls import RUN_JOB
+from dbgrains.jobs.queue.rules import STANDBY, Expiry, Plan, StoredCall
+from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.model.identity import LIMIT_KIND, key_form
-from dbgrains.reminders.calls import RUN_JOB
-from dbgrains.reminders.rules import STANDBY, Expiry, Plan, StoredCall
-from dbgrains.reminders.schedule import SECOND_US
-from dbgrains.reminders.slot import REMINDERS
 from dbgrains.serialization.stored import decode_stored
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.writer_state import Ended
@@ -36,7 +37,6 @@ from dbgrains.state.declaration import DeclaredStateLoader, indexes_of
 from dbgrains.state.map import SavedMap, StateMap
 from dbgrains.state.session import SESSION, StateSession
 from dbgrains.state.value import State
-from dbgrains.util.full_database import is_database_full
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import (
     BATCH_BYTES_MAX,

@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dbgrains.reminders.schedule import SECOND_US
+from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.visible_text import escape_surrogates
 from dbgrains.workflows.records import Record, Ticket

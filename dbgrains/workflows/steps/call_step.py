@@ -26,13 +26,13 @@ from dbgrains.errors import (
     StateFencedError,
     StorageUnavailableError,
 )
+from dbgrains.errors.bugs import is_transient
+from dbgrains.errors.failure_text import headline_of
+from dbgrains.jobs.queue.calls import skips_duplicates
+from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, KEEP_HEADER, RUN_HEADER
-from dbgrains.reminders.calls import skips_duplicates
-from dbgrains.reminders.slot import REMINDERS
 from dbgrains.serialization.references import in_name_of
 from dbgrains.util.backoff import backoff_s
-from dbgrains.util.bugs import is_transient
-from dbgrains.util.failure_text import headline_of
 from dbgrains.workflows.replay.attempt import NO_RETRIES, Attempt, RetryPolicy
 from dbgrains.workflows.steps.step_function import RESULT_BYTES_MAX
 

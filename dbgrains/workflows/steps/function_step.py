@@ -18,17 +18,17 @@ from uuid import UUID
 import msgspec
 from msgspec.structs import replace
 
+from dbgrains.concurrency.tasks import is_cancelled
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.reference import GrainReference
 from dbgrains.errors import ConfigError, DbgrainsError
+from dbgrains.errors.failure import is_exit_by_signal
+from dbgrains.errors.failure_text import Placeholder
 from dbgrains.extensions.django.hooks import STEP_TASK
 from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_digest
 from dbgrains.serialization.stand_ins import with_stand_ins
 from dbgrains.state.encoding.codec import StateCodec
-from dbgrains.util.failure import is_exit_by_signal
-from dbgrains.util.failure_text import Placeholder
 from dbgrains.util.introspection import captured_values
-from dbgrains.util.tasks import is_cancelled
 from dbgrains.workflows.replay.execution import OutsideMethodError, require_execution
 from dbgrains.workflows.replay.matching import Signature, digest_of
 from dbgrains.workflows.steps.call_step import checked_result

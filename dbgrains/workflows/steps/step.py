@@ -13,9 +13,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dbgrains.errors.failure_text import headline_of
 from dbgrains.serialization.exceptions.failure_copy import decode_failure
 from dbgrains.state.encoding.renamed_fields import renamed_fields
-from dbgrains.util.failure_text import headline_of
 from dbgrains.workflows.records import AttemptEnded
 from dbgrains.workflows.replay.attempt import Action, keeps_failing
 from dbgrains.workflows.replay.execution import Execution, Request

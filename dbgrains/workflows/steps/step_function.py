@@ -17,10 +17,10 @@ from typing import Any, Final, NamedTuple, TypeVar
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
+from dbgrains.concurrency.daemon_threads import DaemonThreads
 from dbgrains.core.grains.reference import GrainReference
 from dbgrains.errors import ConfigError
 from dbgrains.extensions.django.hooks import run_and_close
-from dbgrains.util.daemon_threads import DaemonThreads
 from dbgrains.util.introspection import annotations_of, resolve
 
 RESULT_BYTES_MAX: Final = 1_000_000

@@ -18,8 +18,8 @@ from dbgrains import (
     Reminders,
     SingleNodeIdentityLookup,
 )
+from dbgrains.jobs.queue.calls import CallId
 from dbgrains.model.identity import shard_of
-from dbgrains.reminders.calls import CallId
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
@@ -82,8 +82,8 @@ class OutboxSuite:
         assert [await cluster.outbox.status(job) for job in (*jobs, *later)] == [None, "failed", "pending"]
 
     async def test_failed_jobs_leave_room_for_pending_ones(self, cluster: Cluster, monkeypatch) -> None:
-        monkeypatch.setattr("dbgrains.reminders.capacity.PENDING_MAX", 3)
-        monkeypatch.setattr("dbgrains.reminders.capacity.JOBS_PER_COUNT", 1)
+        monkeypatch.setattr("dbgrains.jobs.queue.capacity.PENDING_MAX", 3)
+        monkeypatch.setattr("dbgrains.jobs.queue.capacity.JOBS_PER_COUNT", 1)
         monkeypatch.setattr("dbgrains.backends.redis.reminders.NAMES_MAX", 2)
         ada, once = cluster.grain(Account, "ada"), cluster.outbox.options(attempts=1)
         names = (f"ada{number}" for number in range(1000))

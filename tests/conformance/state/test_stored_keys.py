@@ -11,7 +11,7 @@ import pytest
 from redis.asyncio import Redis
 
 from dbgrains import Cluster, ClusterConfig, GrainError, PostgresStateStore, RedisIdentityStorage, Reminders, Topics
-from dbgrains.cli.backup.file_format import read_export
+from dbgrains.backup.file_format import read_export
 from dbgrains.model.identity import key_form
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.waiting import until

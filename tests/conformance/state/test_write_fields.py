@@ -17,8 +17,8 @@ from dbgrains.backends.group_commit import can_batch
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.interfaces.state_index import Index, IndexWrite
 from dbgrains.interfaces.state_store import KEYS, KeyRange, MapWrite, ReminderWrite, SaveCode, Write
+from dbgrains.jobs.queue.store import Place
 from dbgrains.model.identity import ClusterIdentity, shard_of
-from dbgrains.reminders.store import Place
 from dbgrains.state.database_store import PagedDatabaseStore
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.testing.redis_server import EmbeddedRedis

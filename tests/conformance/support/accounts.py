@@ -19,8 +19,8 @@ from dbgrains import (
     transaction,
 )
 from dbgrains.config import RemoteConfig
-from dbgrains.reminders.calls import CallId
-from dbgrains.reminders.job_entries import ended_jobs
+from dbgrains.jobs.queue.calls import CallId
+from dbgrains.jobs.queue.job_entries import ended_jobs
 from dbgrains.testing.cluster_fixture import open_storage
 from tests.support.waiting import until
 

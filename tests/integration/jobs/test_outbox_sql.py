@@ -27,7 +27,7 @@ from dbgrains import (
 )
 from dbgrains.backends.postgres.reminders import MOVED_MAX
 from dbgrains.backends.postgres.search_path import configured_path, first_schema
-from dbgrains.reminders import queue_activator
+from dbgrains.jobs.queue import activator as queue_activator
 from dbgrains.testing.postgres_server import binaries
 from tests.support.postgres_servers import new_postgres
 from tests.support.waiting import until

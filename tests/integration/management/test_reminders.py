@@ -5,12 +5,12 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Cluster, Grain, PostgresStateStore, Reminders, State, transaction, workflow
+from dbgrains.jobs.queue.calls import FORGET
+from dbgrains.jobs.queue.messages import ListReminders
+from dbgrains.jobs.queue.rules import Plan, Progress
+from dbgrains.jobs.queue.store import PAGE_MAX
 from dbgrains.management.client import reminders as client
 from dbgrains.model.identity import shard_of
-from dbgrains.reminders.calls import FORGET
-from dbgrains.reminders.messages import ListReminders
-from dbgrains.reminders.rules import Plan, Progress
-from dbgrains.reminders.store import PAGE_MAX
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 
 HOUR_US = 3_600_000_000

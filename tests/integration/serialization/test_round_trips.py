@@ -24,7 +24,7 @@ from pydantic.alias_generators import to_camel
 from structlog.testing import capture_logs
 
 from dbgrains import DbgrainsError, Grain, State
-from dbgrains.extensions.json_api.method import to_json
+from dbgrains.json_api.method import to_json
 from dbgrains.serialization import large_values
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.message_copy import copied

@@ -6,10 +6,10 @@ import pytest
 
 from dbgrains import Cluster, Grain, NonRetryableError, State, workflow
 from dbgrains.backends.redis.identity import RedisIdentityStorage
-from dbgrains.cli.backup.databases import RedisExportBackend
-from dbgrains.cli.backup.export import export_grains
-from dbgrains.cli.backup.file_format import ExportWriter, Head
-from dbgrains.cli.backup.queue_entries import EntriesInDatabase, EntriesInExport
+from dbgrains.backup.databases import RedisExportBackend
+from dbgrains.backup.export import export_grains
+from dbgrains.backup.file_format import ExportWriter, Head
+from dbgrains.backup.queue_entries import EntriesInDatabase, EntriesInExport
 from dbgrains.testing import EmbeddedRedis
 from dbgrains.testing.waiting import until
 from dbgrains.workflows.checks.check import RunChecker

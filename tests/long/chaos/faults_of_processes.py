@@ -14,8 +14,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 
 from dbgrains import ActorFailedError, Outcome, RequestError
+from dbgrains.process.signals import DUPLICATE_WINDOW_S
 from dbgrains.testing.member_process import MemberProcess, ProcessFailedError
-from dbgrains.util.signals import DUPLICATE_WINDOW_S
 from tests.long.chaos.deployment import Deployment
 from tests.long.chaos.driver import TIMEOUT_S
 from tests.long.chaos.judge import CallLog, failures, longest_s, p99_s, recovery_s

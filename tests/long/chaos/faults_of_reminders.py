@@ -9,8 +9,8 @@ from pathlib import Path
 from tests.long.chaos.deployment import Deployment
 from tests.long.chaos.row import Outcome, Row
 from tests.multiprocess.jobs import payments
+from tests.multiprocess.jobs.reminders.campaign import TIMES, Night, calls_in
 from tests.multiprocess.pubsub import persistent_orders
-from tests.multiprocess.reminders.campaign import TIMES, Night, calls_in
 
 COUNT = 10_000
 """`make reminders` takes ten times as many."""

@@ -13,10 +13,10 @@ from pathlib import Path
 import atheris
 
 PARSERS = (
-    "dbgrains.backends.postgres.url", "dbgrains.backends.redis.client.url", "dbgrains.cli.backup.file_format",
-    "dbgrains.extensions.json_api.method", "dbgrains.model.identity", "dbgrains.reminders.rules",
-    "dbgrains.reminders.schedule",
-    "dbgrains.reminders.store", "dbgrains.remote.frame", "dbgrains.remote.transport.http2.connection",
+    "dbgrains.backends.postgres.url", "dbgrains.backends.redis.client.url", "dbgrains.backup.file_format",
+    "dbgrains.json_api.method", "dbgrains.model.identity", "dbgrains.jobs.queue.rules",
+    "dbgrains.jobs.reminders.schedule",
+    "dbgrains.jobs.queue.store", "dbgrains.remote.frame", "dbgrains.remote.transport.http2.connection",
     "dbgrains.serialization", "dbgrains.state.encoding",
 )  # fmt: skip
 """Prefixes of the modules whose coverage guides the fuzzer. Instrumenting all modules would slow every start."""

@@ -20,11 +20,11 @@ import msgspec
 from dbgrains.actor.pid import PID
 from dbgrains.backends.postgres.url import parse_url
 from dbgrains.backends.redis.client.url import parse_deployment
-from dbgrains.cli.backup.file_format import End, check_export, read_export, read_topics
+from dbgrains.backup.file_format import End, check_export, read_export, read_topics
 from dbgrains.errors import ConfigError, GrainError, StorageConfigError, StorageCorruptError, StorageUnavailableError
-from dbgrains.extensions.json_api.method import ArgumentsError, json_method, to_json
-from dbgrains.reminders import rules
-from dbgrains.reminders.store import StoredReminder
+from dbgrains.jobs.queue import rules
+from dbgrains.jobs.queue.store import StoredReminder
+from dbgrains.json_api.method import ArgumentsError, json_method, to_json
 from dbgrains.remote.frame import Delivery, FrameDecoder, FrameEncoder, MalformedFrameError
 from dbgrains.remote.transport.http2 import connection as h2
 from dbgrains.serialization.exceptions.failure_copy import decode_failure

@@ -6,8 +6,8 @@ import pytest
 
 from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.errors import ConfigError, StorageCorruptError
-from dbgrains.extensions.json_api.method import ArgumentsError, to_json
-from dbgrains.reminders.store import StoredReminder
+from dbgrains.jobs.queue.store import StoredReminder
+from dbgrains.json_api.method import ArgumentsError, to_json
 from tests.long.fuzz.targets import METHODS, ORDER, RUNS
 
 

@@ -25,12 +25,12 @@ DEPENDENCY_SENSITIVE = [
     "tests/unit/backends/redis/client",
     "tests/unit/cli",
     "tests/unit/codegen",
-    "tests/unit/reminders/test_schedule.py",
+    "tests/unit/jobs/reminders/test_schedule.py",
     "tests/unit/serialization/test_codec.py",
     "tests/unit/serialization/test_type_check.py",
     "tests/unit/telemetry/test_metrics.py",
     "tests/unit/telemetry/test_tracing.py",
-    "tests/unit/test_logger.py",
+    "tests/unit/logs/test_logger.py",
     "tests/unit/test_private_apis.py",
 ]
 """The tests of the code that calls each dependency and extra."""

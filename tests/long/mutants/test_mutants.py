@@ -67,8 +67,8 @@ def test_docs_and_annotations_are_not_mutated(statement: str):
 def test_unit_tests_are_selected_first():
     source = ROOT / "dbgrains" / "reminders" / "queue.py"
 
-    assert unit_tests_of(ROOT, source) == ["tests/unit/reminders"]
-    assert "tests/conformance/reminders" in wider_tests_of(ROOT, source)
+    assert unit_tests_of(ROOT, source) == ["tests/unit/jobs/reminders"]
+    assert "tests/conformance/jobs/reminders" in wider_tests_of(ROOT, source)
 
 
 @pytest.fixture

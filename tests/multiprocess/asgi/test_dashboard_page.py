@@ -12,12 +12,12 @@ import pytest
 from playwright.async_api import expect
 
 from dbgrains import Cluster, Topics
+from dbgrains.jobs.queue.messages import JobProblems, ReminderRow
 from dbgrains.management.client.history import Point
 from dbgrains.management.client.reminders import RemindersView
 from dbgrains.management.client.survey import merged, shared_events
 from dbgrains.management.member.messages import ActivityReport, AwaitedRow, EventRow, KindRow, MethodRow, TurnRow
 from dbgrains.model.topology import Member
-from dbgrains.reminders.messages import JobProblems, ReminderRow
 from tests.multiprocess.asgi.dashboard_server import Order, served
 from tests.support.browser import PHONE, PHONE_WIDTH, browser_page, needs_chromium
 from tests.support.waiting import until

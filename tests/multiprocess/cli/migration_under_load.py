@@ -20,8 +20,8 @@ import msgspec
 import structlog
 
 from dbgrains import Cluster, DbgrainsError, Grain, RemoteConfig, State
-from dbgrains.cli.backup.databases import reading
-from dbgrains.cli.backup.scan import scan_grains
+from dbgrains.backup.databases import reading
+from dbgrains.backup.scan import scan_grains
 from dbgrains.interfaces.state_store import Write
 from dbgrains.state.encoding.versioned import split_version
 from dbgrains.testing.postgres_server import PostgresServer

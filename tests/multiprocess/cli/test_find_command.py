@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from dbgrains import Cluster, Grain, State, StateIndex
-from dbgrains.cli.backup.file_format import FORMAT, ExportWriter, Head, check_export
+from dbgrains.backup.file_format import FORMAT, ExportWriter, Head, check_export
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.cli import stored_orders

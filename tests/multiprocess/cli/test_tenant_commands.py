@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from dbgrains import Cluster, Grain, State, readonly, workflow
-from dbgrains.cli.backup.file_format import read_export
+from dbgrains.backup.file_format import read_export
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.support.commands import run

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from dbgrains import Cluster, ClusterConfig
-from dbgrains.cli.backup.file_format import ExportWriter, Head, read_export
+from dbgrains.backup.file_format import ExportWriter, Head, read_export
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.support import commands

@@ -11,7 +11,7 @@ from datetime import timedelta
 from functools import partial
 
 from dbgrains import Cluster, ClusterConfig, Grain, GrainOutbox, LeaseConfig, NonRetryableError, State, reentrant, run
-from dbgrains.reminders.queue_calls import QueueCalls
+from dbgrains.jobs.queue.queue_calls import QueueCalls
 from dbgrains.testing.member_process import announce, parent_gone
 
 STATUSES = {

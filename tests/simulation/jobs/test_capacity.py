@@ -7,7 +7,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Grain, NonRetryableError, OverloadedError
-from dbgrains.reminders import capacity
+from dbgrains.jobs.queue import capacity
 from tests.simulation.jobs.cluster import simulate
 
 

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from dbgrains import Grain, State, group_commit
+from dbgrains.jobs.queue.grain import LANE_MAX
 from dbgrains.model.headers import TRACKED_HEADER
-from dbgrains.reminders.queue import LANE_MAX
 from tests.simulation.jobs.cluster import entries, simulate
 
 
@@ -41,7 +41,7 @@ def test_only_the_head_of_an_old_backlog_commits_alone(seed, downtime_s, expecte
 @pytest.mark.slow
 @pytest.mark.parametrize("jobs_before", [0, 100])
 def test_job_that_crashes_its_member_fails_in_the_end(seed, monkeypatch, jobs_before):
-    monkeypatch.setattr("dbgrains.reminders.rules.PAUSE_MAX_S", 2.0)
+    monkeypatch.setattr("dbgrains.jobs.queue.rules.PAUSE_MAX_S", 2.0)
     runs = []
 
     class Poll(Grain, transactional=True):

@@ -21,10 +21,10 @@ from dbgrains import (
     StorageUnavailableError,
     TopicsConfig,
 )
+from dbgrains.errors.full_database import MEMORY_IS_FULL
 from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.testing.simulation.simulation import Simulation
 from dbgrains.testing.simulation.storm import quiet
-from dbgrains.util.full_database import MEMORY_IS_FULL
 from tests.support.parameters import thorough_after_first
 from tests.support.simulation import run_on_member, start_members, topic_stage
 

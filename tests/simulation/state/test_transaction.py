@@ -19,7 +19,7 @@ from dbgrains import (
     transaction,
 )
 from dbgrains.errors import StateError
-from dbgrains.reminders.calls import CallId
+from dbgrains.jobs.queue.calls import CallId
 from dbgrains.state.session import session_of
 from tests.simulation.state.ledger import (
     Ledger,

@@ -69,8 +69,8 @@ SLOW_POLLS = {
     "dbgrains.extensions.rebalancing.balancer.BALANCED_ROUND_S": 30,
     "dbgrains.extensions.rebalancing.balancer.ROUND_S": 30,
     "dbgrains.pubsub.topics.TICK_S": 30,
-    "dbgrains.reminders.memory.POLL_S": 15,
-    "dbgrains.reminders.queue_activator.TEND_S": 25,
+    "dbgrains.jobs.queue.memory.POLL_S": 15,
+    "dbgrains.jobs.queue.activator.TEND_S": 25,
     "dbgrains.state.write_behind.SWEEP_S": 5,
     "dbgrains.workflows.runs.hosting.CHECK_S": 30,
 }

@@ -11,7 +11,7 @@ from copy import deepcopy
 from random import Random
 
 from dbgrains import Cluster, Grain, GrainError, Reminders, workflow
-from dbgrains.cli.backup.runs import read_run
+from dbgrains.backup.runs import read_run
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.testing.simulation.simulation import Simulation, Stage

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from dbgrains import Grain, Reminders, workflow
-from dbgrains.reminders.queue_calls import QueueCalls
+from dbgrains.jobs.queue.queue_calls import QueueCalls
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.simulation import start_with_client
 

@@ -249,7 +249,7 @@ class TestLameDuck:
             assert heard == []
 
     async def test_second_signal_is_not_delayed(self, heard: list[int], monkeypatch):
-        monkeypatch.setattr("dbgrains.util.signals.DUPLICATE_WINDOW_S", 0)
+        monkeypatch.setattr("dbgrains.process.signals.DUPLICATE_WINDOW_S", 0)
         cluster = new_cluster()
         async with running(application(cluster, lame_duck_s=3600.0)):
             os.kill(os.getpid(), signal.SIGTERM)

@@ -8,8 +8,8 @@ from dbgrains.cli import _exit_without_memory
 @pytest.fixture
 def machine(monkeypatch):
     def pretend(*, free_mb, has_swap):
-        monkeypatch.setattr("dbgrains.util.process_memory.available_bytes", lambda until_killed: free_mb * 2**20)
-        monkeypatch.setattr("dbgrains.util.process_memory.has_swap", lambda: has_swap)
+        monkeypatch.setattr("dbgrains.process.process_memory.available_bytes", lambda until_killed: free_mb * 2**20)
+        monkeypatch.setattr("dbgrains.process.process_memory.has_swap", lambda: has_swap)
 
     return pretend
 

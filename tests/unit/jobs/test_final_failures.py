@@ -7,7 +7,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, Grain, GrainError, NonRetryableError, State, transaction, workflow
-from dbgrains.reminders.job_entries import write_progress
+from dbgrains.jobs.queue.job_entries import write_progress
 from dbgrains.testing import cluster_of
 
 HOUR = timedelta(hours=1)

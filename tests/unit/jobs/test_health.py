@@ -9,8 +9,8 @@ import pytest
 
 from dbgrains import Cluster, Grain, GrainError, MemoryReminderStore, Reminders, State, workflow
 from dbgrains.cli.doctor.jobs import examine_jobs
+from dbgrains.jobs.queue.health import CACHE_S, PAGES_MAX
 from dbgrains.management.client.reminders import read_job_problems
-from dbgrains.reminders.health import CACHE_S, PAGES_MAX
 from dbgrains.telemetry import metrics
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.simulation.simulation import Simulation, Stage

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Cluster, Grain, Reminders, State, transaction
-from dbgrains.reminders.memory import MemoryReminderStore
+from dbgrains.jobs.queue.memory import MemoryReminderStore
 from dbgrains.testing import EmbeddedRedis
 from tests.support.waiting import until
 

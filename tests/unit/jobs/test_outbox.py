@@ -26,11 +26,11 @@ from dbgrains.errors import (
     SerializationError,
     StorageUnavailableError,
 )
-from dbgrains.reminders import capacity
-from dbgrains.reminders.calls import headers_for
-from dbgrains.reminders.messages import REMINDERS_ID, CallReminded, GiveUpReminder
-from dbgrains.reminders.rules import Progress
-from dbgrains.reminders.service import ReminderService
+from dbgrains.jobs.queue import capacity
+from dbgrains.jobs.queue.calls import headers_for
+from dbgrains.jobs.queue.messages import REMINDERS_ID, CallReminded, GiveUpReminder
+from dbgrains.jobs.queue.rules import Progress
+from dbgrains.jobs.queue.service import ReminderService
 from dbgrains.state.value import State
 from tests.support.waiting import until
 

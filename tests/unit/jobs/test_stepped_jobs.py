@@ -11,12 +11,12 @@ from structlog.testing import capture_logs
 
 from dbgrains import Cluster, Grain, MemoryReminderStore, Reminders, State, workflow
 from dbgrains.core.cluster.internals import internals
+from dbgrains.jobs.queue.job_entries import apply_changes, find_job, parse_job_id, write_progress
+from dbgrains.jobs.queue.messages import GiveUpReminder, JobProblem, RetryReminder
+from dbgrains.jobs.queue.store import ReminderChange
+from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.management.client.reminders import ask_about_failed, read_job_problems, read_reminders
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.reminders.job_entries import apply_changes, find_job, parse_job_id, write_progress
-from dbgrains.reminders.messages import GiveUpReminder, JobProblem, RetryReminder
-from dbgrains.reminders.schedule import SECOND_US
-from dbgrains.reminders.store import ReminderChange
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.state.reader import StateReader

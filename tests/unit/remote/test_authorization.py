@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import structlog
 
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.remote.authorization import REJECTIONS_LOGGED_MAX, RejectionLog
 
 

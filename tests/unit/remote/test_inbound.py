@@ -12,11 +12,11 @@ from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.props import Props
 from dbgrains.api.cluster import Cluster
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
+from dbgrains.concurrency.time_slice import SLICE_S
 from dbgrains.config import RemoteConfig
 from dbgrains.core.grains.kind import ClusterKind
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.remote.inbound import FRAME_S
-from dbgrains.util.time_slice import SLICE_S
 from tests.integration.support.actor_grains import Say
 from tests.support.waiting import until
 

@@ -23,10 +23,10 @@ from django.utils.functional import lazystr
 from sqlalchemy.exc import IntegrityError
 
 from dbgrains import ClusterStateError, GrainError
+from dbgrains.errors.failure_text import cut_text, text_of
 from dbgrains.serialization.exceptions.failure_copy import decode_failure
 from dbgrains.serialization.exceptions.failure_record import Failure
 from dbgrains.serialization.exceptions.recorder import DEPTH_MAX, encode_failure
-from dbgrains.util.failure_text import cut_text, text_of
 from dbgrains.util.subclasses import subclasses_of
 
 STANDARD_MODULES = """builtins asyncio concurrent.futures configparser decimal email.errors http.client json pickle re

@@ -15,7 +15,7 @@ from typing_extensions import TypedDict
 
 from dbgrains import Cluster, Grain, SerializationError
 from dbgrains.asgi import gateway
-from dbgrains.extensions.json_api.method import to_json
+from dbgrains.json_api.method import to_json
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown

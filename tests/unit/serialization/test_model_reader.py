@@ -22,7 +22,7 @@ from pydantic import (
     field_validator,
 )
 
-from dbgrains.extensions.json_api.method import to_json
+from dbgrains.json_api.method import to_json
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown
 from dbgrains.serialization.tree import node_of

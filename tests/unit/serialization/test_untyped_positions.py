@@ -13,7 +13,7 @@ import pydantic
 import pydantic.dataclasses
 import pytest
 
-from dbgrains.extensions.json_api.method import to_json
+from dbgrains.json_api.method import to_json
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown
 from dbgrains.state.encoding.codec import StateCodec

@@ -23,7 +23,7 @@ import pytest
 
 from dbgrains import Grain, GrainError, Reminders, State, StateMap, Topics, readonly, reentrant, transaction
 from dbgrains.core.activation.hosted_grain import grain_in
-from dbgrains.reminders.slot import REMINDERS
+from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.state.session import session_of
 from tests.support.simulation import on_memory_database, run_on_member, topic_stage
 

@@ -9,8 +9,8 @@ from dbgrains import Cluster, ClusterConfig, ClusterState, Grain, State
 from dbgrains.api.dedicated_member import serve
 from dbgrains.asgi import cluster_lifespan
 from dbgrains.core.cluster.internals import internals
+from dbgrains.process import signals
 from dbgrains.state.memory import MemoryStateStore
-from dbgrains.util import signals
 from tests.support.waiting import until
 
 

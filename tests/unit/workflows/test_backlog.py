@@ -11,7 +11,7 @@ import pytest
 
 from dbgrains import Cluster, ConfigError, Grain, reentrant, workflow
 from dbgrains.core.activation.hosted_grain import grain_in
-from dbgrains.reminders import intake
+from dbgrains.jobs.queue import intake
 from dbgrains.testing import virtual_clock
 from dbgrains.workflows.runs import host, member_limits
 from tests.unit.workflows.shop import code_of, crash, deployed, effects, gates, note

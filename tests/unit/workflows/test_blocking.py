@@ -57,7 +57,7 @@ async def test_renamed_step_blocks_until_reverted(cluster: Cluster) -> None:
 
 
 async def test_blocked_runs_share_log_lines(cluster, caplog, monkeypatch):
-    monkeypatch.setattr("dbgrains.util.log_summary.INTERVAL_MIN_S", 3600)
+    monkeypatch.setattr("dbgrains.logs.log_summary.INTERVAL_MIN_S", 3600)
     runs = [await start(cluster, charge_and_wait("charge")) for _ in range(3)]
     for run in runs:
         await reaches(run, "waiting")

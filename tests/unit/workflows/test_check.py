@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from dbgrains import Cluster, workflow
-from dbgrains.cli.backup.file_format import ExportWriter, Head, read_export
-from dbgrains.cli.backup.runs import read_run, runs_in_export
+from dbgrains.backup.file_format import ExportWriter, Head, read_export
+from dbgrains.backup.runs import read_run, runs_in_export
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.workflows.checks.check import RunChecker
 from dbgrains.workflows.names import RunName
@@ -70,7 +70,7 @@ async def test_blocked_run_resumes_only_with_fix(cluster):
 
 
 async def test_journal_is_read_in_pages(cluster, monkeypatch):
-    monkeypatch.setattr("dbgrains.cli.backup.runs.SCAN_MAX", 2)
+    monkeypatch.setattr("dbgrains.backup.runs.SCAN_MAX", 2)
     run = await start(cluster, lambda _: workflow.wait("go"))
     for name in "abc":
         await run.signal(name)

@@ -12,8 +12,8 @@ from structlog.testing import capture_logs
 from dbgrains import ConfigError, GrainError, StorageUnavailableError, workflow
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.turns.queries import method_turns
+from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.management.member.call_meter import CallMeter
-from dbgrains.reminders.slot import REMINDERS
 from dbgrains.state.session import session_of
 from dbgrains.workflows.cluster_limit.updates import Action, UpdateQueue
 from dbgrains.workflows.records import Ending
@@ -100,7 +100,7 @@ def pause_writes(cluster, monkeypatch):
 
     monkeypatch.setattr(type(store), "write", write)
     # The first job of a queue would record its start, and so reach the limit's method only after the paused write.
-    monkeypatch.setattr("dbgrains.reminders.queue.is_tracked", lambda *_, **__: False)
+    monkeypatch.setattr("dbgrains.jobs.queue.grain.is_tracked", lambda *_, **__: False)
     return paused
 
 

@@ -9,8 +9,8 @@ import pytest
 from dbgrains import Cluster, Grain, GrainError, workflow
 from dbgrains.core.grains import search
 from dbgrains.errors import StorageUnavailableError
+from dbgrains.errors.full_database import MEMORY_IS_FULL
 from dbgrains.state.store_selection import declared_state_store
-from dbgrains.util.full_database import MEMORY_IS_FULL
 from dbgrains.workflows.listing import latest
 from dbgrains.workflows.operations.client import RunInspector
 from dbgrains.workflows.operations.messages import ListRuns

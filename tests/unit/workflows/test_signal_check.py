@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 
 from dbgrains import Cluster, Grain, workflow
-from dbgrains.cli.backup.runs import read_run
+from dbgrains.backup.runs import read_run
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.workflows.checks.check import RunChecker
 from dbgrains.workflows.names import RunName

@@ -8,10 +8,10 @@ import pytest
 
 from dbgrains import GrainError, StorageUnavailableError, workflow
 from dbgrains.core.activation.hosted_grain import grain_in
+from dbgrains.errors.full_database import MEMORY_IS_FULL
 from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import KeyRange, MapWrite
 from dbgrains.state.commit.changes import Changes
-from dbgrains.util.full_database import MEMORY_IS_FULL
 from dbgrains.workflows.runs.store import StoredRun
 from tests.support.simulation import on_memory_database
 from tests.unit.workflows.shop import Account, Order, code_of, effects, evict, gates, note, reaches, start

@@ -27,7 +27,7 @@ from dbgrains.backends.redis.client.refresher import AGREED_FOR_S, Refresher
 from dbgrains.backends.redis.client.script import Script, ignoring_last_key, with_marker
 from dbgrains.backends.redis.client.url import ClusterNodes
 from dbgrains.errors import StorageConfigError, StorageError, StorageUnavailableError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 
 SLOTS: Final = 16384
 

@@ -22,11 +22,11 @@ from dbgrains.backends.redis.client.errors import (
     as_outside_of_scripts,
     is_missing_script,
 )
+from dbgrains.concurrency.own_loop import check_own_loop
+from dbgrains.concurrency.reading_timeout import ROUNDS, ReadingTimeout
+from dbgrains.concurrency.tasks import TaskSet, new_task
 from dbgrains.errors import DbgrainsError, StorageAuthError, StorageUnavailableError
-from dbgrains.logger import get_logger
-from dbgrains.util.own_loop import check_own_loop
-from dbgrains.util.reading_timeout import ROUNDS, ReadingTimeout
-from dbgrains.util.tasks import TaskSet, new_task
+from dbgrains.logs.logger import get_logger
 
 _PIPELINE_WEIGHT_MAX: Final = 512
 

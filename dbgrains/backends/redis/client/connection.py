@@ -41,7 +41,7 @@ def connection_to(target: RedisTarget, timeout_s: float) -> Redis:
     """Create a redis-py client with one connection and no retries.
 
     The caller enforces timeouts per exchange. redis-py's per-command timeouts would cost more than the rest of its
-    work, and would discard replies that have already arrived (see `util/reading_timeout`).
+    work, and would discard replies that have already arrived (see `concurrency/reading_timeout`).
     """
     client = Redis(
         **target.options(),

@@ -23,7 +23,7 @@ from dbgrains.errors import (
     StorageError,
     StorageUnavailableError,
 )
-from dbgrains.util.full_database import KEYS_HINT, MEMORY_IS_FULL
+from dbgrains.errors.full_database import KEYS_HINT, MEMORY_IS_FULL
 
 FAILURES: Final = (redis_errors.RedisError, OSError, TimeoutError, RuntimeError)
 """Exceptions that redis-py raises. RuntimeError is what uvloop raises for a transport that was just closed."""

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Final
 
-from dbgrains.logger import get_logger
-from dbgrains.util.failure_text import failure_fields
-from dbgrains.util.periodic import PeriodicTask
-from dbgrains.util.tasks import TaskSet
+from dbgrains.concurrency.periodic import PeriodicTask
+from dbgrains.concurrency.tasks import TaskSet
+from dbgrains.errors.failure_text import failure_fields
+from dbgrains.logs.logger import get_logger
 
 AGREED_FOR_S: Final = 3.0
 """Time that a majority of Sentinels must agree on a primary whose epoch is not newer than the known one, before it is

@@ -22,7 +22,7 @@ from dbgrains.backends.redis.client.errors import FAILURES
 from dbgrains.backends.redis.client.refresher import AGREED_FOR_S, Refresher
 from dbgrains.backends.redis.client.url import RedisTarget, WatchedPrimary
 from dbgrains.errors import StorageAuthError, StorageConfigError, StorageError, StorageUnavailableError
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.util.circuit_breaker import Breaker
 
 _REFRESH_EVERY_S: Final = 1.0

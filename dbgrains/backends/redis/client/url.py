@@ -30,7 +30,7 @@ from dbgrains.backends.redis.client.url_options import (
     tls_of,
 )
 from dbgrains.errors import ConfigError, StorageAuthError
-from dbgrains.util.failure_text import summary_of
+from dbgrains.errors.failure_text import summary_of
 
 SENTINEL_PORT: Final = 26379
 

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from dbgrains.actor.cells.queries import waits_for_worker
 from dbgrains.actor.process import ReplyTo, is_abandoned
+from dbgrains.concurrency.awaitables import step_to_end
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.delivery import deliver, reject
 from dbgrains.core.activation.hosted_kind import ACTIVE_WARNED
@@ -39,13 +40,12 @@ from dbgrains.errors import (
     Outcome,
     StorageUnavailableError,
 )
+from dbgrains.errors.bugs import is_transient
+from dbgrains.errors.failure_text import failure_fields, summary_of
 from dbgrains.interfaces.plugins import BulkLookup, Elsewhere, Granted, Later
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.util.awaitables import step_to_end
-from dbgrains.util.bugs import is_transient
 from dbgrains.util.can_wait import Handling, handling_of
-from dbgrains.util.failure_text import failure_fields, summary_of
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activator import Activator

@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.concurrency.time_slice import SCANS_PER_STEP, paced
 from dbgrains.core.activation.lifecycle.harmless import HarmlessStops
 from dbgrains.core.activation.lifecycle.pending_work import has_unsaved_state
-from dbgrains.util.time_slice import SCANS_PER_STEP, paced
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activator import Activator

@@ -24,6 +24,7 @@ from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import POISON_PILL, PoisonPill, Stopping
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.scheduler.budget import Slices
+from dbgrains.concurrency.awaitables import step_to_end
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.delivery import deliver, reject
 from dbgrains.core.activation.grain_timers import timer_of
@@ -44,11 +45,10 @@ from dbgrains.core.activation.pending_activation import ACTIVATING, PendingActiv
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.errors import ActivationFailedError, DbgrainsError, FencedError, Outcome, RequestCancelledError
 from dbgrains.interfaces.plugins import BulkRelease
-from dbgrains.logger import get_logger
-from dbgrains.util.awaitables import step_to_end
+from dbgrains.logs.log_summary import LogSummary
+from dbgrains.logs.logger import get_logger
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.can_wait import Handling, handling_of
-from dbgrains.util.log_summary import LogSummary
 
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued

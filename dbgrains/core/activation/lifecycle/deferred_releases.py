@@ -9,11 +9,11 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.activation.pending_activation import PendingActivation, Phase
 from dbgrains.interfaces.capabilities import release_on_leave_of
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.util.tasks import TaskSet
 
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued

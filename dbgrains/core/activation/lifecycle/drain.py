@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import Stopped, Stopping
+from dbgrains.concurrency.time_slice import SCANS_PER_STEP, TURNS_PER_STEP, paced
 from dbgrains.core.activation.lifecycle.drain_queue import DrainQueue, has_nothing_to_lose
 from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, has_unsaved_state
 from dbgrains.errors import Outcome, RequestCancelledError
-from dbgrains.logger import get_logger
-from dbgrains.util.time_slice import SCANS_PER_STEP, TURNS_PER_STEP, paced
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell

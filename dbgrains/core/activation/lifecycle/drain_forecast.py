@@ -8,7 +8,7 @@ from math import ceil
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, has_unsaved_state
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activator import Activator

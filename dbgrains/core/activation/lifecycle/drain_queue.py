@@ -7,8 +7,8 @@ from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from dbgrains.concurrency.time_slice import SCANS_PER_STEP, TURNS_PER_STEP
 from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, has_unsaved_state
-from dbgrains.util.time_slice import SCANS_PER_STEP, TURNS_PER_STEP
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell

@@ -6,14 +6,14 @@ import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.logger import get_logger
-from dbgrains.util.rate_limit import DemandQueue, budget_of
+from dbgrains.core.activation.lifecycle.demand_queue import DemandQueue
+from dbgrains.logs.logger import get_logger
+from dbgrains.util.token_bucket import TokenBucket
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.config import ActivationBudgetConfig
     from dbgrains.core.activation.pending_activation import PendingActivation
-    from dbgrains.util.rate_limit import TokenBucket
 
 INTERVAL_S: Final = 0.02
 """The interval at which `Pacing` checks whether delayed activations may start."""
@@ -23,8 +23,9 @@ log = get_logger(__name__)
 
 class Pacing:
     """Rate-limits activations for a while after a member has crashed, because all its grains would otherwise be
-    activated here simultaneously. Each kind gets a token bucket. Activations beyond it are delayed, and those with the
-    most *parked* (waiting) requests start first. An identity whose requests have all timed out is not activated.
+    activated here simultaneously. Each kind gets a token bucket, so that a large kind does not delay the others.
+    Activations beyond it are delayed, and those with the most *parked* (waiting) requests start first. An identity
+    whose requests have all timed out is not activated.
     """
 
     def __init__(
@@ -63,7 +64,7 @@ class Pacing:
         kind = pending.hosted.name
         budget = self._budgets.get(kind)
         if budget is None:
-            budget = self._budgets[kind] = budget_of(config)
+            budget = self._budgets[kind] = TokenBucket(config.rate_per_s, config.burst)
             self._waiting[kind] = DemandQueue()
         waiting = self._waiting[kind]
         if not waiting.items and budget.take(now):

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from dbgrains.core.activation.methods.interceptor import set_invoke
-from dbgrains.core.activation.overtaking import STORED_CALL_HEADERS
 from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.core.grains.class_errors import reject
 from dbgrains.core.grains.method import ACROSS, InvalidValue
+from dbgrains.core.overload.overtaking import STORED_CALL_HEADERS
 from dbgrains.errors import TransactionAbortedError
 
 if TYPE_CHECKING:

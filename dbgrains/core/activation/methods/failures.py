@@ -19,13 +19,13 @@ from dbgrains.core.activation.turns.outage import reported_error
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.method import GrainMethod, InvalidValue
 from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, StorageUnavailableError
+from dbgrains.errors.driver_errors import name_driver_error
+from dbgrains.errors.failure import is_exit_by_signal, is_failure
+from dbgrains.errors.failure_text import group_details, message_of, traceback_of
+from dbgrains.errors.non_retryable import NON_RETRYABLE_GROUP, is_non_retryable
 from dbgrains.remote.failure import plain_error
 from dbgrains.serialization.exceptions.kept_class import class_record_of, hint_at_keep_class, with_kept_class
 from dbgrains.serialization.web import dump_shown
-from dbgrains.util.driver_errors import name_driver_error
-from dbgrains.util.failure import is_exit_by_signal, is_failure
-from dbgrains.util.failure_text import group_details, message_of, traceback_of
-from dbgrains.util.non_retryable import NON_RETRYABLE_GROUP, is_non_retryable
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.typed_cell import TypedCell

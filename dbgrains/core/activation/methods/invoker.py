@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from dbgrains.actor.cells.status import APPLIED
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
+from dbgrains.concurrency.awaitables import step_to_end
 from dbgrains.core.activation.idempotency.outside_transaction import receive_unless_duplicate
 from dbgrains.core.activation.methods.failures import fail_call, message_error, method_error
 from dbgrains.core.activation.methods.saved_changes import checked_on_receive, release_values
@@ -23,7 +24,6 @@ from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten,
 from dbgrains.core.grains.method import CallMessage, InvalidValue
 from dbgrains.core.grains.streams import StreamCancel, StreamNext
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
-from dbgrains.util.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, cannot_wait
 
 if TYPE_CHECKING:

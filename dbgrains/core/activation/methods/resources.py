@@ -15,8 +15,8 @@ from contextvars import copy_context
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from dbgrains.concurrency.tasks import ends_task, new_task
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
-from dbgrains.util.tasks import ends_task, new_task
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell

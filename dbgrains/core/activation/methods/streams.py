@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.process import ReplyTo, Sender
 from dbgrains.actor.reply import FencedReply
+from dbgrains.concurrency.tasks import new_task, settle
 from dbgrains.core.activation.methods.failures import method_error
 from dbgrains.core.activation.methods.saved_changes import check_saved, release_values
 from dbgrains.core.activation.turns.open_transaction import transaction_of
@@ -21,7 +22,6 @@ from dbgrains.core.activation.turns.task_marker import mark_tasks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.streams import READER_TIMEOUT_S, StreamCancel, StreamItems, StreamNext, StreamOpened
 from dbgrains.errors import DbgrainsError, Outcome, OverloadedError, SerializationError, StateError, StreamLostError
-from dbgrains.util.tasks import new_task, settle
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.typed_cell import TypedCell

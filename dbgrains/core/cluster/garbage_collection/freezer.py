@@ -19,7 +19,7 @@ from typing import Final
 
 from dbgrains.core.cluster.garbage_collection.rules import Baseline, Findings, Heap, freed_fraction, is_memory_low
 from dbgrains.core.cluster.garbage_collection.throttle import throttle
-from dbgrains.util.process_memory import available_bytes, resident_bytes
+from dbgrains.process.process_memory import available_bytes, resident_bytes
 
 COLLECT_INTERVAL_S: Final = 2.5
 """The CPU time between full collections. It limits the number of new objects that one has to traverse."""

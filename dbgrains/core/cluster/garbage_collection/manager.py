@@ -14,8 +14,8 @@ from dbgrains.core.cluster.garbage_collection.sample import GrainSample
 from dbgrains.core.cluster.garbage_collection.throttle import throttle
 from dbgrains.core.cluster.phase import Phase
 from dbgrains.interfaces.capabilities import gauge_of, renew_leases_of
-from dbgrains.logger import get_logger
-from dbgrains.util.rate_limit import LogThrottle
+from dbgrains.logs.logger import get_logger
+from dbgrains.logs.throttle import LogThrottle
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.garbage_collection.freezer import Freezer

@@ -8,11 +8,11 @@ from typing import Any, Final
 
 import grpc.aio as aio
 
+from dbgrains.concurrency.tasks import cancel_and_wait, new_task
 from dbgrains.errors import ConnectionLostError, UnreachableError
 from dbgrains.remote.transport import Arrivals
 from dbgrains.remote.transport.grpcio.listening import names_of_peer
 from dbgrains.remote.transport.link_service import CLOSE_GRACE_S, METHOD, SERVICE
-from dbgrains.util.tasks import cancel_and_wait, new_task
 
 _EOF: Final[Any] = vars(aio)["EOF"]  # missing from the type stubs
 

@@ -23,9 +23,9 @@ from typing import Final
 
 import grpc.aio as aio
 
-from dbgrains.logger import get_logger
+from dbgrains.concurrency.tasks import TaskSet, cancel_and_wait, new_task
+from dbgrains.logs.logger import get_logger
 from dbgrains.remote.transport.certificates import POLL_INTERVAL_S, CertificateFiles, Certificates
-from dbgrains.util.tasks import TaskSet, cancel_and_wait, new_task
 
 OVERLAP_S: Final = 2.0
 """Duration of the overlap in which the old and the new server both listen."""

@@ -14,8 +14,9 @@ from typing import Any, Final
 import grpc
 import grpc.aio as aio
 
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.config import RemoteConfig
-from dbgrains.logger import get_logger
+from dbgrains.logs.logger import get_logger
 from dbgrains.remote.transport import Accept, Connection, Listener
 from dbgrains.remote.transport.certificates import CertificateFiles
 from dbgrains.remote.transport.grpcio.connection import ClientConnection, ServerConnection
@@ -26,7 +27,6 @@ from dbgrains.remote.transport.grpcio.process import GRPC_PROCESS
 from dbgrains.remote.transport.grpcio.tls_server import TlsServer
 from dbgrains.remote.transport.health import Health
 from dbgrains.remote.transport.link_service import METHOD, SERVICE, connect_in_time, largest_frame
-from dbgrains.util.tasks import TaskSet
 
 _STREAMS_MAX: Final = 100
 """Concurrent streams per accepted connection. A member opens one."""

@@ -7,13 +7,13 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final
 
+from dbgrains.concurrency.tasks import settle
 from dbgrains.config import RemoteConfig
 from dbgrains.remote.transport.addresses import join
 from dbgrains.remote.transport.http2.connection import NO_ERROR, HeaderList, Http2Connection, Http2Stream
 from dbgrains.remote.transport.http2.keepalive import Keepalive, KeepaliveStep, acknowledges
 from dbgrains.remote.transport.link_service import CLOSE_GRACE_S, largest_frame
 from dbgrains.remote.transport.peer_names import names_in
-from dbgrains.util.tasks import settle
 
 WRITE_BYTES_MAX: Final = 256 * 1024
 """The high-water mark of the socket's write buffer."""

@@ -20,9 +20,9 @@ from dbgrains.backends.postgres.write_statement import FORGOTTEN_ENTRIES_MAX
 from dbgrains.core.cluster.timeline import pinned
 from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, SaveCode, StoredValues, Write
+from dbgrains.jobs.queue.rules import Plan, StoredCall
+from dbgrains.jobs.queue.store import Place, ReminderChange
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.reminders.rules import Plan, StoredCall
-from dbgrains.reminders.store import Place, ReminderChange
 from dbgrains.testing.postgres_server import binaries
 from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.support.postgres_servers import new_postgres
@@ -550,7 +550,7 @@ from types import SimpleNamespace
 from dbgrains import PostgresStateStore
 from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, Write
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.reminders.store import Place, ReminderChange
+from dbgrains.jobs.queue.store import Place, ReminderChange
 
 async def work(store, jobs, queue):
     for _, job in (await jobs.due(queue, Place(), 99)).due:

@@ -30,8 +30,8 @@ from dbgrains.backends.postgres import maps as postgres_maps
 from dbgrains.backends.postgres import pool as postgres_pool
 from dbgrains.backends.postgres import reminders as postgres_reminders
 from dbgrains.interfaces.state_store import KeyRange, MapWrite, ReminderWrite, Write
+from dbgrains.jobs.queue.store import Place, ReminderChange
 from dbgrains.model.identity import ClusterIdentity, shard_of
-from dbgrains.reminders.store import Place, ReminderChange
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from tests.conformance.backends.postgres.pgbouncer import running_pgbouncer
 from tests.conformance.backends.postgres.till import Till, cluster_on

@@ -35,8 +35,8 @@ from dbgrains.backends.postgres import pool as postgres_pool
 from dbgrains.backends.postgres.reminders import PostgresReminderStore
 from dbgrains.backends.postgres.state import PostgresTransaction
 from dbgrains.interfaces.state_store import FencedContext, ReminderWrite, StateStore, Write
+from dbgrains.jobs.queue.store import PAGE_MAX, Place
 from dbgrains.model.identity import ClusterIdentity, key_form, shard_of
-from dbgrains.reminders.store import PAGE_MAX, Place
 from dbgrains.testing.conformance.reminder_store import MakeStore, ReminderStoreSuite
 from dbgrains.testing.conformance.state_index import IndexedStoreSuite
 from dbgrains.testing.conformance.state_store import StateStoreSuite

@@ -22,7 +22,7 @@ from dbgrains import (
 from dbgrains.backends.postgres.membership import PostgresRegistry
 from dbgrains.backends.postgres.reminders import queue_of
 from dbgrains.cli.application import application_for
-from dbgrains.reminders.store import Place
+from dbgrains.jobs.queue.store import Place
 from dbgrains.testing.postgres_server import binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.support.postgres_standby import PostgresPair

@@ -17,6 +17,7 @@ from dbgrains.cli.doctor.command import examine
 from dbgrains.cli.observer import Address
 from dbgrains.errors import StorageConfigError, StorageUnavailableError
 from dbgrains.interfaces.state_store import KeyRange, MapWrite, Write
+from dbgrains.jobs.queue.store import ReminderChange
 from dbgrains.lookups.db.storage import (
     Claimed,
     LeaseCode,
@@ -27,7 +28,6 @@ from dbgrains.lookups.db.storage import (
     SaveCode,
 )
 from dbgrains.model.identity import shard_of
-from dbgrains.reminders.store import ReminderChange
 from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, RedisServer, embedded_binary
 from tests.integration.support.redis_storage import OPEN, once_available, storage_on

@@ -8,8 +8,8 @@ import pytest
 from dbgrains import Cluster, Grain, Reminders, State
 from dbgrains.backends.redis.reminders import RedisReminderStore
 from dbgrains.errors import StorageUnavailableError
-from dbgrains.reminders.queue_poller import QueuePoller
-from dbgrains.reminders.store_clock import StoreClock
+from dbgrains.jobs.queue.poller import QueuePoller
+from dbgrains.jobs.queue.store_clock import StoreClock
 from dbgrains.testing.redis_server import EmbeddedRedis
 from dbgrains.testing.waiting import until
 

@@ -31,8 +31,8 @@ from dbgrains import (
     transaction,
 )
 from dbgrains.interfaces.state_store import Write
+from dbgrains.jobs.queue.store import Place
 from dbgrains.lookups.db.storage import SaveCode
-from dbgrains.reminders.store import Place
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dbgrains.cli.backup.file_format import read_export
+from dbgrains.backup.file_format import read_export
 from dbgrains.cli.commands.export_commands import backend_for
 from dbgrains.cli.commands.forget_command import _forget, _identities_with
 from tests.support.backup import exported, imported

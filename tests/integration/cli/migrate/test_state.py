@@ -11,10 +11,10 @@ from pydantic import BaseModel, SecretStr
 from structlog.testing import capture_logs
 
 from dbgrains import ConfigError, Grain, State, StateIndex, StateList, StateMap, readonly
-from dbgrains.cli.backup.file_format import read_export
+from dbgrains.backup.file_format import read_export
 from dbgrains.cli.commands.export_commands import _export
 from dbgrains.cli.state.line_plan import OnChange
-from dbgrains.migration.json_state.to_json import MASK
+from dbgrains.repair.json_state.to_json import MASK
 from tests.support.migration import grain_with, inside
 from tests.support.waiting import until
 

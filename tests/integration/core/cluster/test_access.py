@@ -34,8 +34,8 @@ from dbgrains import (
 from dbgrains.actor.future import Future
 from dbgrains.actor.messages import Lifecycle, Stop
 from dbgrains.core.messaging.relay import relay_name
-from dbgrains.extensions.json_api.calls import CallWithJson, call_with_json
 from dbgrains.interfaces.state_index import FindGrains
+from dbgrains.json_api.calls import CallWithJson, call_with_json
 from dbgrains.management.member.operator import DescribeMember, DrainBegun, DrainMember, MemberDescription, ask_member
 from dbgrains.remote.handshake import Lane
 from dbgrains.state.search.find import find_entries

@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from dbgrains import Cluster, DbgrainsError, Grain, State, Topics, transaction, workflow
-from dbgrains.reminders import queue
+from dbgrains.jobs.queue import grain as queue
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.support.postgres_standby import PostgresPair, Server
 from tests.support.waiting import until

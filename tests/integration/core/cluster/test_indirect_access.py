@@ -25,12 +25,12 @@ from dbgrains import (
 from dbgrains.actor.dead_letter import DeadLetterResponse
 from dbgrains.actor.messages import Lifecycle, Stop, Unwatch, Watch
 from dbgrains.core.grains.context import ForgetGrain
+from dbgrains.jobs.queue.messages import StoreCall
+from dbgrains.jobs.queue.rules import JobOptions, StoredCall
+from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.management.client.topics import inspect_topic, read_dead_letters, redeliver_dead_letter
 from dbgrains.model.headers import CAUSE_HEADER, REMINDER_HEADER
 from dbgrains.pubsub.messages import Content, DeliveryReport, Publish, Report
-from dbgrains.reminders.messages import StoreCall
-from dbgrains.reminders.rules import JobOptions, StoredCall
-from dbgrains.reminders.slot import REMINDERS
 from dbgrains.remote.serializer import EncodedMessage
 from tests.support.secured_shop import POLICY, Cart, Order, SecuredShop, Treasury, secured_shop
 from tests.support.waiting import until

@@ -40,12 +40,12 @@ from dbgrains import (
 )
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.backends.redis.membership import RedisProvider
+from dbgrains.concurrency.time_slice import TURNS_PER_STEP
 from dbgrains.errors import NotHereError, UnreachableError
 from dbgrains.remote.handshake import Hello
 from dbgrains.remote.transport.health import NOT_SERVING, SERVING
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.redis_server import RedisServer
-from dbgrains.util.time_slice import TURNS_PER_STEP
 from tests.integration.support.actor_grains import MESSAGES, Diary, Grain, Say, Self, Wait, kinds
 from tests.integration.support.clusters import LEASE, fixture_in
 from tests.support.waiting import until

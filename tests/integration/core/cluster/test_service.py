@@ -50,8 +50,8 @@ class Service(NamedTuple):
 
 
 SERVICES = {
-    "reminders": Service(store_job, (MemoryReminderStore, "set"), "dbgrains.reminders.service.SERVICE_REQUESTS_MAX"),
-    "host": Service(search, (IndexedDatabaseStore, "find"), "dbgrains.extensions.json_api.host_service.WORK_MAX"),
+    "reminders": Service(store_job, (MemoryReminderStore, "set"), "dbgrains.jobs.queue.service.SERVICE_REQUESTS_MAX"),
+    "host": Service(search, (IndexedDatabaseStore, "find"), "dbgrains.json_api.host_service.WORK_MAX"),
     "topics": Service(
         check_subscription, (MemorySubscriberStore, "find_missing"), "dbgrains.pubsub.service.REQUESTS_MAX"
     ),

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from dbgrains import Cluster, Grain, GrainError, SerializationError, State, workflow
-from dbgrains.extensions.json_api.public_text import is_for_callers
+from dbgrains.json_api.public_text import is_for_callers
 from dbgrains.testing import cluster_of
 
 ARGUMENTS = [17, 0, None, UUID(int=7), Decimal("2.5"), KeyError("k"), b"\xff", (1, 2), ["a"], {"id": 1}, object()]

@@ -28,11 +28,11 @@ from dbgrains import (
     reentrant,
 )
 from dbgrains.cli.commands.top_command import tables
+from dbgrains.jobs.queue.memory import MemoryReminderStore
+from dbgrains.jobs.queue.messages import QUEUE_KIND
+from dbgrains.jobs.queue.rules import after_loss
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.client.survey import ClusterView, Survey
-from dbgrains.reminders.memory import MemoryReminderStore
-from dbgrains.reminders.messages import QUEUE_KIND
-from dbgrains.reminders.rules import after_loss
 from dbgrains.testing.cluster_fixture import ClusterFixture, cluster_of
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.support.simulation import start_with_client
@@ -289,7 +289,7 @@ async def test_operators_see_mixed_versions():
 @pytest.mark.parametrize("is_tracked", [False, True])
 async def test_outbox_calls_run_on_newer_member(method: str, arguments: tuple[Any, ...], is_tracked: bool, monkeypatch):
     store, losses = MemoryReminderStore(), []
-    monkeypatch.setattr("dbgrains.reminders.queue.is_tracked", lambda *_, **__: is_tracked)
+    monkeypatch.setattr("dbgrains.jobs.queue.grain.is_tracked", lambda *_, **__: is_tracked)
     monkeypatch.setattr("dbgrains.jobs.attempts.after_loss", lambda *args: losses.append(args) or after_loss(*args))
     async with cluster_of(1, kinds=[Old], client=True, extensions=lambda: [Reminders(store)]) as cluster:
         client, older = cluster.client, cluster.members[0]

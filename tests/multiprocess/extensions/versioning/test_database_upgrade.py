@@ -7,7 +7,7 @@ import asyncpg
 import pytest
 
 from dbgrains import GrainError, __version__
-from dbgrains.cli.backup.file_format import check_export
+from dbgrains.backup.file_format import check_export
 from dbgrains.core.membership.releases import all_run
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.version import major_and_minor

@@ -12,7 +12,7 @@ import pytest
 
 from dbgrains.actor.scheduler.budget import Slices
 from dbgrains.actor.system import ActorSystem
-from dbgrains.util.time_slice import SLICE_S
+from dbgrains.concurrency.time_slice import SLICE_S
 
 
 def _work_for(seconds: float) -> None:

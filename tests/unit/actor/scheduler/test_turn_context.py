@@ -19,7 +19,7 @@ from dbgrains.actor.props import Props
 from dbgrains.actor.scheduler.turn_context import StartContext
 from dbgrains.actor.system import ActorSystem
 from dbgrains.errors import ActorFailedError
-from dbgrains.util.failure import is_failure
+from dbgrains.errors.failure import is_failure
 from tests.support.waiting import until
 from tests.unit.support.actors import cell_of
 

@@ -15,7 +15,7 @@ from dbgrains.actor.scheduler import workers
 from dbgrains.actor.scheduler.inline import call_inline
 from dbgrains.actor.scheduler.workers import STEP_TURNS_MAX
 from dbgrains.actor.system import ActorSystem
-from dbgrains.util.time_slice import SLICE_S, TURNS_PER_STEP
+from dbgrains.concurrency.time_slice import SLICE_S, TURNS_PER_STEP
 from tests.support.waiting import until
 
 

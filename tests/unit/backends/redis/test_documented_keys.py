@@ -15,11 +15,11 @@ from dbgrains.backends.redis.reminders import RedisReminderStore
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import MapWrite, Write
+from dbgrains.jobs.queue.store import ReminderChange
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
 from dbgrains.model.identity import shard_of
 from dbgrains.pubsub.message_log import StoredBatch
 from dbgrains.pubsub.rules import Position
-from dbgrains.reminders.store import ReminderChange
 from dbgrains.testing.conformance.cluster_provider import ProviderScene
 from tests.support.claims import claim
 from tests.support.redis_servers import fake_server

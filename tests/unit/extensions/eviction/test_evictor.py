@@ -16,9 +16,9 @@ from dbgrains.config import LeaseConfig
 from dbgrains.core.cluster.internals import internals
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.client.survey import Survey
+from dbgrains.process.process_memory import MemoryLimit
 from dbgrains.telemetry.prometheus import page
 from dbgrains.testing import cluster_of, virtual_clock
-from dbgrains.util.process_memory import MemoryLimit
 from tests.support.waiting import until
 
 FULL = 40

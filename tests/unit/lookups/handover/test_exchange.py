@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from dbgrains.concurrency.time_slice import TURNS_PER_STEP
 from dbgrains.lookups.handover.exchange import WaitingRequests
-from dbgrains.util.time_slice import TURNS_PER_STEP
 
 MANY = 3 * TURNS_PER_STEP
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from dbgrains.concurrency.time_slice import ITEMS_PER_STEP, TURNS_PER_STEP, paced
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.core.activation.lifecycle.deactivate import ActivationStopper
 from dbgrains.errors import RequestError
@@ -20,7 +21,6 @@ from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.conformance.lookup_grains import MESSAGES, Add, Nap, Witness, grain_kind
 from dbgrains.testing.waiting import until
-from dbgrains.util.time_slice import ITEMS_PER_STEP, TURNS_PER_STEP, paced
 
 pytestmark = pytest.mark.slow
 

@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 
 from dbgrains import ConfigError, State
 from dbgrains.errors import StorageCorruptError, StorageUnavailableError
+from dbgrains.logs.log_summary import LogSummary
 from dbgrains.state.encoding import versioned as codecs
 from dbgrains.state.encoding.keys import KeyCodec
 from dbgrains.state.encoding.versioned import TypeHistory, VersionedCodec
-from dbgrains.util.log_summary import LogSummary
 
 
 @dataclass

@@ -1,0 +1,58 @@
+"""Reads the stored reminders and jobs from a database or an export, without a member."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection
+from itertools import chain
+from pathlib import Path
+
+from dbgrains.backup.databases import ExportBackend
+from dbgrains.backup.export import BATCH_SIZE
+from dbgrains.backup.file_format import read_export
+from dbgrains.backup.throttle import throttled
+from dbgrains.jobs.queue.store import StoredReminder
+from dbgrains.model.identity import ClusterIdentity, from_key_form, key_form
+from dbgrains.state.reader import StateReader
+from dbgrains.state.receipts.job_journal import JobRecords, job_records_among
+
+
+class EntriesInDatabase:
+    def __init__(self, backend: ExportBackend, skipped_kinds: Collection[str]) -> None:
+        self._backend, self._skipped_kinds = backend, skipped_kinds
+
+    async def __aiter__(self) -> AsyncIterator[StoredReminder]:
+        """Entries are read by grain, because the pages of a queue shift while members work on it."""
+        store, seen = self._backend.reminders, set[str]()
+        async for grains in store.grains(""):
+            new = sorted(one for one in set(grains) - seen if from_key_form(one).kind not in self._skipped_kinds)
+            seen.update(new)
+            for first in range(0, len(new), BATCH_SIZE):
+                found = await throttled(asyncio.gather(*map(store.of_grain, new[first : first + BATCH_SIZE])))
+                for entry in chain(*found):
+                    yield entry
+
+    async def records_of(self, receiver: ClusterIdentity) -> JobRecords:
+        stored = await StateReader(receiver, None, self._backend.states).stored()
+        return job_records_among(stored.values)
+
+
+class EntriesInExport:
+    """The file must have passed `check_export`."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._records: JobRecords | None = None
+
+    async def __aiter__(self) -> AsyncIterator[StoredReminder]:
+        for grain in read_export(self._path):
+            for one in grain.reminders:
+                yield StoredReminder(
+                    key_form(grain.kind, grain.identity), one.name, 0, one.due_us, one.plan, one.progress
+                )
+
+    async def records_of(self, receiver: ClusterIdentity) -> JobRecords:
+        """The records of all grains, because a job has only one receiver."""
+        if self._records is None:
+            self._records = job_records_among(name for grain in read_export(self._path) for name in grain.values)
+        return self._records

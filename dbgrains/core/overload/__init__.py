@@ -1,0 +1,7 @@
+"""Which calls an overloaded member or grain runs, and in which order. `activation` asks these modules.
+
+shedding           starts a call only if it can finish in time
+nested_timeouts    limits a method that overloads other grains
+held_grains        delays calls while the saves of `save_later` are behind
+overtaking         lets calls pass a grain's backlog of jobs
+"""

@@ -1,0 +1,13 @@
+"""The queue of reminders and jobs: calls that are stored, and executed even if every process restarts before then.
+
+`store` defines the storage protocol, and `dbgrains/backends/redis/reminders` implements it for Redis. The store divides
+its entries into queues. One `grain` per queue calls the entries that are due, and `rules` decides what follows a call,
+without I/O. `activator` keeps these grains active and spreads them over the members. `runtime` is the internal side of
+the public `Reminders` (`jobs/extension`), and `service` responds to other processes. `sending` makes each call, and
+`calls` identifies it.
+
+`handover` lets a queue move while its slow calls end, and `recovery` finds the jobs that may have caused a crash.
+
+`job_entries` reads and changes the entry of a job, and `job_slots` limits the running jobs. `stepped_jobs` holds
+the jobs that an earlier release has left half-way through their steps.
+"""

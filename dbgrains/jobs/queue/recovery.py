@@ -1,0 +1,53 @@
+"""Recovery: decides which due jobs an earlier activation of their queue may have started before it crashed.
+
+Such a *recovered* job records its start, so that repeated crashes are counted: see `rules.is_tracked`. A job that does
+so commits alone. Nothing stored tells a crash from a graceful restart, so every job that was due before the first read
+is recovered, except for two kinds of jobs of a `@group_commit` method:
+
+- Those that are less than `RECENT_US` overdue. A job that crashes its member soon gets older.
+- Those behind the first lane of a grain's backlog. They cannot have been in flight.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.core.grains.method import GROUP_COMMIT
+from dbgrains.jobs.reminders.schedule import SECOND_US
+
+if TYPE_CHECKING:
+    from dbgrains.core.cluster.cluster import CoreCluster
+    from dbgrains.jobs.queue.queue_calls import Call
+    from dbgrains.model.identity import ClusterIdentity
+
+RECENT_US: Final = 30 * SECOND_US
+
+GRAINS_MAX: Final = 1000
+"""The grains whose old backlog is counted. All old jobs of further grains are recovered."""
+
+
+class Recovery:
+    """For one activation of a queue, whose first read was at `first_read_us`."""
+
+    def __init__(self, cluster: CoreCluster, first_read_us: int) -> None:
+        self._cluster, self._first_read_us = cluster, first_read_us
+        self._old_jobs = Counter["ClusterIdentity"]()
+
+    def admit(self, call: Call, at_us: int) -> bool:
+        """Count a call that is about to start, in the order of the queue. Returns True if it is recovered."""
+        if at_us >= self._first_read_us:
+            return False
+        if not self._has_group_commit(call):
+            return True
+        if at_us >= self._first_read_us - RECENT_US:
+            return False
+        if call.receiver in self._old_jobs or len(self._old_jobs) < GRAINS_MAX:
+            self._old_jobs[call.receiver] += 1
+        return self._old_jobs[call.receiver] <= call.lane.limit
+
+    def _has_group_commit(self, call: Call) -> bool:
+        """False if this member does not host the kind, and so lacks its class."""
+        kind, job = self._cluster.kinds.get(call.receiver.kind), call.plan.call
+        cls = None if kind is None else kind.class_with_states
+        return job is not None and hasattr(getattr(cls, job.method, None), GROUP_COMMIT)

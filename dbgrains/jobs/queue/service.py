@@ -1,0 +1,212 @@
+"""ReminderService: the process that responds to remote requests about reminders and jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
+
+from msgspec.structs import replace
+
+from dbgrains.actor.process import Headers, is_propagated
+from dbgrains.config import Action, Right
+from dbgrains.core.cluster.service import TaskService
+from dbgrains.errors import SerializationError
+from dbgrains.jobs.queue.calls import CallId, id_of
+from dbgrains.jobs.queue.job_entries import (
+    find_job,
+    parse_job_id,
+    write_progress,
+)
+from dbgrains.jobs.queue.messages import (
+    Called,
+    CallReminded,
+    CallStored,
+    CancelJob,
+    GetHolds,
+    GetJobStatus,
+    GiveUpReminder,
+    Hold,
+    Holds,
+    JobFound,
+    ListReminders,
+    ReminderGivenUp,
+    ReminderRetried,
+    ReminderRow,
+    ReminderRows,
+    ReportJobProblems,
+    RetryReminder,
+    StoreCall,
+)
+from dbgrains.jobs.queue.sending import call_from_here
+from dbgrains.jobs.queue.stepped_jobs import HAS_STEPS, is_stopped, shows_steps
+from dbgrains.jobs.queue.store import ListPage, Place, ReminderChange
+from dbgrains.logs.logger import get_logger
+from dbgrains.model.headers import CAUSE_HEADER
+from dbgrains.model.identity import from_key_form, key_form, shard_of
+
+if TYPE_CHECKING:
+    from dbgrains.jobs.queue.runtime import ReminderRuntime
+    from dbgrains.jobs.queue.store import ReminderStore, StoredReminder
+
+
+SERVICE_REQUESTS_MAX: Final = 10_000
+"""Concurrent requests from other members, clients and operators."""
+
+CLOSE_GRACE_S: Final = 0.5
+
+REMOVAL_SCANS: Final = 40
+"""The number of scans for the jobs of a method when an operator removes them."""
+
+REMOVAL_SCAN_S: Final = 0.05
+
+log = get_logger(__name__)
+
+
+class ReminderService(TaskService):
+    """Serves other members, clients and operators: calls to kinds that they do not host, and queries."""
+
+    def __init__(self, reminders: ReminderRuntime) -> None:
+        super().__init__("reminder service", SERVICE_REQUESTS_MAX)
+        self._reminders = reminders
+
+    async def close(self) -> None:
+        """Let the requests in progress finish first. A client cannot retry one that may have stored its job."""
+        await self._tasks.idle(CLOSE_GRACE_S)
+        await super().close()
+
+    def right_for(self, message: object) -> Right:
+        """The permission that a request needs. Only members may send `CallReminded`, which can reach any grain."""
+        match message:
+            case StoreCall(call):
+                return Right(Action.CALL, from_key_form(call.grain).kind)
+            case GetJobStatus(job) | CancelJob(job):
+                return Right(Action.CALL, from_key_form(job).kind)
+            case ListReminders() | ReportJobProblems():
+                return Right(Action.LOOK, "reminders")
+            case RetryReminder():
+                return Right(Action.OPERATE, "retry a reminder")
+            case GiveUpReminder():
+                return Right(Action.OPERATE, "give up a reminder")
+            case _:
+                return Right(Action.JOIN)
+
+    async def respond(self, request: object) -> object:
+        cluster, store = self._reminders.cluster, self._reminders.store
+        match request:
+            case CallReminded():
+                await call_from_here(cluster, request)
+                return Called()
+            case Hold():
+                self._reminders.handover.receive(request)
+                return Called()
+            case GetHolds(queue):
+                return Holds(self._reminders.handover.holds_of(queue))
+            case StoreCall(call, at_us, delay_us, headers):
+                job = await self._reminders.store_call(call, at_us, delay_us, headers=_context_of(headers))
+                return CallStored(str(job))
+            case GetJobStatus(job_id):
+                return JobFound(await self._reminders.job_status(parse_job_id(job_id)))
+            case CancelJob(job_id):
+                return ReminderGivenUp(await self._reminders.cancel_job(parse_job_id(job_id)))
+            case ListReminders():
+                page, after = await read_page(store, request)
+                rows = [row_of(one) for one in page.reminders if not one.read()[1].over]
+                return ReminderRows(rows, page.next, store.queues, after)
+            case ReportJobProblems():
+                return await self._reminders.health.report()
+            case RetryReminder():
+                return ReminderRetried(await self._retry(request))
+            case GiveUpReminder(kind, identity, name):
+                is_gone = await self._remove(request)
+                if is_gone:
+                    log.warning("reminder removed by an operator", kind=kind, identity=identity, reminder=name)
+                return ReminderGivenUp(is_gone)
+            case other:
+                raise SerializationError(f"{type(other).__name__} is not a request about reminders")
+
+    async def _remove(self, request: GiveUpReminder) -> bool:
+        """Remove an entry by name, a job by id, or jobs by method. Returns whether any was stored.
+
+        A running job may store another job for the same method, as a poller does. So once a job was found by its
+        method, all further scans are made, even if some find nothing.
+        """
+        store, grain = self._reminders.store, key_form(request.kind, request.identity)
+        has_found_any = False
+        for _ in range(REMOVAL_SCANS):
+            found = [stored for stored in await store.of_grain(grain) if _should_remove(stored, request)]
+            await store.change(shard_of(grain, store.queues), [ReminderChange(stored, None) for stored in found])
+            has_found_any = has_found_any or bool(found)
+            if not has_found_any or any(stored.name == request.name for stored in found):  # a name has only one entry
+                break
+            await asyncio.sleep(REMOVAL_SCAN_S)
+        return has_found_any
+
+    async def _retry(self, request: RetryReminder) -> bool:
+        """Make an entry whose last attempt has failed due now. Returns whether it did."""
+        store = self._reminders.store
+        grain = key_form(request.kind, request.identity)
+        # The id of a job with a key is longer than its name, so that it cannot match a later job with that key.
+        stored = await store.get(grain, request.name) or await find_job(store, CallId(grain, request.name))
+        if stored is None:
+            return False
+        plan, progress = stored.read()
+        if not plan.method or not progress.error:  # a reminder without an error runs when it is due
+            return False
+        if row_of(stored).is_handled and not request.even_if_handled:
+            return False
+        progress = progress.restarted()
+        if plan.call is not None:  # makes the attempt tracked, so that even a receiver without state checks for steps
+            progress = replace(progress, pauses=1)
+        await write_progress(store, stored, progress, store.now_us)
+        return True
+
+
+def _should_remove(stored: StoredReminder, request: GiveUpReminder) -> bool:
+    plan, progress = stored.read()
+    names = [stored.name]
+    if plan.call is not None:
+        names += [plan.method, id_of(stored.grain, stored.name, plan.call).number]
+    return request.name in names and (is_stopped(plan, progress) or not request.if_failed)
+
+
+def row_of(stored: StoredReminder) -> ReminderRow:
+    identity = from_key_form(stored.grain)
+    plan, progress = stored.read()
+    return ReminderRow(
+        kind=identity.kind,
+        identity=identity.identity,
+        name=stored.name,
+        method=plan.method,
+        due_us=stored.due_us,
+        every_us=plan.every_us,
+        cron=plan.cron,
+        zone=plan.zone,
+        failures=progress.failures,
+        error=HAS_STEPS if shows_steps(plan, progress) and not progress.failed else progress.error,
+        failed=is_stopped(plan, progress),
+        is_handled=progress.failed and plan.on_failure is not None,
+    )
+
+
+def _context_of(headers: Headers) -> Headers:
+    """Drop the internal headers from a client's job. With them, its call could pose as one of the grain's reminders."""
+    return {name: text for name, text in headers.items() if is_propagated(name) or name == CAUSE_HEADER}
+
+
+@runtime_checkable
+class ListsByCursor(Protocol):
+    """A built-in ReminderStore whose `page` has to read all entries before its offset."""
+
+    async def _page_after(self, queue: int, place: Place, *, failed: bool) -> tuple[list[StoredReminder], Place | None]:
+        """The entries after `place`, in the order of `page`, and the cursor for the next page, if there is one."""
+        ...
+
+
+async def read_page(store: ReminderStore, request: ListReminders) -> tuple[ListPage, Place | None]:
+    """Read a page of a queue for an operator, with a cursor if the store supports one."""
+    queue = request.queue % store.queues
+    place = request.after if request.begin else Place()
+    if place is None or not isinstance(store, ListsByCursor):
+        return await store.page(queue, request.begin, failed=request.failed), None
+    entries, after = await store._page_after(queue, place, failed=request.failed)
+    return ListPage(entries, 0 if after is None else request.begin + len(entries)), after

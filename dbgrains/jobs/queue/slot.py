@@ -1,0 +1,47 @@
+"""The slots through which state, jobs and workflows reach a cluster's reminders, and reminders reach workflows."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, Protocol
+
+from dbgrains.core.cluster.extensions import Slot
+from dbgrains.core.cluster.slots import RUN_STARTER
+
+if TYPE_CHECKING:
+    from dbgrains.core.grains.context import ActivationContext
+    from dbgrains.core.grains.method import GrainMethod
+    from dbgrains.jobs.queue.intake import Intake
+    from dbgrains.jobs.queue.job_slots import JobSlots
+    from dbgrains.jobs.queue.messages import CallReminded
+    from dbgrains.jobs.queue.rules import Expiry
+    from dbgrains.jobs.queue.store import ReminderStore
+    from dbgrains.jobs.reminders.grain_reminders import GrainReminders
+    from dbgrains.model.identity import ClusterIdentity
+
+
+class ReminderAccess(Protocol):
+    """Part of `ReminderRuntime`, which documents it. Modules that the runtime imports use it too."""
+
+    call_timeout_s: float
+    intake: Intake
+    job_slots: JobSlots
+
+    @property
+    def store(self) -> ReminderStore: ...
+    def of(self, context: ActivationContext) -> GrainReminders: ...
+    def activate_queue_of(self, grain: str) -> None: ...
+    def wake_queue_of(self, grain: str) -> None: ...
+    def new_number(self) -> str: ...
+
+
+class RunJobs(Protocol):
+    async def start_run_of_job(self, request: CallReminded, workflow: GrainMethod) -> None:
+        """Start a run for a job whose method has become a workflow."""
+
+    async def delete_expired_run(self, run: ClusterIdentity, expiry: Expiry) -> bool:
+        """Return False if nothing was deleted, so that the run's job must be called."""
+        ...
+
+
+RUN_JOBS: Final[Slot[RunJobs]] = Slot(RUN_STARTER.name, RUN_STARTER.missing)
+REMINDERS: Final[Slot[ReminderAccess]] = Slot("reminders", "add them on each member: Cluster(extensions=[Reminders()])")
