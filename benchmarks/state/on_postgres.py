@@ -1,25 +1,25 @@
-"""Features on PostgreSQL: the rate of each beside the same work in plain asyncpg.
+"""Features on PostgreSQL: the time of each beside the same work in plain asyncpg.
 
-Each row has a usual size and ten times that, so a cost that grows faster than the work shows as a falling ratio. Calls
+Each row has a usual size and ten times that, so a cost that grows faster than the work shows as a rising ratio. Calls
 are made one after the other, from another member. Both members run in this process, and PostgreSQL does not fsync. The
 baseline is one statement on one connection, and encodes or decodes its values with msgspec.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterator
 from contextlib import aclosing
 from dataclasses import dataclass
 from datetime import timedelta
 from itertools import count
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import asyncpg
 import msgspec
 
 from benchmarks.harness.catalog import Effort
-from benchmarks.harness.report import Row, Target, report_skipped
-from benchmarks.harness.runner import interleave, one_by_one
+from benchmarks.harness.pairs import Pair
+from benchmarks.harness.report import Row, report_skipped
 from dbgrains import Cluster, Grain, State, StateList, StateMap, Topics, readonly, transaction
 from dbgrains.testing import postgres_server
 
@@ -89,17 +89,6 @@ class Shelf(Grain, transactional=True):
             yield line
 
 
-type Work = Callable[[], Awaitable[object]]
-
-
-class Pair(NamedTuple):
-    """One feature, and its baseline."""
-
-    title: str
-    ours: Work
-    plain: Work
-
-
 class Table:
     """The baselines: a table of encoded lines, each in a group."""
 
@@ -131,7 +120,7 @@ class Table:
 
 
 async def rows(effort: Effort) -> list[Row]:
-    """Calls per second, one after the other."""
+    """Milliseconds per call."""
     if postgres_server.binaries() is None:
         report_skipped("on_postgres", "it needs PostgreSQL: apt-get install postgresql")
         return []
@@ -146,17 +135,9 @@ async def rows(effort: Effort) -> list[Row]:
         async with host, caller:
             for factor in (1, 10):
                 async with aclosing(_pairs(caller, Table(connection), factor)) as pairs:
-                    found += [
-                        await _row(pair, max(2, int(50 * effort.scale) // factor), effort) async for pair in pairs
-                    ]
+                    found += [await pair.row(max(2, int(50 * effort.scale) // factor), effort) async for pair in pairs]
         await connection.close()
     return [row for both in zip(found[: len(found) // 2], found[len(found) // 2 :], strict=True) for row in both]
-
-
-async def _row(pair: Pair, calls: int, effort: Effort) -> Row:
-    cases = [one_by_one("ours", calls, lambda _: pair.ours()), one_by_one("plain", calls, lambda _: pair.plain())]
-    ours, plain = (await interleave(cases, rounds=effort.rounds)).values()
-    return Row.of(pair.title, ours.rate, "/s", Target(), floor=plain.rate, ratio=ours.ratio_to(plain))
 
 
 async def _pairs(cluster: Cluster, table: Table, factor: int) -> AsyncGenerator[Pair]:
