@@ -102,6 +102,7 @@ async def measured(
     work: Awaitable[object], operations: int, *, peer_cpu_s: Callable[[], Awaitable[float]] | None = None
 ) -> Sample:
     """Run `work`, which does `operations` operations, as one sample."""
+    await asyncio.sleep(0)  # rounds that never suspend would add up to a stall, which a member logs
     gc.collect()
     peer_before = await peer_cpu_s() if peer_cpu_s else 0.0
     cpu, start = time.process_time(), time.perf_counter()
