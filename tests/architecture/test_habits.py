@@ -99,13 +99,13 @@ def test_tasks_ignore_task_factory():
     made = [
         f"{source.name}:{node.lineno} {ast.unparse(node)[:80]}"
         for source in sources(PACKAGE)
-        if not re.search("/(cli|demo|testing)/|/util/tasks.py", source.name)
+        if not re.search("/(cli|demo|testing)/|/concurrency/tasks.py", source.name)
         if source.name != "dbgrains/workflows/replay/probe.py"  # a WorkflowLoop has no task factory
         for node in source.nodes
         if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(".create_task")
     ]
 
-    assert not made, listed("use util.tasks.new_task:", made)
+    assert not made, listed("use concurrency.tasks.new_task:", made)
 
 
 @pytest.mark.gate

@@ -12,7 +12,7 @@ READS = {
     "util/stacks": (
         "The scope of a `class` statement, a framework's handlers, and the stacks of stalled threads and turns"
     ),
-    "util/tracebacks": "Where and how an exception was raised",
+    "errors/tracebacks": "Where and how an exception was raised",
     "util/introspection": (
         "The annotations, source, code and closures of the application's functions, "
         "the references from cursors to their connection, and the items of containers and records"

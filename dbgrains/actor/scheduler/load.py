@@ -1,4 +1,4 @@
-"""The state that hot paths share with load shedding. `activation/shedding.py` makes the decisions."""
+"""The state that hot paths share with load shedding. `overload/shedding.py` makes the decisions."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Load:
     is_shedding: bool = False
     """True if requests must pass `Process._try_shed` before their turns."""
     holds_calls: bool = False
-    """True if calls may have to wait for pending saves: see `activation/held_grains.py`."""
+    """True if calls may have to wait for pending saves: see `overload/held_grains.py`."""
 
 
 @coroutine

@@ -1,4 +1,4 @@
-"""Which calls an overloaded member or grain runs, and in which order. `activation` asks these modules.
+"""Load shedding, and the order of calls on an overloaded member or grain. `activation` asks these modules.
 
 shedding           starts a call only if it can finish in time
 nested_timeouts    limits a method that overloads other grains

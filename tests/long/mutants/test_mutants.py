@@ -65,9 +65,9 @@ def test_docs_and_annotations_are_not_mutated(statement: str):
 
 
 def test_unit_tests_are_selected_first():
-    source = ROOT / "dbgrains" / "reminders" / "queue.py"
+    source = ROOT / "dbgrains" / "jobs" / "reminders" / "times.py"
 
-    assert unit_tests_of(ROOT, source) == ["tests/unit/jobs/reminders"]
+    assert unit_tests_of(ROOT, source) == ["tests/unit/jobs"]
     assert "tests/conformance/jobs/reminders" in wider_tests_of(ROOT, source)
 
 
