@@ -19,7 +19,7 @@ READS = {
     ),
     "util/can_wait": "Whether a handler can suspend, cached by its code",
     "actor/props": "Whether a handler can suspend, cached by its code",
-    "logger": "The code of its logging function, to make a copy that structlog skips",
+    "logs/logger": "The code of its logging function, to make a copy that structlog skips",
     "actor/scheduler/inline": "Whether a turn has suspended",
     "actor/scheduler/turn_context": "Whether a turn has suspended",
     "actor/scheduler/workers": "Whether a turn has suspended",

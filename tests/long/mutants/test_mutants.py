@@ -68,7 +68,7 @@ def test_unit_tests_are_selected_first():
     source = ROOT / "dbgrains" / "jobs" / "reminders" / "times.py"
 
     assert unit_tests_of(ROOT, source) == ["tests/unit/jobs"]
-    assert "tests/conformance/jobs/reminders" in wider_tests_of(ROOT, source)
+    assert "tests/conformance/jobs" in wider_tests_of(ROOT, source)
 
 
 @pytest.fixture
