@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from dbgrains.core.cluster.service import register_service_messages, serves
 from dbgrains.core.cluster.slots import RUN_STARTER
 from dbgrains.core.grains.streams import StreamReader
 from dbgrains.errors import ClusterStateError, NotHereError
@@ -51,10 +52,8 @@ class JsonAnswer(msgspec.Struct, frozen=True):
 
 
 def install_json_calls(cluster: CoreCluster, service: HostService) -> None:
-    service.handlers[CallWithJson] = None, JsonCalls(cluster).call
-    if cluster.remote is not None:
-        for cls in (CallWithJson, JsonAnswer):
-            cluster.remote.serializers.register(cls, f"dbgrains.{cls.__name__}")
+    service.add(JsonCalls(cluster))
+    register_service_messages(cluster, JsonCalls, "dbgrains.")
 
 
 class JsonCalls:
@@ -64,6 +63,7 @@ class JsonCalls:
         self._cluster = cluster
         self._methods: dict[tuple[str, str], JsonMethod] = {}
 
+    @serves(None)
     async def call(self, request: CallWithJson) -> JsonAnswer:
         from dbgrains.json_api.large_values import (  # lazily: few applications need it
             read_call,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -12,9 +12,6 @@ from dbgrains.jobs.queue.rules import JobStatus, StoredCall
 from dbgrains.jobs.queue.store import Place
 from dbgrains.model.identity import from_key_form
 from dbgrains.model.reach import Call
-
-if TYPE_CHECKING:
-    from dbgrains.remote.serializer import Serializers
 
 QUEUE_KIND: Final = "dbgrains.reminders"
 """The kind of the grains that process the queues. Its identities are the queue numbers."""
@@ -212,33 +209,3 @@ class ReminderGivenUp(msgspec.Struct, frozen=True):
     """`found`: the reminder or job existed."""
 
     found: bool
-
-
-MESSAGES: Final = (
-    TendQueue,
-    QueueTended,
-    Hold,
-    GetHolds,
-    Holds,
-    CallReminded,
-    Called,
-    StoreCall,
-    CallStored,
-    GetJobStatus,
-    JobFound,
-    CancelJob,
-    ListReminders,
-    ReminderRow,
-    ReminderRows,
-    ReportJobProblems,
-    JobProblems,
-    RetryReminder,
-    ReminderRetried,
-    GiveUpReminder,
-    ReminderGivenUp,
-)
-
-
-def register_messages(serializers: Serializers) -> None:
-    for cls in MESSAGES:
-        serializers.register(cls, f"dbgrains.reminders.{cls.__name__}")

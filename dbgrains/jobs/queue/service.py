@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 from msgspec.structs import replace
 
 from dbgrains.actor.process import Headers, is_propagated
-from dbgrains.config import Action, Right
-from dbgrains.core.cluster.service import TaskService
-from dbgrains.errors import SerializationError
+from dbgrains.config import Action
+from dbgrains.core.cluster.service import TypedService, register_service_messages, serves
 from dbgrains.jobs.queue.calls import CallId, id_of
 from dbgrains.jobs.queue.job_entries import (
     find_job,
@@ -28,7 +27,9 @@ from dbgrains.jobs.queue.messages import (
     Hold,
     Holds,
     JobFound,
+    JobProblems,
     ListReminders,
+    QueueTended,
     ReminderGivenUp,
     ReminderRetried,
     ReminderRow,
@@ -36,6 +37,7 @@ from dbgrains.jobs.queue.messages import (
     ReportJobProblems,
     RetryReminder,
     StoreCall,
+    TendQueue,
 )
 from dbgrains.jobs.queue.sending import call_from_here
 from dbgrains.jobs.queue.stepped_jobs import HAS_STEPS, is_stopped, shows_steps
@@ -45,6 +47,7 @@ from dbgrains.model.headers import CAUSE_HEADER
 from dbgrains.model.identity import from_key_form, key_form, shard_of
 
 if TYPE_CHECKING:
+    from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.jobs.queue.runtime import ReminderRuntime
     from dbgrains.jobs.queue.store import ReminderStore, StoredReminder
 
@@ -62,7 +65,11 @@ REMOVAL_SCAN_S: Final = 0.05
 log = get_logger(__name__)
 
 
-class ReminderService(TaskService):
+def register_messages(cluster: CoreCluster) -> None:
+    register_service_messages(cluster, ReminderService, "dbgrains.reminders.", TendQueue, QueueTended)
+
+
+class ReminderService(TypedService):
     """Serves other members, clients and operators: calls to kinds that they do not host, and queries."""
 
     def __init__(self, reminders: ReminderRuntime) -> None:
@@ -74,58 +81,48 @@ class ReminderService(TaskService):
         await self._tasks.idle(CLOSE_GRACE_S)
         await super().close()
 
-    def right_for(self, message: object) -> Right:
-        """The permission that a request needs. Only members may send `CallReminded`, which can reach any grain."""
-        match message:
-            case StoreCall(call):
-                return Right(Action.CALL, from_key_form(call.grain).kind)
-            case GetJobStatus(job) | CancelJob(job):
-                return Right(Action.CALL, from_key_form(job).kind)
-            case ListReminders() | ReportJobProblems():
-                return Right(Action.LOOK, "reminders")
-            case RetryReminder():
-                return Right(Action.OPERATE, "retry a reminder")
-            case GiveUpReminder():
-                return Right(Action.OPERATE, "give up a reminder")
-            case _:
-                return Right(Action.JOIN)
+    @serves(Action.JOIN)  # it can reach any grain
+    async def call(self, request: CallReminded) -> Called:
+        await call_from_here(self._reminders.cluster, request)
+        return Called()
 
-    async def respond(self, request: object) -> object:
-        cluster, store = self._reminders.cluster, self._reminders.store
-        match request:
-            case CallReminded():
-                await call_from_here(cluster, request)
-                return Called()
-            case Hold():
-                self._reminders.handover.receive(request)
-                return Called()
-            case GetHolds(queue):
-                return Holds(self._reminders.handover.holds_of(queue))
-            case StoreCall(call, at_us, delay_us, headers):
-                job = await self._reminders.store_call(call, at_us, delay_us, headers=_context_of(headers))
-                return CallStored(str(job))
-            case GetJobStatus(job_id):
-                return JobFound(await self._reminders.job_status(parse_job_id(job_id)))
-            case CancelJob(job_id):
-                return ReminderGivenUp(await self._reminders.cancel_job(parse_job_id(job_id)))
-            case ListReminders():
-                page, after = await read_page(store, request)
-                rows = [row_of(one) for one in page.reminders if not one.read()[1].over]
-                return ReminderRows(rows, page.next, store.queues, after)
-            case ReportJobProblems():
-                return await self._reminders.health.report()
-            case RetryReminder():
-                return ReminderRetried(await self._retry(request))
-            case GiveUpReminder(kind, identity, name):
-                is_gone = await self._remove(request)
-                if is_gone:
-                    log.warning("reminder removed by an operator", kind=kind, identity=identity, reminder=name)
-                return ReminderGivenUp(is_gone)
-            case other:
-                raise SerializationError(f"{type(other).__name__} is not a request about reminders")
+    @serves(Action.JOIN)
+    async def hold(self, request: Hold) -> Called:
+        self._reminders.handover.receive(request)
+        return Called()
 
-    async def _remove(self, request: GiveUpReminder) -> bool:
-        """Remove an entry by name, a job by id, or jobs by method. Returns whether any was stored.
+    @serves(Action.JOIN)
+    async def holds(self, request: GetHolds) -> Holds:
+        return Holds(self._reminders.handover.holds_of(request.queue))
+
+    @serves(Action.CALL, lambda request: from_key_form(request.call.grain).kind)
+    async def store_call(self, request: StoreCall) -> CallStored:
+        headers = _context_of(request.headers)
+        job = await self._reminders.store_call(request.call, request.due_us, request.delay_us, headers=headers)
+        return CallStored(str(job))
+
+    @serves(Action.CALL, lambda request: from_key_form(request.job).kind)
+    async def job_status(self, request: GetJobStatus) -> JobFound:
+        return JobFound(await self._reminders.job_status(parse_job_id(request.job)))
+
+    @serves(Action.CALL, lambda request: from_key_form(request.job).kind)
+    async def cancel_job(self, request: CancelJob) -> ReminderGivenUp:
+        return ReminderGivenUp(await self._reminders.cancel_job(parse_job_id(request.job)))
+
+    @serves(Action.LOOK, "reminders")
+    async def list_reminders(self, request: ListReminders) -> ReminderRows:
+        store = self._reminders.store
+        page, after = await read_page(store, request)
+        rows = [row_of(one) for one in page.reminders if not one.read()[1].over]
+        return ReminderRows(rows, page.next, store.queues, after)
+
+    @serves(Action.LOOK, "reminders")
+    async def report_problems(self, request: ReportJobProblems) -> JobProblems:
+        return await self._reminders.health.report()
+
+    @serves(Action.OPERATE, "give up a reminder")
+    async def remove(self, request: GiveUpReminder) -> ReminderGivenUp:
+        """Remove an entry by name, a job by id, or jobs by method.
 
         A running job may store another job for the same method, as a poller does. So once a job was found by its
         method, all further scans are made, even if some find nothing.
@@ -139,26 +136,30 @@ class ReminderService(TaskService):
             if not has_found_any or any(stored.name == request.name for stored in found):  # a name has only one entry
                 break
             await asyncio.sleep(REMOVAL_SCAN_S)
-        return has_found_any
+        if has_found_any:
+            kind, identity = request.kind, request.identity
+            log.warning("reminder removed by an operator", kind=kind, identity=identity, reminder=request.name)
+        return ReminderGivenUp(has_found_any)
 
-    async def _retry(self, request: RetryReminder) -> bool:
-        """Make an entry whose last attempt has failed due now. Returns whether it did."""
+    @serves(Action.OPERATE, "retry a reminder")
+    async def retry(self, request: RetryReminder) -> ReminderRetried:
+        """Make an entry whose last attempt has failed due now."""
         store = self._reminders.store
         grain = key_form(request.kind, request.identity)
         # The id of a job with a key is longer than its name, so that it cannot match a later job with that key.
         stored = await store.get(grain, request.name) or await find_job(store, CallId(grain, request.name))
         if stored is None:
-            return False
+            return ReminderRetried(found=False)
         plan, progress = stored.read()
         if not plan.method or not progress.error:  # a reminder without an error runs when it is due
-            return False
+            return ReminderRetried(found=False)
         if row_of(stored).is_handled and not request.even_if_handled:
-            return False
+            return ReminderRetried(found=False)
         progress = progress.restarted()
         if plan.call is not None:  # makes the attempt tracked, so that even a receiver without state checks for steps
             progress = replace(progress, pauses=1)
         await write_progress(store, stored, progress, store.now_us)
-        return True
+        return ReminderRetried(found=True)
 
 
 def _should_remove(stored: StoredReminder, request: GiveUpReminder) -> bool:

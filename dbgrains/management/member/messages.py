@@ -306,19 +306,3 @@ class DatabaseReport(msgspec.Struct, frozen=True):
     statuses: list[DatabaseStatus]
     lost_writes: dict[str, int] = {}
     """By kind, how often a grain has found acknowledged writes missing since the process started."""
-
-
-MESSAGES: Final = (
-    ReportDatabases,
-    DatabaseReport,
-    ReportActivity,
-    ActivityReport,
-    ReportActivation,
-    ActivationReport,
-    ReportState,
-    StateReport,
-    ReportStored,
-    StoredReport,
-    ReportMetrics,
-    MetricsReport,
-)

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Final, Literal, get_args
+from typing import Final, Literal, get_args
 
 import msgspec
 
 from dbgrains.workflows.listing.search import Counts, Filter
 from dbgrains.workflows.records import EndState, RunState
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
 
 PAGE_RUNS: Final = 50
 """The most runs in one reply. Reading a run's status activates its grain."""
@@ -134,10 +131,3 @@ class SignalRun(msgspec.Struct, frozen=True):
 class RunChanged(msgspec.Struct, frozen=True):
     changed: bool
     """False if the command does not apply to the run's state."""
-
-
-def register_messages(cluster: CoreCluster) -> None:
-    requests = CountRuns, CountUnhosted, ListRuns, ShowRun, ShowRunWithValues, ChangeRun, SignalRun
-    if cluster.remote is not None:
-        for cls in (*requests, RunCounts, UnhostedCounts, RunPage, Timeline, RunChanged):
-            cluster.remote.serializers.register(cls, f"dbgrains.workflows.{cls.__name__}")

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from dbgrains.config import Action
 from dbgrains.core.cluster.internals import internals
+from dbgrains.core.cluster.service import check_takes_commands, register_service_messages, serves
 from dbgrains.core.grains.search import Page
 from dbgrains.errors import ClusterStateError, DbgrainsError, GrainError, StorageUnavailableError
 from dbgrains.errors.full_database import is_database_full
@@ -16,7 +17,7 @@ from dbgrains.interfaces.capabilities import capability
 from dbgrains.interfaces.state_store import ReadableStore
 from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.jobs.reminders.schedule import from_us, to_us
-from dbgrains.json_api.host_service import HOST_SERVICE, HostService
+from dbgrains.json_api.host_service import HOST_SERVICE, HostService, kind_of
 from dbgrains.logs.logger import get_logger
 from dbgrains.management.member.operator import NAME_LENGTH_MAX
 from dbgrains.state.store_selection import declared_state_store
@@ -58,22 +59,18 @@ class RunService:
         self._cluster, self._hosts = cluster, hosts
 
     def install(self) -> None:
-        service = host_service(self._cluster)
-        service.handlers[CountRuns] = Action.LOOK, self._count
-        service.handlers[CountUnhosted] = Action.LOOK, self._count_unhosted
-        service.handlers[ListRuns] = Action.LOOK, self._list
-        service.handlers[ShowRun] = Action.LOOK, self._show
-        service.handlers[ShowRunWithValues] = Action.OPERATE, self._show
-        service.handlers[ChangeRun] = Action.OPERATE, self._change
-        service.handlers[SignalRun] = Action.OPERATE, self._signal
+        host_service(self._cluster).add(self)
 
+    @serves(Action.LOOK, kind_of)
     async def _count(self, request: CountRuns) -> RunCounts:
         by_state = await count_runs(self._cluster, request.kind, request.states)
         return RunCounts(by_state, await count_runs(self._cluster, request.kind, CAUSES))
 
+    @serves(Action.LOOK, kind_of)
     async def _count_unhosted(self, request: CountUnhosted) -> UnhostedCounts:
         return UnhostedCounts(await unhosted_workflows(self._cluster, request.kind))
 
+    @serves(Action.LOOK, kind_of)
     async def _list(self, request: ListRuns) -> RunPage:
         page = await self._find(request)
         if page is None:
@@ -117,17 +114,27 @@ class RunService:
             return None
         return Page([run_with_id(self._cluster, name.id, Any) for name in page.items], page.next)
 
+    @serves(Action.LOOK, kind_of)
     async def _show(self, request: ShowRun) -> Timeline:
-        cluster, with_values = self._cluster, isinstance(request, ShowRunWithValues)
-        if with_values and not cluster.config.operator_states:
+        return await self._timeline(RunName.parse(request.run_id), None)
+
+    @serves(Action.OPERATE, kind_of)
+    async def _show_with_values(self, request: ShowRunWithValues) -> Timeline:
+        cluster = self._cluster
+        if not cluster.config.operator_states:
             raise ClusterStateError(f"member {cluster.member_id} shows no values: ClusterConfig.operator_states is off")
         name = RunName.parse(request.run_id)
-        host = self._hosts.get(name.kind) if with_values else None
+        return await self._timeline(name, self._hosts.get(name.kind))
+
+    async def _timeline(self, name: RunName, host: WorkflowHost | None) -> Timeline:
+        """Has the run's values if there is a `host` to decode them."""
+        cluster = self._cluster
         history = await read_history(
             cluster, name.id, None if host is None else partial(RunValues, host, cluster, name)
         )
         return timeline_of(history, from_us(REMINDERS.require(cluster).store.now_us))
 
+    @serves(Action.OPERATE, kind_of)
     async def _change(self, request: ChangeRun) -> RunChanged:
         run = self._admit(request, request.command)
         if request.command == "retry_failed":
@@ -135,6 +142,7 @@ class RunService:
         commands = {"retry": run.retry, "cancel": run.cancel, "terminate": run.terminate, "delete": run.delete}
         return RunChanged(await commands[request.command]())
 
+    @serves(Action.OPERATE, kind_of)
     async def _signal(self, request: SignalRun) -> RunChanged:
         await self._admit(request, "signal").signal(request.name, request.value, key=request.key)
         return RunChanged(changed=True)
@@ -142,13 +150,14 @@ class RunService:
     def _admit(self, request: ChangeRun | SignalRun, command: str) -> WorkflowRun[object]:
         """Log a command and return its run, unless this member takes no commands."""
         cluster = self._cluster
-        if not cluster.config.operator_drain:
-            raise ClusterStateError(
-                f"member {cluster.member_id} takes no commands: ClusterConfig.operator_drain is off"
-            )
+        check_takes_commands(cluster)
         asked_by = request.asked_by[:NAME_LENGTH_MAX]
         log.warning("workflow command from an operator", run=request.run_id, command=command, asked_by=asked_by)
         return run_with_id(cluster, request.run_id, Any)
+
+
+def register_messages(cluster: CoreCluster) -> None:
+    register_service_messages(cluster, RunService, "dbgrains.workflows.")
 
 
 def host_service(cluster: CoreCluster) -> HostService:

@@ -25,8 +25,7 @@ from dbgrains.workflows.cluster_limit.grain import LimitGrain
 from dbgrains.workflows.job_start import start_run_of_job
 from dbgrains.workflows.listing.search import CAUSES, Counts, Filter, count_runs, find_runs, workflow_names
 from dbgrains.workflows.listing.unhosted import unhosted_workflows
-from dbgrains.workflows.operations.messages import register_messages
-from dbgrains.workflows.operations.service import RunService
+from dbgrains.workflows.operations.service import RunService, register_messages
 from dbgrains.workflows.replay.probe import check_python
 from dbgrains.workflows.replay.write_watch import WriteWatch
 from dbgrains.workflows.runs.expiry import delete_expired_run

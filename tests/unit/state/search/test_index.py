@@ -35,7 +35,7 @@ from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
 from dbgrains.model.identity import shard_of
 from dbgrains.state.memory import MemoryStateStore
-from dbgrains.state.search.find import AddToIndexes, add_to_indexes
+from dbgrains.state.search.find import AddToIndexes, Searches
 from dbgrains.state.search.index import IndexCodec
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from tests.support.waiting import until
@@ -289,7 +289,7 @@ async def test_build_includes_crashed_member_writes():
         assert isinstance(claimed, Claimed)
         site.database.on_reply = wait
 
-        progress = await add_to_indexes(cluster, AddToIndexes("order"))
+        progress = await Searches(cluster).add_to_indexes(AddToIndexes("order"))
         await began.wait()
         assert progress.is_running
         await lost.write(shard, "order/late", "lost", claimed.token, 0, Write({"total": b"\x05"}))
@@ -314,7 +314,7 @@ async def test_unindexed_joiner_leaves_build_incomplete():
         await cluster.grain(Order, "a").fill("open", 1.0)
         site.database.on_reply = wait
 
-        progress = await add_to_indexes(cluster, AddToIndexes("order"))
+        progress = await Searches(cluster).add_to_indexes(AddToIndexes("order"))
         await began.wait()
         older = await members.add_member([EarlierOrder])
         await members.agreed()
@@ -357,7 +357,7 @@ async def test_unexpected_error_leaves_build_incomplete(monkeypatch: pytest.Monk
     later = Cluster("orders", lookup=SingleNodeIdentityLookup(), kinds=[Order])
     internals(later).own_states = store
     async with later:
-        progress = await add_to_indexes(later, AddToIndexes("order"))
+        progress = await Searches(later).add_to_indexes(AddToIndexes("order"))
         await until(lambda: not progress.is_running)
 
         assert "no such disk" in progress.problem
@@ -419,7 +419,7 @@ async def test_build_skips_unindexable_value():
 async def test_build_needs_an_index():
     async with Cluster("halls", kinds=[Hall]) as cluster:
         with pytest.raises(ClusterStateError, match="has neither listed=True nor index=True"):
-            await add_to_indexes(cluster, AddToIndexes("hall"))
+            await Searches(cluster).add_to_indexes(AddToIndexes("hall"))
 
 
 async def test_newer_client_cannot_search_missing_index():
