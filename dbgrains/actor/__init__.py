@@ -11,7 +11,7 @@ A message takes this path. Start at `TurnCell.post_user`:
 The other files, by subject:
 
     public API      system, context, props, pid, messages, behavior, middleware, timers, event_stream, router/
-    one actor       cells/, supervision, due_ticks
+    one actor       cells/, supervision
     addressing      process, process_registry, reply, dead_letter
     queues          mailbox/, callback
     leases          fence

@@ -4,33 +4,39 @@ An actor's timers are cancelled when it stops or restarts. The message is copied
 
 A recurring timer runs at a fixed rate, so a late tick does not delay the next one. Ticks that were missed entirely,
 because the loop was blocked or the process was paused, are skipped. While the owner has no valid lease, a recurring
-timer skips its ticks, and a one-shot timer waits. `PacedTimer` keeps ticks from piling up in their owner's mailbox.
+timer skips its ticks, and a one-shot timer waits. An actor's timer to itself also skips a tick while its last one is
+queued or running (`OwnTimer`), so a slow handler starves no caller.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, Protocol
 
+from dbgrains.actor import sending
 from dbgrains.actor.cells.status import Phase
-from dbgrains.actor.fence import FencedHeaders
-from dbgrains.actor.mailbox import Mailbox, Overflow, Queued
-from dbgrains.actor.mailbox.batching import MessageBatch
+from dbgrains.actor.fence import with_header
+from dbgrains.actor.mailbox import Overflow
 from dbgrains.actor.pid import PID
-from dbgrains.config import check_flag
 from dbgrains.config.durations import check_seconds, in_seconds
 from dbgrains.errors import ConfigError, FencedError, MessageError, StoppedError
+from dbgrains.model.headers import TIMER_HEADER
 from dbgrains.serialization.message_copy import copied
 
 if TYPE_CHECKING:
     from dbgrains.actor.cells.actor_cell import ActorCell
+    from dbgrains.actor.mailbox import Envelope
     from dbgrains.actor.process import Headers, ReplyTo
+    from dbgrains.actor.props import SenderContext, SenderNext
     from dbgrains.actor.system import ActorSystem
 
 
 FENCED_RETRY_S: Final = 0.1
 """How often a due one-shot timer checks whether its owner has a valid lease again."""
+
+_numbers: Final = itertools.count()
 
 
 class TimerOwner(Protocol):
@@ -97,7 +103,7 @@ class Timer:
         return self._handle is not None
 
     def cancel(self) -> None:
-        """Cancel the timer. Ticks that were already due are still delivered. Idempotent."""
+        """Cancel the timer. A tick that was already sent is still delivered. Idempotent."""
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
@@ -120,18 +126,14 @@ class Timer:
             self._tick()
 
     def _tick(self) -> None:
-        if not self._would_overflow():
-            self._send()
+        self._send()
 
     def _send(self) -> None:
         """Send the timer's message on behalf of its owner. An invalid message becomes a dead letter."""
         # A graceful shutdown waits for a grain's messages to itself. This flag exempts those of timers.
         self._owner.system.in_timer = True
         try:
-            if self._requests:
-                self._owner.request(self._target, self._message, headers=self._headers)
-            else:
-                self._owner.send(self._target, self._message, headers=self._headers)
+            self._post()
         except MessageError as error:
             self._owner.system.dead_letters.add(self._target, self._message, None, self._headers, error)
         except FencedError:  # the owner may not send without a valid lease
@@ -139,154 +141,73 @@ class Timer:
         finally:
             self._owner.system.in_timer = False
 
+    def _post(self) -> None:
+        if self._requests:
+            self._owner.request(self._target, self._message, headers=self._headers)
+        else:
+            self._owner.send(self._target, self._message, headers=self._headers)
+
     def _postpone(self) -> None:
         """A one-shot timer tries again, whereas a recurring one skips this tick."""
         if self._interval_s is None:
             self._handle = self._owner.system.loop.call_later(FENCED_RETRY_S, self._fire)
             self._active.add(self)
 
-    def _would_overflow(self) -> bool:
-        """True if the message would enter the wait queue of its owner's full mailbox, where ticks must not pile up."""
-        box: Mailbox | None = getattr(self._owner, "box", None)
-        if box is None or not box.is_full or box.overflow is not Overflow.WAIT:
-            return False
-        receiver: object = self._owner.system.registry.resolve(self._target)
-        return receiver is self._owner
-
     def __repr__(self) -> str:
         return f"Timer({'active' if self.is_active else 'done'}, target={self._target})"
 
 
-class PacedTimer(Timer):
-    """A recurring timer that has at most one tick in its owner's mailbox, so that a slow handler starves no caller.
+class OwnTimer(Timer):
+    """A timer of an actor to itself. It skips a tick while the last one is queued or running.
 
-    A tick that is due while another is queued is *owed*. When the queued tick starts its turn, one owed tick goes to
-    the back of the mailbox. Owed ticks count against the mailbox's capacity here, as if they were queued. With
-    `skips_late`, they are dropped instead. A cancelled timer still sends the ticks that it owes.
+    Keeping the skipped ticks would let an actor count them. But then a backlog of ticks delays calls and stops, and
+    some must still be dropped. A header has the timer's name, by which its ticks are found.
     """
 
-    __slots__ = ("_cell", "_owed_count", "_queued_headers", "_recent_headers", "_skips_late", "_timers")
+    __slots__ = ("_cell", "_name")
 
     def __init__(
-        self,
-        timers: Timers,
-        cell: ActorCell,
-        message: object,
-        delay_s: float,
-        interval_s: float,
-        *,
-        requests: bool,
-        skips_late: bool,
+        self, cell: ActorCell, name: str, message: object, delay_s: float, interval_s: float | None, requests: bool
     ) -> None:
-        super().__init__(timers._active, cell, cell.self, message, delay_s, interval_s, requests)
-        self._timers = timers
-        self._cell = cell
-        self._skips_late = skips_late
-        self._owed_count = 0
-        self._queued_headers: Headers | None = None
-        """Identifies the last tick that was queued: each message of an actor to itself has its own headers object."""
-        self._recent_headers: tuple[Headers, ...] = ()
-        """Identifies the last two ticks. At most one is queued, so a running tick is among them."""
-
-    def cancel(self) -> None:
-        if self.is_active:
-            super().cancel()
-            self._follow_due_ticks()
-
-    def _follow_due_ticks(self) -> None:
-        """Poll a cancelled timer until its ticks have run. After a lapse of the lease, no turn sends the next."""
-        self._update_owing()
-        if self in self._timers._owing:
-            self._cell.system.loop.call_soon(self._send_owed)
-            self._cell.system.loop.call_later(FENCED_RETRY_S, self._follow_due_ticks)
+        super().__init__(cell.timers._active, cell, cell.self, message, delay_s, interval_s, requests)
+        self._cell, self._name = cell, name
+        self._headers = {**(self._headers or {}), TIMER_HEADER: name}
 
     def _tick(self) -> None:
-        if self._cell._is_fenced() or not self._cell._is_reachable:
-            return
-        box = self._cell.box
-        if self._owed_count == 0 and self._may_send():
-            self._send_and_track()
-            return
-        if not self._skips_late and (box is None or box.has_capacity_for(self._owed_count + 1)):
-            self._owed_count += 1
-            self._update_owing()
-        self._send_owed()
-
-    def _turn_begins(self, message: object, headers: Headers | None) -> None:
-        """Send an owed tick soon, if the queued tick may have left the mailbox with this turn."""
-        if self._queued_headers is None or self._queued_headers is headers or type(message) is MessageBatch:
-            self._cell.system.loop.call_soon(self._send_owed)
-
-    def _send_owed(self) -> None:
-        if self._owed_count and self._cell._is_reachable and self._may_send() and not self._cell._is_fenced():
-            self._owed_count -= 1
-            self._send_and_track()
-            self._update_owing()
-
-    def _may_send(self) -> bool:
-        return not self._has_queued_tick() and not self._would_overflow()
-
-    def _has_queued_tick(self) -> bool:
-        """The mailbox is searched, because an overflow may have dropped the tick."""
-        if self._queued_headers is not None and not any(
-            headers is self._queued_headers for _, _, headers, _ in self._cell.box or ()
-        ):
-            self._queued_headers = None
-        return self._queued_headers is not None
-
-    def _is_tick(self, item: Queued) -> bool:
-        _, _, headers, _ = item
-        return headers is not None and headers is self._queued_headers
-
-    def _drop_queued(self) -> int:
-        """Remove the tick from the mailbox, and return how many there were."""
-        return 0 if self._cell.box is None else len(self._cell.box.drop(self._is_tick))
-
-    def _drop_owed(self) -> int:
-        """Drop the owed ticks, and return how many there were."""
-        count, self._owed_count = self._owed_count, 0
-        self._queued_headers = None
-        self._update_owing()
-        return count
-
-    def _log_dropped(self, count: int) -> None:
-        if count:
-            self._cell.system.summary.warning(
-                "late ticks dropped", {"actor": self._cell.describe(), "ticks": count},
-                help="make the handler faster than its timer, or pass skip_late=True if it need not get every tick",
-            )  # fmt: skip
-
-    def _send_and_track(self) -> None:
-        """Send a tick, and record it if it was queued. It may also run inline, or be dropped by sender middleware."""
         cell = self._cell
-        length_before, was_idle = len(cell.box or ()), cell.is_idle
-        self._send()
-        if cell.box is not None and len(cell.box) > length_before:
-            *_, (_, _, headers, _) = cell.box
-            if type(headers) is FencedHeaders and headers.cell is cell:
-                self._queued_headers = headers
-                self._recent_headers = (*self._recent_headers[-1:], headers)
-        elif was_idle and cell._headers is not None:
-            self._recent_headers = (cell._headers,)
+        is_pending = self._name in map(timer_of, cell._unfinished_headers())
+        # A tick must not reach the next activation of a grain, or pile up in the wait queue of a full mailbox.
+        must_wait = cell.box is not None and cell.box.is_full and cell.box.overflow is Overflow.WAIT
+        if cell._is_reachable and not (is_pending or must_wait):
+            self._send()
 
-    def _update_owing(self) -> None:
-        owing = self._timers._owing
-        is_owing = self._owed_count > 0 or (not self.is_active and self._has_queued_tick())
-        if is_owing != (self in owing):
-            self._timers._owing = (*owing, self) if is_owing else tuple(one for one in owing if one is not self)
+    def _post(self) -> None:
+        cell = self._cell
+        middleware = (*cell.props.sender_middleware, self._keep_name)
+        headers = cell._fenced_headers(self._target, self._headers)
+        sending.send(cell, middleware, self._target, self._message, cell.self if self._requests else None, headers)
+
+    def _keep_name(self, context: SenderContext, target: PID | ReplyTo, envelope: Envelope, send: SenderNext) -> None:
+        """The last sender middleware. The application's may have replaced the headers."""
+        if target is self._target:
+            envelope = envelope._replace(headers=with_header(envelope.headers, TIMER_HEADER, self._name))
+        send(context, target, envelope)
+
+
+def timer_of(headers: Headers | None) -> str | None:
+    """The name of the `OwnTimer` whose tick has these headers. None for any other message."""
+    return None if headers is None else headers.get(TIMER_HEADER)
 
 
 class Timers:
     """The timers of one actor or root context."""
 
-    __slots__ = ("_active", "_by_name", "_cell", "_closed", "_owing", "_owner")
+    __slots__ = ("_active", "_by_name", "_cell", "_closed", "_owner")
 
     def __init__(self, owner: TimerOwner, cell: ActorCell | None = None) -> None:
         """`cell` is the owner, if that is an actor."""
         self._owner = owner
         self._cell = cell
-        self._owing: tuple[PacedTimer, ...] = ()
-        """The timers that owe ticks, and the cancelled ones whose last tick is in the mailbox."""
         self._active: set[Timer] = set()
         self._by_name: dict[str, Timer] = {}
         """The active timers that a grain has set through `self.timers`."""
@@ -297,41 +218,28 @@ class Timers:
         return self._start(delay_s, None, target, message, requests=False)
 
     def send_repeatedly(
-        self,
-        interval_s: float | timedelta,
-        target: PID,
-        message: object,
-        *,
-        delay_s: float | timedelta | None = None,
-        skip_late: bool = False,
+        self, interval_s: float | timedelta, target: PID, message: object, *, delay_s: float | timedelta | None = None
     ) -> Timer:
         """Send `message` every `interval_s`, starting after `delay_s`, which defaults to one interval.
 
-        A grain's timer to itself has at most one tick in the mailbox. Ticks that are due while that one waits follow
-        one at a time, behind waiting calls. `skip_late=True` drops them instead, in an actor too; it requires
-        `context.self` as the target.
+        An actor's timer to itself skips a tick while the last one is queued or running. So read the clock instead of
+        counting ticks. A timer cannot see the mailbox of another target, and sends it every tick.
         """
         interval_s = check_seconds("interval_s", interval_s)
         first_s = interval_s if delay_s is None else delay_s
-        return self._start(first_s, interval_s, target, message, requests=False, skip_late=skip_late)
+        return self._start(first_s, interval_s, target, message, requests=False)
 
     def request_once(self, delay_s: float | timedelta, target: PID, message: object) -> Timer:
         """Like `send_once`, with the owner as the sender, so that it gets the response."""
         return self._start(delay_s, None, target, message, requests=True)
 
     def request_repeatedly(
-        self,
-        interval_s: float | timedelta,
-        target: PID,
-        message: object,
-        *,
-        delay_s: float | timedelta | None = None,
-        skip_late: bool = False,
+        self, interval_s: float | timedelta, target: PID, message: object, *, delay_s: float | timedelta | None = None
     ) -> Timer:
         """Like `send_repeatedly`, with the owner as the sender, so that it gets the responses."""
         interval_s = check_seconds("interval_s", interval_s)
         first_s = interval_s if delay_s is None else delay_s
-        return self._start(first_s, interval_s, target, message, requests=True, skip_late=skip_late)
+        return self._start(first_s, interval_s, target, message, requests=True)
 
     def cancel_all(self) -> None:
         """Cancel every timer of this owner."""
@@ -342,56 +250,26 @@ class Timers:
         """Cancel every timer and reject new ones, because the owner has stopped."""
         self._closed = True
         self.cancel_all()
-        for timer in self._owing:
-            timer._log_dropped(timer._drop_owed())
-
-    def _end_sender_of(self, headers: Headers | None) -> None:
-        """Cancel the paced timer whose tick has these headers, if any, and drop the ticks that it owes."""
-        for timer in (*self._active, *self._owing):
-            if isinstance(timer, PacedTimer) and any(one is headers for one in timer._recent_headers):
-                timer.cancel()
-                timer._log_dropped(timer._drop_owed())
-
-    def _cancel_paced(self) -> tuple[PacedTimer, ...]:
-        """Cancel the paced timers, and return all that still have due ticks."""
-        for timer in list(self._active):
-            if isinstance(timer, PacedTimer):
-                timer.cancel()
-        return self._owing
 
     @property
     def _are_all_from_start(self) -> bool:
         return all(timer._is_from_start for timer in self._active)
 
     def _start(
-        self,
-        delay_s: float | timedelta,
-        interval_s: float | None,
-        target: PID,
-        message: object,
-        *,
-        requests: bool,
-        skip_late: bool = False,
+        self, delay_s: float | timedelta, interval_s: float | None, target: PID, message: object, *, requests: bool
     ) -> Timer:
-        check_flag("skip_late", skip_late)
         delay_s = in_seconds(delay_s)
         if not delay_s >= 0:
             raise ConfigError(f"delay_s: got {delay_s!r}; expected a number >= 0")
         self._check_open()
         cell = self._cell
-        receiver = cell if cell is not None and target == cell.self else None  # None for any target but the owner
-        if receiver is not None:
-            target = receiver.self  # a message to the actor itself is recognised by `is`, not by `==`
-        elif skip_late:
-            raise ConfigError(
-                f"skip_late: the timer's target is {target}; expected context.self, because a timer can only see the "
-                "mailbox of its own actor. Start the timer in the receiver"
-            )
         timer: Timer
-        if receiver is not None and interval_s is not None and (skip_late or receiver._paces_ticks):
-            timer = PacedTimer(self, receiver, message, delay_s, interval_s, requests=requests, skips_late=skip_late)
-        else:
+        if cell is None or target != cell.self:
             timer = Timer(self._active, self._owner, target, message, delay_s, interval_s, requests)
+        elif interval_s is None:  # a message to the actor itself is recognised by `is`, not by `==`
+            timer = Timer(self._active, cell, cell.self, message, delay_s, None, requests)
+        else:
+            timer = OwnTimer(cell, f"#{next(_numbers)}", message, delay_s, interval_s, requests)
         self._record_start(timer)
         return timer
 

@@ -328,6 +328,10 @@ class ActorCell(LifecycleCell):
         """False if messages to the actor's PID no longer reach it, although its timers still run."""
         return True
 
+    def _unfinished_headers(self) -> list[Headers | None]:
+        """The headers of the running and the queued messages."""
+        return [self._headers, *(headers for _, _, headers, _ in self.box or ())]
+
     def _timer_started(self) -> None:
         """Called in the turn or task that has started a timer."""
 

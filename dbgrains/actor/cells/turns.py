@@ -91,8 +91,6 @@ class TurnCell(Cell):
     __slots__ = ()
     _has_methods: ClassVar[bool] = False
     """True for a typed grain. Its methods copy their own arguments and results, so the cell does not copy them."""
-    _paces_ticks: ClassVar[bool] = False
-    """True for a grain. Each of its recurring timers has at most one tick in its mailbox."""
 
     # --- provided by `LifecycleCell` -------------------------------------------------------------------------
 
@@ -286,7 +284,7 @@ class TurnCell(Cell):
         )
 
     def _track_activity(self, message: object, headers: Headers | None) -> None:
-        """Update the idle time and the receive timeout before a turn, and notify the timers that owe ticks.
+        """Update the idle time and the receive timeout before a turn.
 
         Hot paths skip this call unless `_rare` is set or the actor may have sent the message to itself.
         """
@@ -296,9 +294,6 @@ class TurnCell(Cell):
             self._rare.idle_since = None
         if self._rare is not None and self._rare.receive_timer is not None:
             self._rare.receive_timer.reset_for(message)
-        if self._rare is not None and self._rare.timers is not None:
-            for timer in self._rare.timers._owing:
-                timer._turn_begins(message, headers)
 
     def _stay_idle(self) -> None:
         """Keep the starting turn from resetting the idle time, because the actor has caused that turn itself."""

@@ -98,10 +98,6 @@ class Mailbox:
     def is_full(self) -> bool:
         return False
 
-    def has_capacity_for(self, count: int) -> bool:
-        """True if `count` more items would not overflow the mailbox."""
-        return not self.is_full
-
     @property
     def is_poisoned(self) -> bool:
         return any(type(item[0]) is PoisonPill for item in (*self._queue, *(self.line or ())))
@@ -190,9 +186,6 @@ class BoundedMailbox(Mailbox):
     @property
     def is_full(self) -> bool:
         return len(self._queue) >= self.capacity
-
-    def has_capacity_for(self, count: int) -> bool:
-        return len(self._queue) + count <= self.capacity
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({len(self)}/{self.capacity}, {self.overflow.value})"

@@ -41,9 +41,6 @@ class MailboxWrapper(Mailbox):
     def is_full(self) -> bool:
         return self.inner.is_full
 
-    def has_capacity_for(self, count: int) -> bool:
-        return self.inner.has_capacity_for(count)
-
     @property
     def is_poisoned(self) -> bool:
         return self.inner.is_poisoned

@@ -28,13 +28,13 @@ from dbgrains.actor.mailbox.batching import BatchReply
 from dbgrains.actor.messages import STARTED, Lifecycle
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import FOLLOW_UP, SELF_LOOP, Headers, ReplyTo, Sender
-from dbgrains.core.activation.lifecycle.due_ticks import end_timer_of_tick
 from dbgrains.core.activation.one_way import is_accepted_oneway
 from dbgrains.core.activation.short_outage import wait_for_lease
 from dbgrains.core.activation.turns.call_chain import begin_call
 from dbgrains.core.activation.turns.deadlock import deadlock_error, mailbox_waits_for
 from dbgrains.core.activation.turns.effects import Operation, has_effects, record_effect
 from dbgrains.core.activation.turns.open_transaction import check_direct_effect
+from dbgrains.core.activation.turns.queries import method_turns
 from dbgrains.core.activation.turns.running_turns import RunningTurns
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, responsible_turns
 from dbgrains.core.grains.context import ActivationContext
@@ -67,7 +67,6 @@ class GrainCell(ActorCell):
     __slots__ = ("_running_turns", "created_at", "hosted", "identity", "token")
 
     _mailbox_turn: Turn | None  # pyright: ignore[reportIncompatibleVariableOverride]
-    _paces_ticks = True
 
     def __init__(self, hosted: HostedKind, identity: str, granted: Granted) -> None:
         # Set these two first: `describe()` needs them, and the watchdog thread may call it at any time.
@@ -165,15 +164,9 @@ class GrainCell(ActorCell):
 
         In the Started turn this fails the activation, and callers get `ActivationFailedError`.
         """
-        end_timer_of_tick(self)
         self._activator.starting.cell_deactivates_itself(self)
         self._activator.passivate(self)
         self._activator.stopping.limit_methods(self)
-
-    def stop(self, target: PID) -> None:
-        if target == self.self:
-            end_timer_of_tick(self)
-        super().stop(target)
 
     def only_waiting(self) -> AbstractContextManager[None]:
         """Let a leaving member stop other grains while this stopping grain waits in the block. For built-in kinds."""
@@ -266,6 +259,9 @@ class GrainCell(ActorCell):
     @property
     def _is_reachable(self) -> bool:
         return self.hosted.receiver(self.identity) is self
+
+    def _unfinished_headers(self) -> list[Headers | None]:
+        return [*super()._unfinished_headers(), *(turn.headers for turn in method_turns(self))]
 
     def _timer_started(self) -> None:
         record_effect(responsible_turns(self))
@@ -493,8 +489,6 @@ class GrainCell(ActorCell):
         super()._track_activity(message, headers)
         if self.hosted.starts_without_turn and getattr(headers, "cell", None) is not self:
             self.hosted.turn_begins(self.identity, message)
-        if self.hosted.pending and self._activator.stopping.runs_last_ticks(self):
-            self.stop_cell()  # the stop was postponed only for this turn
 
     def _on_cell_started(self) -> None:
         self.hosted.activator.starting.cell_started(self)
@@ -530,8 +524,7 @@ class GrainCell(ActorCell):
             self._activator.stopping.restart_stop_timeout(self)  # a slow restart must not shorten a later deactivation
 
     def _defers_stop(self) -> bool:
-        stopping = self._activator.stopping
-        return stopping.keeps_draining(self) or stopping.try_queue_last_tick(self)
+        return self._activator.stopping.keeps_draining(self)
 
     async def _stop(self) -> None:
         """Stop the activation. Without a valid lease `on_stopping` would be skipped, so wait for a renewal first."""

@@ -317,7 +317,7 @@ class Activator:
 
         For example, the grain's `on_started` has called another grain, which now calls back.
         """
-        if pending.phase is Phase.DRAINING or pending.runs_last_ticks:  # the usual reentrancy rules still apply
+        if pending.phase is Phase.DRAINING:  # the usual reentrancy rules still apply
             deliver(request, cell)
             return
         message, _, headers, _ = request

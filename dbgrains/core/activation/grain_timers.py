@@ -1,7 +1,6 @@
 """`self.timers` in a grain: timers that call its methods.
 
-A tick is a call message without a sender, so it takes the path of any call, and the method's decorators apply. A header
-has the name of its timer, by which a queued or running tick is found.
+A tick is a call message without a sender, so it takes the path of any call, and the method's decorators apply.
 """
 
 from __future__ import annotations
@@ -11,18 +10,15 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, cast
 
 from dbgrains.actor.fence import FencedHeaders
-from dbgrains.actor.timers import Timer
+from dbgrains.actor.timers import OwnTimer, timer_of
 from dbgrains.config import described_type
 from dbgrains.config.durations import check_seconds, in_seconds
 from dbgrains.core.activation.hosted_grain import contract_in
-from dbgrains.core.activation.turns.queries import method_turns
 from dbgrains.core.activation.turns.task_marker import Unmarked
 from dbgrains.core.grains.reference import attribute_of
 from dbgrains.errors import ConfigError
-from dbgrains.model.headers import TIMER_HEADER
 
 if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.grains.context import GrainBase
     from dbgrains.core.grains.method import CallMessage
@@ -93,28 +89,18 @@ class GrainTimers:
         return found.call(())
 
 
-def timer_of(headers: Headers | None) -> str | None:
-    """The name of the timer whose tick has these headers. None for any other message."""
-    return None if headers is None else headers.get(TIMER_HEADER)
-
-
-class _MethodTimer(Timer):
-    __slots__ = ("_by_name", "_cell", "_name")
+class _MethodTimer(OwnTimer):
+    __slots__ = ("_by_name",)
 
     def __init__(self, cell: GrainCell, name: str, call: CallMessage, delay_s: float, interval_s: float | None) -> None:
-        super().__init__(cell.timers._active, cell, cell.self, call, delay_s, interval_s, requests=False)
-        self._cell, self._name, self._by_name = cell, name, cell.timers._by_name
-        self._headers = {**(self._headers or {}), TIMER_HEADER: name}
+        super().__init__(cell, name, call, delay_s, interval_s, requests=False)
+        self._by_name = cell.timers._by_name
         self._by_name[name] = self
 
     def cancel(self) -> None:
         super().cancel()
         if self._by_name.get(self._name) is self:
             del self._by_name[self._name]
-
-    def _tick(self) -> None:
-        if not self._has_unfinished_tick():
-            self._send()
 
     def _send(self) -> None:
         """A tick must not reach the next activation, or the wait queue of a full mailbox, where `cancel` misses it."""
@@ -125,9 +111,3 @@ class _MethodTimer(Timer):
             cell.post_user(self._message, None, FencedHeaders.of(cell, self._headers))  # `send` would strip the name
         else:
             self._postpone()
-
-    def _has_unfinished_tick(self) -> bool:
-        cell = self._cell
-        running = (turn.headers for turn in method_turns(cell))
-        queued = (headers for _, _, headers, _ in cell.box or ())
-        return self._name in map(timer_of, (cell._headers, *running, *queued))

@@ -124,7 +124,7 @@ class HostedKind:
         if cell is not None:
             return cell
         pending = self.pending.get(identity)
-        return pending.cell if pending is not None and (pending.phase in RECEIVING or pending.runs_last_ticks) else None
+        return pending.cell if pending is not None and pending.phase in RECEIVING else None
 
     def pending_of(self, cell: GrainCell) -> PendingActivation | None:
         """The record of `cell` while it is being activated or deactivated. None once another cell has replaced it."""

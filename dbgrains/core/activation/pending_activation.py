@@ -75,7 +75,6 @@ class PendingActivation:
         "missed_deadline",
         "parked",
         "phase",
-        "runs_last_ticks",
         "skips_start",
         "timer",
         "was_active",
@@ -98,8 +97,6 @@ class PendingActivation:
         self.drain_until = -inf
         self.limits_methods = False
         """True if the grain has deactivated itself: see `ActivationStopper.limit_methods`."""
-        self.runs_last_ticks = False
-        """True while `LastTicks` postpones the stop. The grain still gets messages to its PID, and calls back to it."""
         self.during_drain = False
         """True if the member is draining, and activates this grain because a stopping grain calls it."""
         self.missed_deadline: float | None = None

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, cast
 
 import msgspec
 
-from dbgrains.core.activation.lifecycle.due_ticks import deactivate_deleted
 from dbgrains.core.activation.short_outage import require_lease
 from dbgrains.core.activation.turns.calling_transaction import check_may_change
 from dbgrains.core.activation.turns.open_transaction import transaction_of
@@ -327,7 +326,7 @@ class _Deletion:
             session.enter(Ended(error))
             for value in session.values:
                 value.discard_pending_save()
-        deactivate_deleted(self._context)
+        self._context.deactivate()
 
     def _warn_if_not_exactly_once(self, transaction: Transaction) -> None:
         """Warn if a transaction both deletes the grain and sends jobs ("outbox calls"), and may not run exactly once.

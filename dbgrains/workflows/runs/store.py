@@ -17,7 +17,6 @@ import msgspec
 from msgspec.structs import replace
 
 from dbgrains.api.grain import Grain
-from dbgrains.core.activation.lifecycle.due_ticks import deactivate_deleted
 from dbgrains.core.activation.short_outage import without_waiting
 from dbgrains.core.cluster.timeline import Epochs
 from dbgrains.core.grains.context import GrainBase
@@ -241,7 +240,7 @@ class RunStore:
         await self.session.write(Changes(maps=_CLEARED_MAPS, reminders={RUN_JOB: ReminderWrite()}, forgets=True))
         self.session.enter(Ended(StateFencedError(f"Cannot save run {self.name.id}: it was deleted")))
         self.record = Record()
-        deactivate_deleted(self.session.context)
+        self.session.context.deactivate()
 
     async def retained(self) -> dict[str, Retained]:
         return {seed: result async for seed, result in (await self._open(StoredRun.retained)).items()}

@@ -19,18 +19,16 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.cells.rejection import fail_pill_request
-from dbgrains.actor.due_ticks import cancel_keeping_ticks
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import POISON_PILL, PoisonPill, Stopping
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.scheduler.budget import Slices
+from dbgrains.actor.timers import timer_of
 from dbgrains.concurrency.awaitables import step_to_end
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.delivery import deliver, reject
-from dbgrains.core.activation.grain_timers import timer_of
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.lifecycle.deferred_releases import DeferredReleases
-from dbgrains.core.activation.lifecycle.last_ticks import LastTicks
 from dbgrains.core.activation.lifecycle.lost_work import LostWork
 from dbgrains.core.activation.lifecycle.pending_work import (
     has_follow_ups,
@@ -96,12 +94,8 @@ class ActivationStopper:
         """When `wait_for_lease` first and last saw the lease in doubt."""
         self.follow_ups_until = -inf
         """Until when the grains of a leaving member still run their messages to themselves."""
-        self.last_ticks_until = inf
-        """Until when the grains of a leaving member still run the ticks that were due."""
         self.hooks_until = -inf
         """Until when the `on_stopping` hooks of a leaving member run, whatever their usual timeout."""
-        self._last_ticks: dict[GrainCell, LastTicks] = {}
-        """The activations that have postponed their stop for such ticks."""
         self.count = 0
         """Activations between the start of their deactivation and their release."""
         self._draining: dict[PendingActivation, float] = {}
@@ -112,7 +106,7 @@ class ActivationStopper:
     @property
     def working_count(self) -> int:
         """Stopping activations, without those that only wait or have postponed their stop."""
-        return self.count - len(self._draining) - len(self._last_ticks) - self._waiting_count
+        return self.count - len(self._draining) - self._waiting_count
 
     @contextmanager
     def only_waiting(self) -> Iterator[None]:
@@ -174,7 +168,6 @@ class ActivationStopper:
         if pending is None or pending.phase in (Phase.FENCED, Phase.RELEASING):
             return
         self._advance(pending, Phase.FENCED)
-        self._end_last_ticks(cell)
         about = {"identity": cell.identity}
         self.summary.warning(
             "activation dropped", about, member=self._system.id, kind=cell.kind, reason=reason,
@@ -284,31 +277,8 @@ class ActivationStopper:
 
     # --- STOPPING and FENCED ------------------------------------------------------------------------------
 
-    def try_queue_last_tick(self, cell: GrainCell) -> bool:
-        """Called by a cell that is about to stop. True postpones the stop for the turn of one tick that was due."""
-        ticks = self._last_ticks.get(cell)
-        is_first = ticks is None
-        if ticks is None:
-            due = cancel_keeping_ticks(cell)
-            if due is None or (pending := self._make_pending(cell)) is None:
-                return False
-            if pending.phase is Phase.DRAINING:
-                self._advance(pending, Phase.STOPPING)
-            ticks = self._last_ticks[cell] = LastTicks(pending, cell, due)
-            self._activator.tasks.made_progress()
-        self.requeue(cell, ticks.take_other_messages(), first=is_first)
-        return ticks.try_queue_next(self.last_ticks_until)
-
-    def runs_last_ticks(self, cell: GrainCell) -> bool:
-        return cell in self._last_ticks
-
-    def _end_last_ticks(self, cell: GrainCell) -> None:
-        if (ticks := self._last_ticks.pop(cell, None)) is not None:
-            ticks.close()
-
     def cell_stopping(self, cell: GrainCell) -> None:
         """Called by the cell before its Stopping turn. Starts the stop timeout."""
-        self._end_last_ticks(cell)
         pending = self._make_pending(cell)
         if pending is not None and pending.phase is Phase.DRAINING:
             self._advance(pending, Phase.STOPPING)
@@ -383,7 +353,7 @@ class ActivationStopper:
         for message, sender, _, _ in items:
             if type(message) is PoisonPill:
                 fail_pill_request(cell, sender)
-        # A pill and a tick of `self.timers` are meant for this activation only.
+        # A pill and a tick of the grain's own timer are meant for this activation only.
         items = [item for item in items if type(item[0]) is not PoisonPill and timer_of(item[2]) is None]
         pending = cell.hosted.pending_of(cell)
         if pending is None:  # the cell was released long ago

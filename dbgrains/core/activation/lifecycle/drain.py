@@ -105,7 +105,6 @@ async def drain(
     activator.close(reason, successor)  # activate no more grains,
     activator.starts_during_drain = True  # except those that the stopping grains call
     schedule = Schedule.between(now(), until)
-    activator.stopping.last_ticks_until = schedule.replies_until
     activator.stopping.hooks_until = schedule.cancel_hooks_at
     await _Drain(activator, reason, schedule).run()
     await activator.cancel_tasks()

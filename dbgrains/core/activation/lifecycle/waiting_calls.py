@@ -29,11 +29,6 @@ class WaitingCalls:
         self._deadline = inf
         self._reserved_s = 0.0
 
-    def has_time_for(self, work_s: float, now: float) -> bool:
-        """True if the grain may start work of this duration."""
-        self._refresh(now)
-        return now + work_s < self._deadline - self._reserved_s
-
     def is_about_to_time_out(self, now: float) -> bool:
         self._refresh(now)
         return self._deadline - now <= min(self._reserved_s, CANCEL_WITHIN_S) + CALLERS_POLL_S

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, cast
 from dbgrains.actor.cells.shared_requests import take_replaced_sender
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import ReplyTo
-from dbgrains.core.activation.grain_timers import timer_of
+from dbgrains.actor.timers import timer_of
 from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.activation.turns.job_attempt import is_suspension
 from dbgrains.core.activation.turns.outage import reported_error
