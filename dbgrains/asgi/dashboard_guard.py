@@ -13,8 +13,10 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from hmac import compare_digest
 from http import HTTPStatus
-from typing import Final, NamedTuple
+from typing import Final
 from urllib.parse import urlsplit
+
+from starlette.exceptions import HTTPException
 
 LOOPBACK_HOSTS: Final = frozenset(("localhost", "127.0.0.1", "::1"))
 
@@ -22,41 +24,34 @@ OWN_PAGE: Final = ("same-origin", "none", "")
 """`Sec-Fetch-Site` values of same-origin and user-initiated requests. Old browsers omit the header."""
 
 
-class Rejection(NamedTuple):
-    """Status and message of a rejected request."""
-
-    status: HTTPStatus
-    text: str
+class Rejected(HTTPException):
+    """The dashboard's own refusal. Any other `HTTPException`, as from `login`, is left to the parent application."""
 
 
-def page_rejection(headers: Mapping[str, str], hosts: Collection[str]) -> Rejection | None:
-    """Check `Host` and `Origin`. Return None if the request is allowed. `hosts` are allowed besides loopback."""
+def check_host(headers: Mapping[str, str], hosts: Collection[str]) -> None:
+    """Reject a request for its `Host` or `Origin`. `hosts` are allowed besides loopback."""
     host = headers.get("host", "")
     if hostname_of(f"//{host}") not in (*LOOPBACK_HOSTS, *hosts):
-        return Rejection(
+        raise Rejected(
             HTTPStatus.FORBIDDEN,
             f"The dashboard is not expected at the host {host!r:.100}. Name it: dashboard(cluster, hosts=[...])",
         )
     origin = headers.get("origin")
     if origin is not None and address_of(origin) != host.lower() and hostname_of(origin) not in hosts:
-        return Rejection(HTTPStatus.FORBIDDEN, f"The dashboard rejects cross-origin requests from {origin!r:.100}.")
-    return None
+        raise Rejected(HTTPStatus.FORBIDDEN, f"The dashboard rejects cross-origin requests from {origin!r:.100}.")
 
 
-def api_rejection(headers: Mapping[str, str], token: str | None) -> Rejection | None:
-    """Check an API request. Return None if it is allowed. `token` is None if the dashboard uses a login."""
+def check_api_request(headers: Mapping[str, str], token: str | None) -> None:
+    """Reject an API request that is not from the dashboard's page. `token` is None if the dashboard uses a login."""
     if headers.get("sec-fetch-site", "") not in OWN_PAGE:
-        return Rejection(HTTPStatus.FORBIDDEN, "The dashboard accepts only same-origin requests.")
-    if token is None:
-        return None
+        raise Rejected(HTTPStatus.FORBIDDEN, "The dashboard accepts only same-origin requests.")
     given = headers.get("authorization", "").removeprefix("Bearer ")
-    if compare_digest(given.encode(), token.encode()):
-        return None
-    return Rejection(
-        HTTPStatus.UNAUTHORIZED,
-        "The dashboard token is missing, or is from an earlier run. Open the full URL that "
-        "`dbgrains dashboard` printed.",
-    )
+    if token is not None and not compare_digest(given.encode(), token.encode()):
+        raise Rejected(
+            HTTPStatus.UNAUTHORIZED,
+            "The dashboard token is missing, or is from an earlier run. Open the full URL that "
+            "`dbgrains dashboard` printed.",
+        )
 
 
 def hostname_of(url: str) -> str:

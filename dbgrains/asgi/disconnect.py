@@ -7,12 +7,13 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from starlette.exceptions import HTTPException
+
 from dbgrains.concurrency.tasks import new_task
 
 if TYPE_CHECKING:
     from starlette.requests import Request
-
-    from dbgrains.asgi.protocols import Receive
+    from starlette.types import Receive
 
 
 CLIENT_GONE: Final = 499
@@ -47,18 +48,11 @@ async def while_connected[T](request: Request, call: Awaitable[T]) -> T:
     except TimeoutError:
         if not cancel_scope.expired():  # raised by the call
             raise
-        raise client_gone_error() from None
+        raise HTTPException(CLIENT_GONE, "Client Closed Request") from None
     finally:
         timer.cancel()
         if watcher is not None:
             watcher.cancel()
-
-
-def client_gone_error() -> Exception:
-    """Return the exception that ends a request with status 499."""
-    from starlette.exceptions import HTTPException
-
-    return HTTPException(CLIENT_GONE, "Client Closed Request")  # older Starlette has no phrase for this status
 
 
 async def client_gone(receive: Receive) -> None:

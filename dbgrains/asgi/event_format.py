@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, unquote
 
 from dbgrains.asgi.event_stream import EventStream
-from dbgrains.asgi.grains import http_body
+from dbgrains.asgi.http_errors import http_body
 from dbgrains.errors import SerializationError
 from dbgrains.json_api.large_values import write_response
 from dbgrains.json_api.method import JsonMethod, to_json

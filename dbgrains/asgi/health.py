@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, Final
 
+from starlette.responses import JSONResponse, Response
+from starlette.types import Receive, Scope, Send
+
 from dbgrains.api.cluster import Cluster
 from dbgrains.asgi.lifespan import cluster_of
 from dbgrains.asgi.paths import route_path
-from dbgrains.asgi.protocols import Receive, Scope, Send, is_http
+from dbgrains.asgi.protocols import is_http
 from dbgrains.config import described
 from dbgrains.config.checks import check_installed
 from dbgrains.core.cluster.lifecycle import ClusterState
@@ -19,8 +21,10 @@ from dbgrains.errors import ConfigError
 from dbgrains.interfaces.plugins import StoredLookup, StoredProvider
 from dbgrains.management.member.databases import DATABASES
 
-METRICS_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
+METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 """Content type of the Prometheus text format."""
+
+_UNCACHED: Final = {"cache-control": "no-store"}
 
 _DATABASE_WAIT_S: Final = 0.2
 """Far below the timeout of a probe, so that a database that hangs cannot fail it."""
@@ -68,9 +72,10 @@ class HealthApp:
             return
         if self._metrics is not None and str(scope["path"]).endswith("/metrics"):
             _, port = scope.get("server") or (None, None)
-            await send_metrics(scope, send, await self._metrics(self._cluster or cluster_of(scope), port))
+            response = metrics_response(await self._metrics(self._cluster or cluster_of(scope), port))
         else:
-            await serve_probe(scope, send, lambda probe: run_probe(self._cluster or cluster_of(scope), probe))
+            response = await probe_response(scope, lambda probe: run_probe(self._cluster or cluster_of(scope), probe))
+        await response(scope, receive, send)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,24 +93,24 @@ async def run_probe(cluster: Cluster, probe: str) -> ProbeResult:
     return ProbeResult(all(found == "ok" for found in checks.values()), checks, notes)
 
 
-async def serve_probe(scope: Scope, send: Send, run: Callable[[str], Awaitable[ProbeResult]]) -> None:
-    """Respond with the probe that the last path segment names. The root path selects readiness."""
+async def probe_response(scope: Scope, run: Callable[[str], Awaitable[ProbeResult]]) -> Response:
+    """Run the probe that the last path segment names. The root path selects readiness."""
     name = str(scope["path"]).rstrip("/").rpartition("/")[2]
     is_root = not route_path(scope).strip("/")
     if name not in PROBES and not is_root:
-        await _respond(scope, send, HTTPStatus.NOT_FOUND, {"status": "unknown", "probes": sorted(PROBES)})
-    elif scope["method"] not in ("GET", "HEAD"):
-        await _respond(scope, send, HTTPStatus.METHOD_NOT_ALLOWED, {"status": "unknown", "allowed": "GET, HEAD"})
-    else:
-        result = await run(name if name in PROBES else "readyz")
-        body: dict[str, Any] = {"status": "ok" if result.passed else "unavailable", "checks": result.checks}
-        if result.notes:
-            body["notes"] = result.notes
-        await _respond(scope, send, HTTPStatus.OK if result.passed else HTTPStatus.SERVICE_UNAVAILABLE, body)
+        return JSONResponse({"status": "unknown", "probes": sorted(PROBES)}, HTTPStatus.NOT_FOUND, _UNCACHED)
+    if scope["method"] not in ("GET", "HEAD"):
+        headers = _UNCACHED | {"allow": "GET, HEAD"}
+        return JSONResponse({"status": "unknown", "allowed": "GET, HEAD"}, HTTPStatus.METHOD_NOT_ALLOWED, headers)
+    result = await run(name if name in PROBES else "readyz")
+    body: dict[str, Any] = {"status": "ok" if result.passed else "unavailable", "checks": result.checks}
+    if result.notes:
+        body["notes"] = result.notes
+    return JSONResponse(body, HTTPStatus.OK if result.passed else HTTPStatus.SERVICE_UNAVAILABLE, _UNCACHED)
 
 
-async def send_metrics(scope: Scope, send: Send, page: bytes) -> None:
-    await _send(scope, send, HTTPStatus.OK, page, [(b"content-type", METRICS_TYPE)])
+def metrics_response(page: bytes) -> Response:
+    return Response(page, headers=_UNCACHED, media_type=METRICS_TYPE)
 
 
 def _live(cluster: Cluster) -> dict[str, str]:
@@ -166,18 +171,3 @@ def _reached_members(cluster: Cluster) -> str:
     if others & cluster.gossip.snapshot().keys():  # all are unreachable now, but their gossip arrived earlier
         return "ok"
     return f"it has reached none of the {len(others)} other members since it joined"
-
-
-async def _respond(scope: Scope, send: Send, status: HTTPStatus, body: Mapping[str, object]) -> None:
-    headers = [(b"content-type", b"application/json")]
-    if status is HTTPStatus.METHOD_NOT_ALLOWED:
-        headers.append((b"allow", b"GET, HEAD"))
-    await _send(scope, send, status, json.dumps(body).encode(), headers)
-
-
-async def _send(
-    scope: Scope, send: Send, status: HTTPStatus, content: bytes, headers: list[tuple[bytes, bytes]]
-) -> None:
-    headers = [*headers, (b"content-length", b"%d" % len(content)), (b"cache-control", b"no-store")]
-    await send({"type": "http.response.start", "status": int(status), "headers": headers})
-    await send({"type": "http.response.body", "body": b"" if scope.get("method") == "HEAD" else content})

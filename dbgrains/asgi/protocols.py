@@ -1,13 +1,8 @@
-"""ASGI type aliases, and default handling of the lifespan and WebSocket protocols."""
+"""Default handling of the lifespan and WebSocket protocols."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any
-
-Scope = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
-Send = Callable[[MutableMapping[str, Any]], Awaitable[None]]
+from starlette.types import Receive, Scope, Send
 
 
 async def is_http(scope: Scope, receive: Receive, send: Send) -> bool:

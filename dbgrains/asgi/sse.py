@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterable, AsyncIterator, Callable
-from functools import cache, lru_cache, partial
+from functools import lru_cache, partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
+from starlette.responses import JSONResponse, Response
+
 from dbgrains.asgi.event_format import field_line, field_value, stream_event, topic_events, value_event
 from dbgrains.asgi.event_stream import HEADERS, EventStream
-from dbgrains.asgi.grains import http_body, http_headers, http_status
+from dbgrains.asgi.http_errors import http_body, http_headers, http_status
 from dbgrains.asgi.lifespan import cluster_of
 from dbgrains.config import described
 from dbgrains.core.grains.streams import StreamReader
@@ -22,10 +24,9 @@ from dbgrains.serialization.plain import as_shown
 
 if TYPE_CHECKING:
     from starlette.requests import Request
-    from starlette.responses import Response
+    from starlette.types import Receive, Scope, Send
 
     from dbgrains.api.cluster import Cluster
-    from dbgrains.asgi.protocols import Receive, Scope, Send
     from dbgrains.core.cluster.lifecycle import OneTimeEvent
 
 
@@ -54,8 +55,6 @@ def sse_response[T](
 
     `cluster` defaults to the one that `cluster_lifespan` started.
     """
-    from starlette.responses import JSONResponse
-
     closing = (cluster or cluster_of(request.scope)).closing
     last_id = request.headers.get("last-event-id")
     if isinstance(items, MessageReader):
@@ -74,10 +73,10 @@ def sse_response[T](
     if not isinstance(items, AsyncIterable):
         raise ConfigError(f"sse_response: got {described(items)}; expected a grain's stream or another async iterable")
     if not isinstance(items, MessageReader):
-        return _response_class()(partial(_item_events, aiter(items), closing, {"id": id, "event": event}))
+        return _EventStreamResponse(partial(_item_events, aiter(items), closing, {"id": id, "event": event}))
     if id is not None or event is not None:
         raise ConfigError("sse_response: a topic takes no id= or event=; its ids are the positions of its messages")
-    return _response_class()(partial(topic_events, items, closing, is_resumed=bool(last_id)))
+    return _EventStreamResponse(partial(topic_events, items, closing, is_resumed=bool(last_id)))
 
 
 def _item_events(
@@ -94,25 +93,18 @@ def _item_events(
     return EventStream(items, event_of, closing)
 
 
-@cache
-def _response_class() -> Callable[[Callable[[], EventStream]], Response]:
-    """Define the class on first use: FastAPI requires a subclass of `Response`, and Starlette is optional."""
-    from starlette.responses import JSONResponse, Response
+class _EventStreamResponse(Response):
+    def __init__(self, open_events: Callable[[], EventStream]) -> None:
+        super().__init__()
+        self.raw_headers = list(HEADERS)
+        self._open_events = open_events
 
-    class EventStreamResponse(Response):
-        def __init__(self, open_events: Callable[[], EventStream]) -> None:
-            super().__init__()
-            self.raw_headers = list(HEADERS)
-            self._open_events = open_events
-
-        async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-            try:
-                await self._open_events().respond(receive, send, self.raw_headers)
-            except DbgrainsError as error:
-                if is_only_for_the_log(error):
-                    log.warning("event stream failed to open", error=str(error))
-                await JSONResponse(http_body(error), http_status(error), http_headers(error))(scope, receive, send)
-            if self.background is not None:
-                await self.background()
-
-    return EventStreamResponse
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            await self._open_events().respond(receive, send, self.raw_headers)
+        except DbgrainsError as error:
+            if is_only_for_the_log(error):
+                log.warning("event stream failed to open", error=str(error))
+            await JSONResponse(http_body(error), http_status(error), http_headers(error))(scope, receive, send)
+        if self.background is not None:
+            await self.background()

@@ -64,9 +64,6 @@ class _Commands(TyperGroup):
     def get_params(self, ctx: Any) -> list[Any]:
         return [_as_flag(one) for one in super().get_params(ctx)]
 
-    def list_commands(self, ctx: Any) -> list[str]:
-        return list(self.commands)  # older versions of Typer would sort them, and with them the groups
-
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         try:
             return super().resolve_command(ctx, args)

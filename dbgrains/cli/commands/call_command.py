@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import json
 import sys
 from typing import Annotated
@@ -60,12 +59,11 @@ def call(
 
 def _as_utf8(data: bytes) -> bytes:
     """Accept JSON as Windows tools write it: with a byte order mark, in UTF-8 or UTF-16."""
-    if not data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return data.removeprefix(codecs.BOM_UTF8)
     try:
-        return data.decode("utf-16").encode()
+        return data.decode(json.detect_encoding(data)).encode()
     except UnicodeDecodeError as error:
-        raise typer.BadParameter(f"stdin is not valid UTF-16 ({error.reason}); save the JSON as UTF-8") from None
+        text = f"stdin is not valid {error.encoding.upper()} ({error.reason}); save the JSON as UTF-8"
+        raise typer.BadParameter(text) from None
 
 
 async def _call(address: Address, asked: CallWithJson) -> JsonAnswer | GrainError:

@@ -78,9 +78,8 @@ class _Text:
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
-        start = file.read(len(codecs.BOM_UTF16))
-        is_utf16 = start in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)  # as PowerShell's `>` writes it
-        self._decode = codecs.getincrementaldecoder("utf-16" if is_utf16 else "utf-8")().decode
+        start = file.read(4)
+        self._decode = codecs.getincrementaldecoder(json.detect_encoding(start))().decode  # PowerShell writes UTF-16
         self._buffer, self.position, self.line = "", 0, 1
         self._add(start)
 

@@ -15,10 +15,10 @@ from importlib.util import find_spec
 from typing import Final
 
 import msgspec
+from starlette.types import Receive, Scope, Send
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.asgi.health import PROBES, ProbeResult, run_probe, send_metrics, serve_probe
-from dbgrains.asgi.protocols import Receive, Scope, Send
+from dbgrains.asgi.health import PROBES, ProbeResult, metrics_response, probe_response, run_probe
 from dbgrains.cli.workers.worker_processes import LOOPBACK
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError
@@ -46,9 +46,10 @@ class WorkersHealthApp:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if _HAS_METRICS and str(scope["path"]).endswith("/metrics"):
-            await send_metrics(scope, send, await self._metrics())
+            response = metrics_response(await self._metrics())
         else:
-            await serve_probe(scope, send, self._probe)
+            response = await probe_response(scope, self._probe)
+        await response(scope, receive, send)
 
     async def _probe(self, probe: str) -> ProbeResult:
         checks: dict[str, str] = {}

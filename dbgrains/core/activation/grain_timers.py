@@ -91,6 +91,7 @@ class GrainTimers:
 
 class _MethodTimer(OwnTimer):
     __slots__ = ("_by_name",)
+    _cell: GrainCell
 
     def __init__(self, cell: GrainCell, name: str, call: CallMessage, delay_s: float, interval_s: float | None) -> None:
         super().__init__(cell, name, call, delay_s, interval_s, requests=False)

@@ -3,7 +3,7 @@
 import grpc
 
 from dbgrains import StorageAuthError, StorageUnavailableError
-from dbgrains.asgi.grains import http_status
+from dbgrains.asgi.http_errors import http_status
 from dbgrains.errors.bugs import is_bug
 from dbgrains.errors.refused_login import refused_login
 from dbgrains.grpc_server.status import code_of

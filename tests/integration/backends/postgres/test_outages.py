@@ -26,7 +26,7 @@ from dbgrains import (
     transaction,
     workflow,
 )
-from dbgrains.asgi.grains import http_status
+from dbgrains.asgi.http_errors import http_status
 from dbgrains.pubsub.messages import describe
 from dbgrains.remote.failure import decode_failure, encode_failure
 from dbgrains.testing.postgres_server import binaries
