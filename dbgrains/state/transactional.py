@@ -15,7 +15,7 @@ from dbgrains.config import check_flag
 from dbgrains.core.activation.turns.turn import method_turn
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.core.grains.context import GrainBase
-from dbgrains.core.grains.contract import FORWARDED, defining_class
+from dbgrains.core.grains.contract_reader import FORWARDED, defining_class
 from dbgrains.core.grains.hooks import HOOKS, awaitable
 from dbgrains.core.grains.method import IS_TRANSACTION
 from dbgrains.errors import ConfigError

@@ -2,7 +2,8 @@
 
 Start with `context.GrainBase`, the base of every grain class. The public `Grain` is in `dbgrains.api.grain`.
 
-    contract, method, codec     read a class's methods, and define their messages and encoding
+    contract, method, codec     a kind's methods, their messages and their encoding
+    contract_reader             reads them from a class, with `type_variables`
     grain, reentrancy, hooks    method decorators, the rules for interleaving, and the lifecycle hooks
     kind, factory               what a member registers, and how grain objects are constructed
     reference, streams, search  the caller's side: `cluster.grain(...)`, streamed results and `cluster.find(...)`

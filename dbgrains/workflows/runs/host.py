@@ -7,7 +7,8 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, NamedTuple, cast, get_args
 
-from dbgrains.core.grains.contract import WorkflowDeclaration, defining_class
+from dbgrains.core.grains.contract import WorkflowDeclaration
+from dbgrains.core.grains.contract_reader import defining_class
 from dbgrains.core.grains.hooks import awaitable
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import FencedError, GrainError, IdentityRefusedError, Outcome

@@ -26,7 +26,7 @@ from dbgrains import (
     reentrant,
 )
 from dbgrains.core.grains.codec import TypedArguments
-from dbgrains.core.grains.contract import snake_case
+from dbgrains.core.grains.contract_reader import snake_case
 from dbgrains.remote.serializer import Serializers
 
 HERE = Path(__file__).name
