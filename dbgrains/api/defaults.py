@@ -24,7 +24,7 @@ from dbgrains.extensions.eviction.evictor import Evictor
 from dbgrains.extensions.rebalancing.always_running import AlwaysRunning
 from dbgrains.extensions.rebalancing.balancer import Balancer
 from dbgrains.extensions.versioning.plugin import Versioning
-from dbgrains.interfaces.capabilities import capabilities_of, capability, storage_of
+from dbgrains.interfaces.capabilities import capability, durability_of, has_member, storage_of
 from dbgrains.interfaces.plugins import ClusterProvider, ExtensionOf, IdentityLookup, OrderedProvider
 from dbgrains.jobs.queue.store import CreatesReminderStore
 from dbgrains.json_api.calls import install_json_calls
@@ -69,7 +69,7 @@ def install_builtins(cluster: CoreCluster, report_metrics: MetricsReporter) -> N
 def install_checks(cluster: CoreCluster, postgres: PostgresStores | None) -> None:
     """Check that the cluster's databases fit its settings, and those of the other members."""
     has_storage = storage_of(cluster.lookup) is not None
-    uses_locks = has_storage or capabilities_of(cluster.provider).has_registry
+    uses_locks = has_storage or has_member(cluster.provider, "registry")
     if cluster.config.process_lock_folder and cluster.provider is not None and not uses_locks:
         log.warning("process_lock_folder has no effect with this lookup and provider", cluster=cluster.name)
     if postgres is not None or has_storage:
@@ -134,7 +134,7 @@ def complete[C: CoreCluster](
         check_text("redis", redis)
     if check_durability(durability) == "replicated":
         _check_replicated(name, redis, lookup, extensions)
-    elif capabilities_of(storage_of(lookup)).durability == "replicated":
+    elif durability_of(storage_of(lookup)) == "replicated":
         durability = "replicated"
     added: list[ExtensionOf[C]] = []
     has_topics = any(isinstance(extension, Topics) for extension in extensions)
@@ -195,7 +195,7 @@ def _check_replicated(
     stores = [storage_of(lookup)]
     stores += [extension._store for extension in extensions if isinstance(extension, Topics | Reminders)]
     for store in stores:
-        if capabilities_of(store).durability == "primary":
+        if durability_of(store) == "primary":
             raise ConfigError(
                 f"cluster {name!r}: got durability='replicated' and a {type(store).__name__} that waits for no "
                 "replica; pass durability='replicated' to that store too"

@@ -18,7 +18,8 @@ from dbgrains.backup.export import ATTEMPTS, BATCH_SIZE
 from dbgrains.backup.file_format import check_export, read_export
 from dbgrains.backup.throttle import throttled
 from dbgrains.errors import StorageCorruptError
-from dbgrains.interfaces.state_store import SCAN_MAX, KeyRange, StateStore, is_last_page
+from dbgrains.interfaces.full_state_store import FullStateStore
+from dbgrains.interfaces.state_store import SCAN_MAX, KeyRange, is_last_page
 from dbgrains.model.identity import ClusterIdentity, from_key_form
 from dbgrains.serialization.stored import decode_stored
 from dbgrains.state.reader import StateReader
@@ -63,7 +64,7 @@ async def runs_in_export(path: Path) -> AsyncIterator[RunCopy | UnreadableRun]:
             yield UnreadableRun(name, str(error))
 
 
-async def read_run(states: StateStore, name: RunName) -> RunCopy | UnreadableRun | None:
+async def read_run(states: FullStateStore, name: RunName) -> RunCopy | UnreadableRun | None:
     """Read a run that may be advancing. None if it has ended, or does not exist.
 
     A journal only grows while its run keeps its seed, so the entries that an earlier record counts are a valid journal.
@@ -90,18 +91,18 @@ def _possible_runs(grains: Iterable[str]) -> dict[str, RunName]:
     return {grain: name for grain, name in names.items() if name.owner_kind and name.owner_identity}
 
 
-async def _may_be_unfinished(states: StateStore, name: RunName) -> bool:
+async def _may_be_unfinished(states: FullStateStore, name: RunName) -> bool:
     try:
         return await _read_record(states, name) is not None
     except StorageCorruptError:
         return True
 
 
-async def _read_record(states: StateStore, name: RunName) -> Record | None:
+async def _read_record(states: FullStateStore, name: RunName) -> Record | None:
     return _unfinished_record(name, (await _reader(states, name).stored()).values)
 
 
-async def _read_journal(states: StateStore, name: RunName) -> list[bytes]:
+async def _read_journal(states: FullStateStore, name: RunName) -> list[bytes]:
     journal: list[bytes] = []
     first = b""
     while True:
@@ -112,7 +113,7 @@ async def _read_journal(states: StateStore, name: RunName) -> list[bytes]:
         first = page[-1][0] + b"\x00"  # the smallest key after this page
 
 
-def _reader(states: StateStore, name: RunName) -> StateReader:
+def _reader(states: FullStateStore, name: RunName) -> StateReader:
     return StateReader(ClusterIdentity(name.kind, name.identity), None, states)
 
 

@@ -1,95 +1,82 @@
-"""Capabilities: the optional methods and attributes that a backend has.
+"""Finds the optional methods and attributes of a backend, and completes a custom store that lacks some.
 
 A backend is a store, an identity storage, a lookup or a provider. Custom ones have no base class, and may have been
-written for any release, so everything beyond their first protocol is optional. To add an optional method:
+written for any release, so everything beyond their first protocol is optional.
 
-1. Declare it in a protocol, and call it on the result of `capability`. A plain flag is a field of `Capabilities`.
-2. Assign the built-in backends to that protocol in `tests/typing/backends.py`, so that renaming the method fails there.
+State stores and reminder stores have many optional methods. All code therefore calls their *full* interface,
+`FullStateStore` or `FullReminderStore`. Built-in stores inherit from it, and `completed` adapts a custom store to it.
+To add an optional method:
+
+1. Add it to the full interface with `@default`. The default does the same work in another way, or raises ConfigError.
+   For any other backend, declare the method in a protocol, and call it on the result of `capability`.
+2. For a protocol, assign the built-in backends to it in `tests/typing/backends.py`, so that a rename fails there.
 3. List the feature that needs it in `docs/design/backends.md`.
 
-Do not check a store with `isinstance` and a runtime protocol. That is slow, and it misses the methods that a wrapper
-forwards with `__getattr__`.
+`isinstance` with a runtime protocol is no substitute: it misses the methods that a wrapper forwards with `__getattr__`.
 """
 
 from __future__ import annotations
 
-import weakref
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import cache, cached_property, partial
+from functools import cache, lru_cache
 from inspect import get_annotations
 from types import FunctionType
 from typing import Any, Final, Literal, Protocol, cast, overload
 
 from dbgrains.config.durability import Durability
 
-
-def _has(name: str) -> cached_property[bool]:
-    """Declare a capability that is true if the backend has this attribute."""
-    return cached_property(lambda record: record._read(name, None) is not None)
+_IS_DEFAULT: Final = "__dbgrains_default__"
 
 
-def _value_of[T](name: str, default: T) -> cached_property[T]:
-    """Declare a capability that the backend states in an attribute."""
-    return cached_property(lambda record: record._read(name, default))
+def default[F: Callable[..., object]](method: F) -> F:
+    """Mark a method of a full interface, which runs for the stores that have no such method of their own."""
+    setattr(method, _IS_DEFAULT, True)
+    return method
 
 
-class Capabilities:
-    """The optional attributes of one backend. Get it from `capabilities_of`.
+def _own_member(backend: object, name: str) -> Any:
+    """None if the member is missing, or only a default.
 
-    Each field is read once, on its first use. Reading all of them when the cluster is constructed would be too early
-    for a wrapper that creates its inner store in `start`.
+    A default that a wrapper has forwarded is bound to the inner store. It would bypass the wrapper's other methods.
+    """
+    member = getattr(backend, name, None)
+    return None if hasattr(member, _IS_DEFAULT) else member
+
+
+class _Completed:
+    """Adapts a custom store to a full interface.
+
+    Members are found on each use. Copying them at the start would be too early for a wrapper that creates its inner
+    store in `start`.
     """
 
-    # State stores, and identity storages that hold state
-    forgets_grains = _value_of("forgets_grains", default=False)
-    forgets_inactive_grains = _value_of("_forgets_inactive_grains", default=False)  # see `past_activation`
-    forgets_in_part = _value_of("_forgets_in_part", default=False)  # `Write._keeps_keys` and `Write._keeps_reminders`
-    drops_ranges = _value_of("drops_ranges", default=False)
+    __slots__ = ("_custom_store", "_defaults")
 
-    # Identity storages
-    counts_operations = _has("operations")
+    def __init__(self, custom: object, interface: type) -> None:
+        self._custom_store = custom
+        self._defaults = vars(interface)
 
-    # Reminder stores
-    requests_max: cached_property[int | None] = _value_of("requests_max", default=None)
+    def __getattr__(self, name: str) -> Any:
+        if name not in self._defaults:
+            return getattr(self._custom_store, name)
+        if (member := _own_member(self._custom_store, name)) is not None:
+            return member
+        fallback = self._defaults[name]
+        return fallback.__get__(self) if isinstance(fallback, FunctionType | property) else fallback
 
-    # Subscriber stores
-    can_open_early = _value_of("can_open_early", default=False)
-
-    # Message logs
-    finds_keys = _has("find_keys")
-
-    # Lookups, providers and their registries
-    allows_rebalancing = _value_of("_allows_rebalancing", default=False)
-    stores_no_records = _value_of("_stores_no_records", default=False)  # even if it has a `storage`
-    has_registry = _has("registry")
-
-    # The database behind any backend
-    durability: cached_property[Durability | None] = _value_of("durability", default=None)
-    is_in_this_process = _value_of("is_in_this_process", default=False)
-    has_redis_deployment = _has("deployment")
-
-    def __init__(self, get_backend: Callable[[], object]) -> None:
-        self._get_backend = get_backend
-        self._implements: dict[object, bool] = {}
-
-    def _read[T](self, name: str, default: T) -> T:
-        return getattr(self._get_backend(), name, default)
+    def __repr__(self) -> str:
+        return repr(self._custom_store)
 
 
-_RECORDS: Final[dict[int, Capabilities]] = {}
-"""The record of each live backend. The key is its `id`, because a backend that is a dataclass may not be hashable."""
+def completed[T](store: object, interface: Callable[..., T]) -> T:
+    """Return `store` with the full `interface`. That is a class, but mypy rejects an abstract one for `type[T]`."""
+    full = cast("type", interface)
+    return cast("T", store if issubclass(type(store), full) else _Completed(store, full))
 
 
-def capabilities_of(backend: object) -> Capabilities:
-    """The record of `backend`, which is valid as long as the backend exists. `None` has no capabilities."""
-    key = id(backend)
-    if key not in _RECORDS:
-        try:
-            _RECORDS[key] = Capabilities(weakref.ref(backend, partial(_RECORDS.pop, key)))
-        except TypeError:
-            # None, or a class with `__slots__`. Without a weak reference, a stored record would keep it alive forever.
-            return Capabilities(lambda: backend)
-    return _RECORDS[key]
+def as_given(store: object) -> object:
+    """The store that the application has passed, for the result of `completed`."""
+    return store._custom_store if type(store) is _Completed else store
 
 
 def capability[T](
@@ -97,21 +84,57 @@ def capability[T](
 ) -> T | None:
     """Return `backend` as a `protocol`, or None if it lacks a member that this protocol adds to its bases.
 
-    With `if_has`, only that method of the protocol is required. The answer is cached like a field of `Capabilities`.
-    Compare it with None, because a backend may be falsy. `protocol` is a class, but mypy rejects it for `type[T]`.
+    With `if_has`, only that method of the protocol is required. Compare the result with None, because a backend may be
+    falsy. `protocol` is a class, but mypy rejects it for `type[T]`.
     """
-    record = capabilities_of(backend)
-    known, key = record._implements, if_has or protocol
-    if key not in known:
-        names = _members_of(protocol) if if_has is None else [if_has.__name__]
-        known[key] = all(record._read(name, None) is not None for name in names)
-    return cast("T", backend) if known[key] else None
+    cls: type = type(backend)
+    if _defines(cls, protocol):
+        return cast("T", backend)
+    names = _members_of(protocol) if if_has is None else [if_has.__name__]
+    return cast("T", backend) if all(_own_member(backend, name) is not None for name in names) else None
+
+
+@lru_cache(maxsize=256)
+def _defines(cls: type, protocol: Callable[..., object]) -> bool:
+    """The fast path of the built-in stores, for which each query and each SQL transaction calls `capability`."""
+    return all(isinstance(_own_member(cls, name), FunctionType) for name in _members_of(protocol))
 
 
 @cache
 def _members_of(protocol: Callable[..., object]) -> Sequence[str]:
     methods = [name for name, member in vars(protocol).items() if isinstance(member, FunctionType | property)]
     return [name for name in (*methods, *get_annotations(protocol)) if not name.startswith("__")]
+
+
+Flag = Literal[
+    # Identity storages that hold state, with the meanings of `FullStateStore`
+    "forgets_grains",
+    "drops_ranges",
+    "_forgets_inactive_grains",
+    "_forgets_in_part",
+    # Subscriber stores
+    "can_open_early",
+    # Lookups
+    "_allows_rebalancing",
+    "_stores_no_records",  # even if it has a `storage`
+    # The database behind any backend
+    "is_in_this_process",
+]
+
+
+def flag_of(backend: object, name: Flag) -> bool:
+    """False for a backend without this attribute, and for None."""
+    return bool(getattr(backend, name, False))
+
+
+def has_member(backend: object, name: Literal["operations", "find_keys", "registry", "deployment"]) -> bool:
+    """For the counters of an identity storage, a message log's search, a provider's registry and a Redis address."""
+    return getattr(backend, name, None) is not None
+
+
+def durability_of(backend: object) -> Durability | None:
+    """None unless the backend is on Redis."""
+    return getattr(backend, "durability", None)
 
 
 class RenewsOnRequest(Protocol):
@@ -124,9 +147,6 @@ class ReleasesOnLeave(Protocol):
     """See `release_on_leave_of`."""
 
     async def _release_on_leave(self, kind: str, grants: Sequence[tuple[str, int]]) -> None: ...
-
-
-# The following attributes can change while a backend runs, so they are not part of the record.
 
 
 def obstacle_to_several_writes(backend: object) -> str:

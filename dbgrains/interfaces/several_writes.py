@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Protocol
 
-from dbgrains.interfaces.capabilities import capability, obstacle_to_several_writes
+from dbgrains.interfaces.capabilities import as_given, capability, obstacle_to_several_writes
 from dbgrains.interfaces.state_store import FencedContext, SaveReply, Write
 from dbgrains.model.identity import ClusterIdentity
 
@@ -46,6 +46,7 @@ class WritesSeveral(Protocol):
 
 def why_not_several(backend: object) -> str:
     """The reason why a store or an identity storage cannot write several records. Empty if it can."""
+    backend = as_given(backend)
     if capability(backend, WritesSeveral) is None:
         return f"{type(backend).__qualname__} has no method `write_several`"
     cls: type = type(backend)

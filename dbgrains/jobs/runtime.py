@@ -14,7 +14,7 @@ from dbgrains.jobs.queue.calls import job_of, parse_job_header
 from dbgrains.jobs.queue.job_entries import ended_jobs
 from dbgrains.jobs.queue.runtime import ReminderRuntime
 from dbgrains.jobs.queue.slot import REMINDERS
-from dbgrains.jobs.queue.store import database_time_us
+from dbgrains.jobs.queue.store import FullReminderStore, database_time_us
 from dbgrains.state.receipts.job_journal import has_stored_steps
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ class JobRuntime(ReminderRuntime):
     ) -> None:
         super().__init__(cluster, store, call_timeout_s=call_timeout_s, calls_max=calls_max)
         if store is not None:
-            JOB_TRACKER.fill(cluster, _JobTracker(cluster, store))
+            JOB_TRACKER.fill(cluster, _JobTracker(cluster, self.store))
 
     @property
     def outbox(self) -> Outbox:
@@ -46,7 +46,7 @@ class JobRuntime(ReminderRuntime):
 
 
 class _JobTracker:
-    def __init__(self, cluster: CoreCluster, store: ReminderStore) -> None:
+    def __init__(self, cluster: CoreCluster, store: FullReminderStore) -> None:
         self._cluster, self._store = cluster, store
 
     def run_attempt(self, grain: GrainBase, turn: Turn, attempt: Callable[[], Awaitable[object]]) -> Awaitable[object]:

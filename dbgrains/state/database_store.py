@@ -9,9 +9,9 @@ from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
-from dbgrains.config.durability import Durability
 from dbgrains.core.cluster.extensions import core_cluster
-from dbgrains.interfaces.capabilities import capabilities_of, capability
+from dbgrains.interfaces.capabilities import capability, durability_of, flag_of
+from dbgrains.interfaces.full_state_store import FullStateStore, look_at_each
 from dbgrains.interfaces.past_activation import PastActivation
 from dbgrains.interfaces.schema_store import SchemaStore, schema_store_of
 from dbgrains.interfaces.several_writes import FencedWrite, Rejection, why_not_several
@@ -28,7 +28,6 @@ from dbgrains.interfaces.state_store import (
     Write,
 )
 from dbgrains.model.identity import ClusterIdentity, key_form, shard_of
-from dbgrains.state.reader import look_at_each
 
 if TYPE_CHECKING:
     from dbgrains.lookups.db.storage import IdentityStorage, IndexedStorage, PagedIndexStorage, ValueStorage
@@ -71,29 +70,20 @@ class SeveralStorage(Protocol):
     async def write_several(self, parts: Sequence[tuple[int, str, FencedWrite]]) -> Rejection | None: ...
 
 
-class DatabaseStateStore:
+class DatabaseStateStore(FullStateStore):
     """Stores grain state in an identity storage, which fences each write by the grain's activation record."""
 
     def __init__(self, storage: ValueStorage) -> None:
         self._storage = storage
-        self._capabilities = capabilities_of(storage)
-        self.durability: Durability = self._capabilities.durability or "primary"
-
-    @property
-    def forgets_grains(self) -> bool:
-        return self._capabilities.forgets_grains
-
-    @property
-    def _forgets_inactive_grains(self) -> bool:
-        return self._capabilities.forgets_inactive_grains
-
-    @property
-    def _forgets_in_part(self) -> bool:
-        return self._capabilities.forgets_in_part
-
-    @property
-    def drops_ranges(self) -> bool:
-        return self._capabilities.drops_ranges
+        self._versions = capability(storage, VersionStorage)
+        self._batching = capability(storage, BatchingStorage)
+        self._walking = capability(storage, WalkingStorage)
+        self._keeping = capability(storage, KeepsReminders)
+        self.durability = durability_of(storage) or "primary"
+        self.drops_ranges = flag_of(storage, "drops_ranges")
+        self.forgets_grains = flag_of(storage, "forgets_grains")
+        self._forgets_inactive_grains = flag_of(storage, "_forgets_inactive_grains")
+        self._forgets_in_part = flag_of(storage, "_forgets_in_part")
 
     async def open(self, activation: FencedContext) -> StoredValues:
         return await self._storage.open(*_shard_and_key(self._storage, activation))
@@ -106,22 +96,22 @@ class DatabaseStateStore:
         # `open` does not write here: fencing uses the activation records.
         return await self._storage.open(*_shard_and_key(self._storage, identity))
 
-    async def _read_version(self, identity: FencedContext) -> int:
-        if (storage := capability(self._storage, VersionStorage)) is None:
-            return (await self.look(identity)).version
-        return await storage._read_version(*_shard_and_key(self._storage, identity))
+    async def _read_version(self, activation: FencedContext) -> int:
+        if self._versions is None:
+            return (await self.look(activation)).version
+        return await self._versions._read_version(*_shard_and_key(self._storage, activation))
 
     async def look_many(
         self, grains: Sequence[ClusterIdentity], names: Sequence[str]
     ) -> Sequence[Mapping[str, bytes] | None]:
         shards = cast("IdentityStorage", self._storage).shards
         locations = [(shard_of(key := key_form(one.kind, one.identity), shards), key) for one in grains]
-        if (batching := capability(self._storage, BatchingStorage)) is None:
+        if self._batching is None:
             return await look_at_each([self._storage.open(*location) for location in locations], names)
         by_shard = defaultdict[int, list[str]](list)
         for shard, key in locations:
             by_shard[shard].append(key)
-        reads = [batching._look_many(shard, keys, names) for shard, keys in by_shard.items()]
+        reads = [self._batching._look_many(shard, keys, names) for shard, keys in by_shard.items()]
         if len(reads) == 1:
             return await reads[0]
         replies = dict(zip(by_shard, map(iter, await asyncio.gather(*reads)), strict=True))
@@ -147,8 +137,7 @@ class DatabaseStateStore:
         return schema_store_of(self._storage)
 
     def keeps(self, reminders: object) -> bool:
-        keeping = capability(self._storage, KeepsReminders)
-        return keeping is not None and keeping.keeps(reminders)
+        return self._keeping is not None and self._keeping.keeps(reminders)
 
     async def read(self, activation: FencedContext, name: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         return await self._storage.read(*_shard_and_key(self._storage, activation), name, keys)
@@ -161,9 +150,9 @@ class DatabaseStateStore:
         )
 
     async def _walk(self, identity: FencedContext, name: str, cursor: bytes, count: int) -> NamesPage | None:
-        if (storage := capability(self._storage, WalkingStorage)) is None:
+        if self._walking is None:
             return None
-        return await storage._walk(*_shard_and_key(self._storage, identity), name, cursor, count)
+        return await self._walking._walk(*_shard_and_key(self._storage, identity), name, cursor, count)
 
     async def count(self, activation: FencedContext, name: str, key_range: KeyRange) -> int:
         return await self._storage.count(*_shard_and_key(self._storage, activation), name, key_range)

@@ -11,7 +11,7 @@ from dbgrains.core.activation.hosted_kind import HostedKind
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.core.membership.heartbeat import GossipKeys, MemberHeartbeat
-from dbgrains.interfaces.capabilities import capabilities_of, gauge_of, renewal_latency_of, storage_of
+from dbgrains.interfaces.capabilities import gauge_of, has_member, renewal_latency_of, storage_of
 from dbgrains.interfaces.plugins import StoredLookup
 from dbgrains.jobs.extension import Reminders
 from dbgrains.jobs.queue.messages import JobProblems
@@ -167,7 +167,7 @@ def read_operation_seconds(cluster: Cluster) -> Iterable[Sample]:
 
 def _operation_counts(cluster: Cluster) -> OperationCounts:
     storage = storage_of(cluster.lookup)
-    counts = storage.operations if capabilities_of(storage).counts_operations else None
+    counts = storage.operations if has_member(storage, "operations") else None
     return OperationCounts(counts) if isinstance(counts, OperationCounts) else OperationCounts()
 
 

@@ -5,11 +5,13 @@ A probe is a `hasattr`, or a `getattr` with a default. A typo in one silently tu
 
 import ast
 import re
+from typing import get_args, get_type_hints
 
 import pytest
 
 from dbgrains.core.grains.kind import GrainOptions
-from tests.architecture.source import PACKAGE, Source, listed, sources
+from dbgrains.interfaces.capabilities import Flag, has_member
+from tests.architecture.source import PACKAGE, listed, sources
 
 BACKEND = re.compile(r"(store|storage|lookup|provider|registry|backend|reminders|states|part)\)*(\(\))?$")
 
@@ -20,8 +22,11 @@ NOT_BACKENDS = {
 }
 
 ALLOWED = [
-    "getattr(self._get_backend(), name, default)",  # fills the record
-    # Values that change
+    # In `interfaces/capabilities`
+    "getattr(backend, name, None)",
+    "getattr(backend, name, None)",
+    "getattr(backend, name, False)",
+    "getattr(backend, 'durability', None)",
     "getattr(backend, '_why_not_several', '')",
     "getattr(lookup, 'storage', None)",
     "getattr(lookup, 'trouble', '')",
@@ -50,9 +55,8 @@ def probes():
 
 
 def backend_probes():
-    """The probes of anything that is named like a backend, or for any name that the record reads."""
-    declarations = calls(Source(PACKAGE / "interfaces/capabilities.py"), "_has", "_value_of")
-    optional = {argument.value for call in declarations for argument in call.args}
+    """The probes of anything that is named like a backend, or for any optional attribute."""
+    optional = {*get_args(Flag), *get_args(get_type_hints(has_member)["name"]), "durability", "requests_max"}
     return [
         ast.unparse(call)
         for file, call, name in probes()

@@ -21,7 +21,6 @@ from dbgrains.interfaces.state_store import (
     BatchReadableStore,
     KeepsReminders,
     ReadableStore,
-    ReadsVersions,
     ReplicatedStore,
     StateStore,
     TransactionalStore,
@@ -29,11 +28,9 @@ from dbgrains.interfaces.state_store import (
 from dbgrains.jobs.queue.memory import MemoryReminderStore
 from dbgrains.jobs.queue.store import (
     AddsEntries,
-    CountsFailed,
     CreatesReminderStore,
     ListedReminders,
     PassesTime,
-    ReadsInBulk,
     StagesJobs,
 )
 from dbgrains.lookups.db.lookup import DbIdentityLookup
@@ -66,7 +63,6 @@ def database_stores(postgres: PostgresStateStore, adapter: DatabaseStateStore, r
     _transactional: TransactionalStore = postgres
     _batching: list[BatchReadableStore] = [postgres, adapter]
     _batching_storage: BatchingStorage = redis
-    _versions: list[ReadsVersions] = [postgres, adapter]
     _version_storage: VersionStorage = redis
     _replicated_store: ReplicatedStore = adapter
     _replicated_storage: ReplicatedStorage = redis
@@ -81,8 +77,6 @@ def identity_storages(storage: MemoryIdentityStorage | RedisIdentityStorage) -> 
 
 def reminder_stores(memory: MemoryReminderStore, postgres: PostgresReminderStore, redis: RedisReminderStore) -> None:
     _adding: list[AddsEntries] = [memory, postgres, redis]
-    _counting_failed: list[CountsFailed] = [postgres, redis]
-    _bulk: list[ReadsInBulk] = [postgres, redis]
     _listed: list[ListedReminders] = [postgres, redis]
     _clocks: list[PassesTime] = [memory, postgres]
     _staging: StagesJobs = postgres

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from dbgrains.core.messaging.call import ClusterCall
     from dbgrains.core.messaging.location_cache import PidCacheStatistics
     from dbgrains.errors import ClusterNotRunningError
+    from dbgrains.interfaces.full_state_store import FullStateStore
     from dbgrains.interfaces.state_store import StateStore
     from dbgrains.model.topology import Member
     from dbgrains.remote.remote import Remote
@@ -56,7 +57,7 @@ class ClusterInternals:
         """True if an extension runs code around each request."""
         self.is_development = False
         """True under `dbgrains.testing` and `dbgrains run --dev`, which can afford slow checks for mistakes."""
-        self.default_states: StateStore | None = None
+        self.default_states: FullStateStore | None = None
         """The store if `cluster.states` is None. It is selected on first use, and shared by all activations."""
         self.own_states: StateStore | None = None
         """The in-memory store that is used if there is no database and no other process can be a member."""

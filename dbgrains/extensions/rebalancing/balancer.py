@@ -37,7 +37,7 @@ from dbgrains.extensions.rebalancing.rules import (
     next_relief,
     share_of,
 )
-from dbgrains.interfaces.capabilities import capabilities_of, trouble_of
+from dbgrains.interfaces.capabilities import flag_of, trouble_of
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import is_system_kind
 from dbgrains.model.placement import weights_of
@@ -95,7 +95,7 @@ class Balancer(NodePlugin):
 
     def joined(self) -> None:
         node = self._node
-        is_allowed = not node.uses_views or capabilities_of(node.cluster.lookup).allows_rebalancing
+        is_allowed = not node.uses_views or flag_of(node.cluster.lookup, "_allows_rebalancing")
         if node.config.balance_per_s != 0 and is_allowed:
             node.activator.run_until_closed(self._run(node.config.balance_per_s), "dbgrains balancer")
 

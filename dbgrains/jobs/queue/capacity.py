@@ -10,7 +10,7 @@ import asyncio
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from dbgrains.errors import OverloadedError
-from dbgrains.jobs.queue.store import ReminderStore, count_failed
+from dbgrains.jobs.queue.store import FullReminderStore
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
@@ -41,7 +41,7 @@ class _FailedCount(NamedTuple):
 class OutboxCapacity:
     """Checks the limits for the jobs that one member stores."""
 
-    def __init__(self, system: ActorSystem, store: ReminderStore) -> None:
+    def __init__(self, system: ActorSystem, store: FullReminderStore) -> None:
         self._system, self._store = system, store
         self._full: set[str] = set()
         """Grains whose latest job was rejected."""
@@ -78,7 +78,7 @@ class OutboxCapacity:
             cached = self._cache.get(grain)
             if cached is not None and (stored - cached.failed < PENDING_MAX or now - cached.counted_at < RECOUNT_S):
                 return stored - cached.failed
-            failed = await count_failed(self._store, grain)
+            failed = await self._store._count_failed(grain)
             self._cache[grain] = _FailedCount(failed, self._system.now())
         if failed:
             self._system.summary.warning(

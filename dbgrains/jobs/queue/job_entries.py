@@ -15,10 +15,9 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from dbgrains.errors import ConfigError
-from dbgrains.interfaces.capabilities import capability
 from dbgrains.jobs.queue.calls import CallId, id_of
 from dbgrains.jobs.queue.rules import ATTEMPTS, JobStatus, Plan, Progress, StoredCall, Successor
-from dbgrains.jobs.queue.store import ReadsInBulk, ReminderChange
+from dbgrains.jobs.queue.store import FullReminderStore, ReminderChange
 from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.model.headers import FAILURE_HEADER
 from dbgrains.model.identity import shard_of
@@ -55,18 +54,13 @@ async def find_job(store: ReminderStore, job: CallId) -> StoredReminder | None:
     return stored if _is_entry_of(job, stored) else None
 
 
-async def ended_jobs(store: ReminderStore, jobs: Sequence[CallId]) -> list[CallId]:
+async def ended_jobs(store: FullReminderStore, jobs: Sequence[CallId]) -> list[CallId]:
     """The jobs that `find_job` would not find. The built-in databases read those of one sender together."""
-    if (bulk := capability(store, ReadsInBulk)) is not None:
-        names: dict[str, list[str]] = {}
-        for job in jobs:
-            names.setdefault(job.grain, []).append(job.name)
-        found: Sequence[StoredReminder | None] = list(
-            chain(*await asyncio.gather(*starmap(bulk._get_many, names.items())))
-        )
-    else:
-        found = await asyncio.gather(*(store.get(job.grain, job.name) for job in jobs))
-    entries = {(stored.grain, stored.name): stored for stored in found if stored is not None}
+    names: dict[str, list[str]] = {}
+    for job in jobs:
+        names.setdefault(job.grain, []).append(job.name)
+    found = await asyncio.gather(*starmap(store._get_many, names.items()))
+    entries = {(stored.grain, stored.name): stored for stored in chain(*found)}
     return [job for job in jobs if not _is_entry_of(job, entries.get((job.grain, job.name)))]
 
 

@@ -20,7 +20,15 @@ from dbgrains.config.durations import in_seconds
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.interfaces.state_store import ReminderWrite
 from dbgrains.jobs.queue.rules import STANDBY
-from dbgrains.jobs.queue.store import PAGE_MAX, DuePage, ListPage, Place, ReminderChange, StoredReminder
+from dbgrains.jobs.queue.store import (
+    PAGE_MAX,
+    DuePage,
+    FullReminderStore,
+    ListPage,
+    Place,
+    ReminderChange,
+    StoredReminder,
+)
 from dbgrains.model.identity import shard_of
 
 CLOCK_SET_S: Final = 3.0
@@ -184,7 +192,7 @@ class Database(Protocol):
     def perform[T](self, verb: str, step: Callable[[], T], timeout_s: float) -> Awaitable[T]: ...
 
 
-class MemoryReminderStore:
+class MemoryReminderStore(FullReminderStore):
     """Stores reminders in this process, so they are lost when it exits. Members share one store or one `database`.
 
     Its clock runs with the event loop, including virtual time. It also follows the wall clock when that is set, or
@@ -266,7 +274,7 @@ class MemoryReminderStore:
         return self.table._idle_us
 
     @_idle_us.setter
-    def _idle_us(self, microseconds: int) -> None:
+    def _idle_us(self, microseconds: int) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
         self.table._idle_us = microseconds
 
     async def next_us(self) -> int | None:

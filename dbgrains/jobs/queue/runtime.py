@@ -27,7 +27,7 @@ from dbgrains.errors import (
     StorageUnavailableError,
     UnreachableError,
 )
-from dbgrains.interfaces.capabilities import capabilities_of, capability
+from dbgrains.interfaces.capabilities import as_given, completed
 from dbgrains.jobs.queue.activator import QueueActivator
 from dbgrains.jobs.queue.calls import CallId, id_of, running_job
 from dbgrains.jobs.queue.capacity import OutboxCapacity
@@ -57,7 +57,7 @@ from dbgrains.jobs.queue.messages import (
 from dbgrains.jobs.queue.rules import JobStatus, Progress, Successor
 from dbgrains.jobs.queue.service import ReminderService, row_of
 from dbgrains.jobs.queue.stepped_jobs import is_stopped
-from dbgrains.jobs.queue.store import AddsEntries, StagesJobs, StoredReminder, latest_us
+from dbgrains.jobs.queue.store import FullReminderStore, StagesJobs, StoredReminder, latest_us
 from dbgrains.jobs.reminders.grain_reminders import GrainReminders
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ulid
@@ -94,13 +94,13 @@ class ReminderRuntime:
     ) -> None:
         """Only a client may have no `store`."""
         self.cluster = cluster
-        self._store = store
+        self._store = store = None if store is None else completed(store, FullReminderStore)
         self.call_timeout_s = call_timeout_s
         self.calls_max = calls_max
         self.slices = Slices(cluster.system)
         """The event-loop time budget in which this member's queues start their calls."""
         self._service = ReminderService(self)
-        self._requests = asyncio.Semaphore(capabilities_of(store).requests_max or REQUESTS_MAX)
+        self._requests = asyncio.Semaphore((None if store is None else store.requests_max) or REQUESTS_MAX)
         self._is_open = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop of the cluster, between `start` and `stop`."""
@@ -115,7 +115,7 @@ class ReminderRuntime:
             self.handover = Handover(cluster, self._queues.wake)
 
     @property
-    def store(self) -> ReminderStore:
+    def store(self) -> FullReminderStore:
         if self._store is None:
             raise ConfigError(f"cluster {self.cluster.name!r}: a client has no reminder store; call a grain")
         return self._store
@@ -167,10 +167,10 @@ class ReminderRuntime:
             try:
                 if job.has_key:
                     # A key deduplicates: if a job with this key exists, `add` keeps it, and the caller gets its id.
-                    stored = await self._keyed_store().add(*entry, due_us=due_us, delay_us=delay_us)
+                    stored = await self.store.add(*entry, due_us=due_us, delay_us=delay_us)
                     while must_give_way(stored):
                         await free_key(self.store, stored)
-                        stored = await self._keyed_store().add(*entry, due_us=due_us, delay_us=delay_us)
+                        stored = await self.store.add(*entry, due_us=due_us, delay_us=delay_us)
                     stored_plan, stored_progress = stored.read()
                     job = id_of(grain, job.name, stored_plan.call)
                     if is_stopped(stored_plan, stored_progress):
@@ -198,7 +198,7 @@ class ReminderRuntime:
 
     def statement_for(self, call: StoredCall) -> str:
         """The SQL that stores a job with its receiver. Any thread may call this, even if the cluster is not running."""
-        store: object = self._store
+        store = as_given(self._store)
         if not isinstance(store, StagesJobs):
             raise ConfigError(
                 f"outbox.sql: cluster {self.cluster.name!r} does not store its jobs in PostgreSQL. Pass postgres= with "
@@ -255,14 +255,6 @@ class ReminderRuntime:
         if cluster.stopped.is_reached or not (self._is_open or cluster.is_client):
             raise ClusterNotRunningError(f"outbox: cluster {cluster.name!r} is not running; no call was stored")
 
-    def _keyed_store(self) -> AddsEntries:
-        if (store := capability(self.store, AddsEntries)) is None:
-            raise ConfigError(
-                f"outbox.options(key=...): {type(self.store).__name__} cannot deduplicate jobs; give it the method "
-                "`add` of `dbgrains.jobs.queue.store.AddsEntries`"
-            )
-        return store
-
     async def _ask_member(self, request: StoreCall | GetJobStatus | CancelJob) -> Any:
         """Send a client's request. Like a call, it waits up to `request_timeout_s` for a member to be available."""
         now = self.cluster.system.now
@@ -304,7 +296,7 @@ class ReminderRuntime:
     async def open(self) -> None:
         """Open the store. The cluster calls this each time before it joins."""
         if self.cluster.is_client:
-            store: object = self._store
+            store = as_given(self._store)
             if isinstance(store, StagesJobs):
                 await store._locate_staging_table()
         elif not self._is_open:
@@ -316,7 +308,7 @@ class ReminderRuntime:
         if not self.cluster.is_client:
             self.cluster.system.registry.add(REMINDERS_ID, self._service)
             self._queues.start()
-            if isinstance(store := self.store, StagesJobs):
+            if isinstance(store := as_given(self.store), StagesJobs):
                 self._tasks.spawn(store._move_staged_forever(self.wake_queue_of), "dbgrains staged jobs")
 
     async def stop(self) -> None:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from dbgrains.actor.process import Headers, is_propagated
 from dbgrains.config import Action
 from dbgrains.core.cluster.service import TypedService, register_service_messages, serves
+from dbgrains.interfaces.capabilities import as_given
 from dbgrains.jobs.queue.calls import CallId, id_of
 from dbgrains.jobs.queue.job_entries import (
     find_job,
@@ -207,7 +208,8 @@ async def read_page(store: ReminderStore, request: ListReminders) -> tuple[ListP
     """Read a page of a queue for an operator, with a cursor if the store supports one."""
     queue = request.queue % store.queues
     place = request.after if request.begin else Place()
-    if place is None or not isinstance(store, ListsByCursor):
+    given = as_given(store)
+    if place is None or not isinstance(given, ListsByCursor):
         return await store.page(queue, request.begin, failed=request.failed), None
-    entries, after = await store._page_after(queue, place, failed=request.failed)
+    entries, after = await given._page_after(queue, place, failed=request.failed)
     return ListPage(entries, 0 if after is None else request.begin + len(entries)), after

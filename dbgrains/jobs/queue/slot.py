@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from dbgrains.jobs.queue.job_slots import JobSlots
     from dbgrains.jobs.queue.messages import CallReminded
     from dbgrains.jobs.queue.rules import Expiry
-    from dbgrains.jobs.queue.store import ReminderStore
+    from dbgrains.jobs.queue.store import FullReminderStore
     from dbgrains.jobs.reminders.grain_reminders import GrainReminders
     from dbgrains.model.identity import ClusterIdentity
 
@@ -27,7 +27,7 @@ class ReminderAccess(Protocol):
     job_slots: JobSlots
 
     @property
-    def store(self) -> ReminderStore: ...
+    def store(self) -> FullReminderStore: ...
     def of(self, context: ActivationContext) -> GrainReminders: ...
     def activate_queue_of(self, grain: str) -> None: ...
     def wake_queue_of(self, grain: str) -> None: ...

@@ -16,12 +16,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 import msgspec
 
 from dbgrains.errors import ConfigError
-from dbgrains.interfaces.capabilities import capability
+from dbgrains.interfaces.capabilities import as_given, default
 from dbgrains.jobs.queue.rules import Plan, Progress
 from dbgrains.jobs.reminders.schedule import NEVER_US
 from dbgrains.model.identity import shard_of
@@ -171,7 +171,6 @@ class ReminderStore(Protocol):
         """Wait until the queue may have changed, but for at most `seconds`."""
 
 
-@runtime_checkable
 class AddsEntries(Protocol):
     """Optional for a ReminderStore. Only `outbox.options(key=...)` needs it."""
 
@@ -182,9 +181,68 @@ class AddsEntries(Protocol):
         ...
 
 
+if TYPE_CHECKING:
+    _Required = ReminderStore
+else:
+    _Required = object  # the metaclass of a protocol would make `isinstance` slow for each built-in store
+
+
+class FullReminderStore(_Required):
+    """A ReminderStore with a default or a refusal for each optional member. See `interfaces/capabilities`."""
+
+    requests_max: int | None = None
+    """The limit on a member's concurrent requests, if it differs from the usual one."""
+
+    @default
+    async def add(
+        self, grain: str, name: str, plan: str, progress: str = "{}", *, due_us: int | None, delay_us: int
+    ) -> StoredReminder:
+        """See `AddsEntries`. `get` and then `set` are no substitute, because two members could both find no entry."""
+        raise ConfigError(
+            f"outbox.options(key=...): {type(as_given(self)).__name__} cannot deduplicate jobs; give it the method "
+            "`add` of `dbgrains.jobs.queue.store.AddsEntries`"
+        )
+
+    @default
+    async def _get_many(self, grain: str, names: Sequence[str]) -> Sequence[StoredReminder]:
+        """Those of the named entries that exist."""
+        found = await asyncio.gather(*(self.get(grain, name) for name in names))
+        return [stored for stored in found if stored is not None]
+
+    @default
+    async def _some_names(self, grain: str) -> Sequence[str]:
+        """The names of a grain's entries. Any may be missing, as when it has more than `NAMES_MAX`."""
+        return ()
+
+    @default
+    async def _count_failed(self, grain: str) -> int:
+        """Count the entries of one grain that have no attempt left."""
+        entries, failed = await self.of_grain(grain), 0
+        for begin in range(0, len(entries), PAGE_MAX):
+            failed += sum(entry.read()[1].failed for entry in entries[begin : begin + PAGE_MAX])
+            await asyncio.sleep(0)  # decoding them all would block the event loop
+        return failed
+
+    @default
+    def _latest_us(self, queue: int) -> int | None:
+        """A time that the queue's clock has not passed yet. None if finding one would take a request."""
+        return None
+
+    @property
+    def _passed_us(self) -> int:
+        """The total time by which tests have set the clock forward."""
+        return 0
+
+    _idle_us: int = 0
+    """The part of that time which `Cluster.pass_time` has skipped. All members that share the clock share this too."""
+
+
 @runtime_checkable
 class StagesJobs(Protocol):
-    """A built-in ReminderStore in which the application's own transactions can store jobs: `Outbox.sql`."""
+    """A built-in ReminderStore in which the application's own transactions can store jobs: `Outbox.sql`.
+
+    It is not part of `FullReminderStore`, because a staged job would bypass the `set` of a wrapper that forwards it.
+    """
 
     async def _locate_staging_table(self) -> None:
         """A client's substitute for `start`: check a configured schema, because the table may be in another one.
@@ -200,28 +258,6 @@ class StagesJobs(Protocol):
         """Move committed jobs into their queues, and call `on_moved` with the grain of each."""
 
 
-class ReadsInBulk(Protocol):
-    """A built-in ReminderStore that reads several entries of a grain in one request."""
-
-    async def _get_many(self, grain: str, names: Sequence[str]) -> Sequence[StoredReminder]: ...
-
-    async def _some_names(self, grain: str) -> Sequence[str]:
-        """The names of a grain's entries. If it has more than `NAMES_MAX`, any may be missing."""
-
-
-class CountsFailed(Protocol):
-    """A built-in ReminderStore that counts the failed entries of a grain without reading them."""
-
-    async def _count_failed(self, grain: str) -> int: ...
-
-
-class BoundsClock(Protocol):
-    """A built-in ReminderStore that usually needs no request for `latest_us`."""
-
-    def _latest_us(self, queue: int) -> int | None:
-        """A time that the queue's clock has not passed yet. None if its server has not responded recently."""
-
-
 class ListedReminders(ReminderStore, Protocol):
     """A ReminderStore that can enumerate its grains."""
 
@@ -235,27 +271,14 @@ class CreatesReminderStore(Protocol):
     def reminder_store(self) -> ReminderStore: ...
 
 
-class CountsIdleTime(Protocol):
-    """A built-in ReminderStore that remembers how much time a test has skipped."""
+class PassesTime(ReminderStore, Protocol):
+    """A ReminderStore whose clock a test can set forward: `Reminders.pass_time`."""
 
     @property
-    def _idle_us(self) -> int:
-        """See `idle_us_of`. All members that share the clock share this too."""
+    def _idle_us(self) -> int: ...
 
     @_idle_us.setter
     def _idle_us(self, microseconds: int) -> None: ...
-
-
-class CountsPassedTime(Protocol):
-    """A built-in ReminderStore whose clock may be ahead of its database's."""
-
-    @property
-    def _passed_us(self) -> int:
-        """The total time by which tests have set the clock forward."""
-
-
-class PassesTime(ReminderStore, CountsIdleTime, Protocol):
-    """A ReminderStore whose clock a test can set forward: `Reminders.pass_time`."""
 
     @property
     def has_clock_per_member(self) -> bool:
@@ -283,41 +306,19 @@ async def exact_time_us(store: ReminderStore, grain: str) -> int:
     return page.now_us
 
 
-async def latest_us(store: ReminderStore, grain: str) -> int:
+async def latest_us(store: FullReminderStore, grain: str) -> int:
     """The start of a delay: a time on the store's clock that is not before this call.
 
     `now_us` lags by the time that the latest response took, so a delay that is added to it would end early.
     """
-    return _known_latest_us(store, grain) or await exact_time_us(store, grain)
+    return store._latest_us(shard_of(grain, store.queues)) or await exact_time_us(store, grain)
 
 
-def current_us(store: ReminderStore, grain: str) -> int:
+def current_us(store: FullReminderStore, grain: str) -> int:
     """The store's time without a request. It prefers the upper bound, so that a reminder finds its due time reached."""
-    return _known_latest_us(store, grain) or store.now_us
+    return store._latest_us(shard_of(grain, store.queues)) or store.now_us
 
 
-def _known_latest_us(store: ReminderStore, grain: str) -> int | None:
-    bounds = capability(store, BoundsClock)
-    return None if bounds is None else bounds._latest_us(shard_of(grain, store.queues))
-
-
-def database_time_us(store: ReminderStore) -> int:
+def database_time_us(store: FullReminderStore) -> int:
     """`now_us` without the time that tests have skipped."""
-    counting = capability(store, CountsPassedTime)
-    return store.now_us - (0 if counting is None else counting._passed_us)
-
-
-async def count_failed(store: ReminderStore, grain: str) -> int:
-    """Count the entries of one grain that have no attempt left."""
-    if (counting := capability(store, CountsFailed)) is not None:
-        return await counting._count_failed(grain)
-    entries, failed = await store.of_grain(grain), 0
-    for begin in range(0, len(entries), PAGE_MAX):
-        failed += sum(entry.read()[1].failed for entry in entries[begin : begin + PAGE_MAX])
-        await asyncio.sleep(0)  # decoding them all would block the event loop
-    return failed
-
-
-def idle_us_of(store: ReminderStore) -> int:
-    """The total time that `Cluster.pass_time` has skipped on the store's clock. Always 0 outside tests."""
-    return 0 if (counting := capability(store, CountsIdleTime)) is None else counting._idle_us
+    return store.now_us - store._passed_us

@@ -32,14 +32,18 @@ from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.method import IS_TRANSACTION
 from dbgrains.core.grains.reference import attribute_of
 from dbgrains.errors import ConfigError, ReminderOutdatedError, StorageUnavailableError
-from dbgrains.interfaces.capabilities import capability
 from dbgrains.interfaces.state_store import ReminderWrite
 from dbgrains.jobs.queue.calls import FORGET, CallId, calling_outbox, calling_reminder
 from dbgrains.jobs.queue.job_entries import find_job, finish_job
 from dbgrains.jobs.queue.rules import ATTEMPTS, ATTEMPTS_MAX, Missed, Next, Plan, Progress, after_success, is_unchanged
 from dbgrains.jobs.queue.sending import check_method
 from dbgrains.jobs.queue.stepped_jobs import WAKE_UP
-from dbgrains.jobs.queue.store import ReadsInBulk, ReminderStore, StoredReminder, latest_us, separate_databases_error
+from dbgrains.jobs.queue.store import (
+    FullReminderStore,
+    StoredReminder,
+    latest_us,
+    separate_databases_error,
+)
 from dbgrains.jobs.reminders.schedule import LATEST, Cron, from_us, name_of_zone
 from dbgrains.jobs.reminders.times import checked_delay, checked_period, checked_timestamp
 from dbgrains.model.identity import check_name, key_form, plain
@@ -93,7 +97,7 @@ class GrainReminders:
 
     __slots__ = ("_context", "_on_set", "_store")
 
-    def __init__(self, context: ActivationContext, store: ReminderStore, on_set: Callable[[str], None]) -> None:
+    def __init__(self, context: ActivationContext, store: FullReminderStore, on_set: Callable[[str], None]) -> None:
         """`on_set` is called with the grain of each reminder that was set."""
         self._context = cast("GrainCell", context)
         self._store = store
@@ -427,8 +431,10 @@ class GrainReminders:
     async def _exists(self, block: OpenTransaction, name: str) -> bool:
         """After a few changes, the outermost `block` reads the stored names once, instead of each reminder."""
         if len(block.reminders) >= _FEW_CHANGES and name not in block.reminders:
-            if block._stored_reminders is None and (bulk := capability(self._store, ReadsInBulk)) is not None:
-                block._stored_reminders = set(await resending(self._context, partial(bulk._some_names, self._grain)))
+            if block._stored_reminders is None:
+                block._stored_reminders = set(
+                    await resending(self._context, partial(self._store._some_names, self._grain))
+                )
             if name in (block._stored_reminders or ()) and name not in block.reminders:
                 return True
         return await self._current(block, name) is not None  # the names may be incomplete or outdated

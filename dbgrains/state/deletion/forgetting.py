@@ -21,7 +21,6 @@ from dbgrains.core.activation.short_outage import require_lease
 from dbgrains.core.activation.turns.calling_transaction import check_may_change
 from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.errors import ConfigError, StateFencedError
-from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import KEYS, MapWrite, ReminderWrite
 from dbgrains.jobs.queue.calls import CallId, calling_outbox
@@ -184,7 +183,7 @@ class _Deletion:
 
     def _prepare_final_write(self, session: StateSession, *, keeps_keys: bool) -> Changes:
         """The changes that delete the state, and deactivate the grain once they are saved."""
-        if not capabilities_of(session.store).forgets_grains:
+        if not session.store.forgets_grains:
             raise ConfigError(
                 f"state of {session.what}: {session.store!r} cannot delete a grain; expected `forgets_grains`, and a "
                 "`write` that supports `Write.forgets`"

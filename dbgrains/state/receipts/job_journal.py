@@ -34,7 +34,7 @@ from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.jobs.queue.store import ReminderStore
+    from dbgrains.jobs.queue.store import FullReminderStore
     from dbgrains.model.identity import ClusterIdentity
     from dbgrains.state.session import StateSession
 
@@ -218,7 +218,7 @@ class Journal:
         return 0
 
     @property
-    def _store(self) -> ReminderStore:
+    def _store(self) -> FullReminderStore:
         return REMINDERS.for_system(self.session.context.system).store
 
 

@@ -18,15 +18,13 @@ from typing import Final
 
 import msgspec
 
-from dbgrains.interfaces.capabilities import capability
+from dbgrains.interfaces.full_state_store import FullStateStore
 from dbgrains.interfaces.state_store import (
     KEYS,
     SCAN_MAX,
     FencedContext,
     KeyRange,
     NamesPage,
-    StateStore,
-    WalksMaps,
     is_last_page,
 )
 
@@ -85,11 +83,10 @@ def erased_unless_marked(entry: bytes, mark: bytes) -> bytes:
 
 
 async def walk_names(
-    store: StateStore, grain: FencedContext, cursor: bytes, count: int, *, until: bytes | None = None
+    store: FullStateStore, grain: FencedContext, cursor: bytes, count: int, *, until: bytes | None = None
 ) -> NamesPage:
-    """The next names of a grain's entries, as in `WalksMaps`. Names from `until` on are omitted."""
-    walking = capability(store, WalksMaps)
-    if walking is not None and (page := await walking._walk(grain, KEYS, cursor, count)) is not None:
+    """The next names of a grain's entries, as in `FullStateStore._walk`. Names from `until` on are omitted."""
+    if (page := await store._walk(grain, KEYS, cursor, count)) is not None:
         return page if until is None else NamesPage([name for name in page.names if name < until], page.cursor)
     first = cursor.removeprefix(_ORDERED) if cursor.startswith(_ORDERED) else b""
     entries = await store.scan(grain, KEYS, KeyRange(first, until), count)
@@ -97,7 +94,7 @@ async def walk_names(
     return NamesPage(names, None if is_last_page(entries, count) else _ORDERED + names[-1] + b"\0")
 
 
-async def read_entries(store: StateStore, grain: FencedContext, names: Sequence[bytes]) -> dict[bytes, bytes]:
+async def read_entries(store: FullStateStore, grain: FencedContext, names: Sequence[bytes]) -> dict[bytes, bytes]:
     """The stored entries among `names`."""
     found: list[bytes | None] = []
     while len(found) < len(names):  # the store may return only the first entries, if they are large
@@ -106,7 +103,7 @@ async def read_entries(store: StateStore, grain: FencedContext, names: Sequence[
 
 
 async def key_pages(
-    store: StateStore, grain: FencedContext, mark: bytes
+    store: FullStateStore, grain: FencedContext, mark: bytes
 ) -> AsyncIterator[Sequence[tuple[bytes, bytes]]]:
     """All entries of a grain, in pages that are not empty, as the erasure with `mark` leaves them. Some may repeat."""
     cursor: bytes | None = b""

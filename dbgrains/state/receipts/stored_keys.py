@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.state_store import BUCKETS, KEYS, MapWrite, ReminderWrite
 from dbgrains.jobs.queue.calls import FORGET
 from dbgrains.jobs.queue.rules import Plan
@@ -114,7 +113,7 @@ class StoredKeys:
     @property
     def can_stand_alone(self) -> bool:
         """True if a grain without data can have keys, because the last sweep can delete its record."""
-        return self._reminders is not None and capabilities_of(self._session.store).forgets_in_part
+        return self._reminders is not None and self._session.store._forgets_in_part
 
     # --- lookups ------------------------------------------------------------------------------------------
 

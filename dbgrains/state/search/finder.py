@@ -19,19 +19,17 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.config import described_type
-from dbgrains.errors import ClusterStateError, ConfigError
-from dbgrains.interfaces.capabilities import capability
+from dbgrains.errors import ClusterStateError
+from dbgrains.interfaces.full_state_store import FullStateStore
 from dbgrains.interfaces.state_index import (
     LISTED,
     FindGrains,
     FoundGrains,
     Index,
-    IndexedStore,
     IndexProgress,
-    PagedIndexStore,
     joined,
 )
-from dbgrains.interfaces.state_store import KeyRange, StateStore
+from dbgrains.interfaces.state_store import KeyRange
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import encoded
 from dbgrains.state.search.index import UPGRADES_MARK, ClassIndexes, Condition
@@ -77,7 +75,7 @@ def search_for(cls: type, indexes: ClassIndexes, kind: str, conditions: Sequence
 class Finder:
     """Searches for the grains of one cluster."""
 
-    def __init__(self, cluster: CoreCluster, store: StateStore) -> None:
+    def __init__(self, cluster: CoreCluster, store: FullStateStore) -> None:
         self._cluster: CoreCluster = weakref.proxy(cluster)  # the cluster owns this object
         self._store = store
         self._builds: dict[tuple[str, tuple[str, ...]], IndexBuild] = {}
@@ -130,29 +128,16 @@ class Finder:
         build, now = self._builds.get((kind, names)), asyncio.get_running_loop().time()
         if build is None or (not build.progress.is_running and now >= build.started_at + interval_s):
             build = self._builds[kind, names] = IndexBuild(
-                self._cluster, self._indexed_store(kind), kind, indexes, names
+                self._cluster, self._store._indexes_or_error(kind), kind, indexes, names
             )
             self._tasks.spawn(build.run(), "dbgrains index build")
         return build
 
-    def _indexed_store(self, kind: str) -> IndexedStore:
-        if (store := capability(self._store, IndexedStore)) is None:
-            raise ConfigError(f"grains of kind {kind!r}: {self._store!r} has no indexes")
-        return store
-
-    def _paged_store(self, kind: str) -> PagedIndexStore:
-        if (store := capability(self._store, PagedIndexStore)) is None:
-            raise ConfigError(
-                f"grains of kind {kind!r}: descending=True and count() need the methods find_descending and "
-                f"count_entries, which {self._store!r} lacks. See PagedIndexStore in dbgrains/interfaces/state_index.py"
-            )
-        return store
-
     def _check_supported(self, indexes: ClassIndexes, search: FindGrains) -> None:
         what = f"grains of kind {search.kind!r}"
-        self._indexed_store(search.kind)
+        self._store._indexes_or_error(search.kind)
         if search.descending or search.counts:
-            self._paged_store(search.kind)
+            self._store._paged_or_error(search.kind)
         if indexes.base_versions.get(search.name) != search.version:
             raise ClusterStateError(
                 f"{what}: member {self._cluster.member_id} has a version of their class without this index"
@@ -184,14 +169,21 @@ class Finder:
 
     async def _is_complete(self, index: Index) -> bool:
         """True if the store has recorded a finished build of `index` in its version."""
-        return await self._indexed_store(index.kind).find(index, KeyRange(index.beginning, index.end), 1) is not None
+        return (
+            await self._store._indexes_or_error(index.kind).find(index, KeyRange(index.beginning, index.end), 1)
+            is not None
+        )
 
     async def _read(self, search: FindGrains) -> FoundGrains | None:
         """The result of a search; None unless the index is complete in the version that the search names."""
         kind, index, entries = search.kind, search.index, KeyRange(search.first, search.until)
         if search.counts:
-            total = await self._paged_store(kind).count_entries(index, entries)
+            total = await self._store._paged_or_error(kind).count_entries(index, entries)
             return None if total is None else FoundGrains([], total)
-        read = self._paged_store(kind).find_descending if search.descending else self._indexed_store(kind).find
+        read = (
+            self._store._paged_or_error(kind).find_descending
+            if search.descending
+            else self._store._indexes_or_error(kind).find
+        )
         found = await read(index, entries, search.count)
         return None if found is None else FoundGrains(list(found))

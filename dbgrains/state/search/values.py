@@ -12,11 +12,10 @@ from urllib.parse import unquote
 
 from dbgrains.errors import StorageCorruptError, StorageUnavailableError
 from dbgrains.errors.failure_text import summary_of, text_of
-from dbgrains.interfaces.capabilities import capability
 from dbgrains.interfaces.state_index import END_OF_VALUE, LISTED, FindGrains, ReadValues, ValuesRead, identity_in
-from dbgrains.interfaces.state_store import KEYS_ONLY, OWNER, UNNAMED, BatchReadableStore, StoredValues
+from dbgrains.interfaces.state_store import OWNER, UNNAMED, StoredValues
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.state.reader import StateReader, look_at_each
+from dbgrains.state.reader import StateReader
 from dbgrains.state.search.index import ClassIndexes
 from dbgrains.state.store_selection import declared_state_store
 
@@ -30,31 +29,15 @@ GRAINS_MAX: Final = 100
 
 async def read_here(cluster: CoreCluster, request: ReadValues, bytes_max: int | None = None) -> ValuesRead:
     """Read the first grains of the request that fit into `bytes_max`, and at least one."""
+    store = declared_state_store(cluster)
     grains = [ClusterIdentity(request.kind, identity) for identity in request.identities[:GRAINS_MAX]]
-    found = await _look_at(cluster, grains, request.names)
+    found = await store._look_at_values([StateReader(grain, cluster.system, store) for grain in grains], request.names)
     if bytes_max is not None:
         for count, values in enumerate(found):
             bytes_max -= sum(map(len, (values or {}).values()))
             if count and bytes_max < 0:
                 return ValuesRead(found[:count])
     return ValuesRead(found)
-
-
-async def _look_at(
-    cluster: CoreCluster, grains: Sequence[ClusterIdentity], names: Sequence[str]
-) -> Sequence[Mapping[str, bytes] | None]:
-    """The named values of each grain. None for a grain that was deleted after the index was read."""
-    store = declared_state_store(cluster)
-
-    async def read_whole(grains: Sequence[ClusterIdentity]) -> list[Mapping[str, bytes] | None]:
-        return await look_at_each([StateReader(grain, cluster.system, store).stored() for grain in grains], names)
-
-    if (batching := capability(store, BatchReadableStore)) is None:
-        return await read_whole(grains)
-    found = dict(zip(grains, await batching.look_many(grains, [*names, KEYS_ONLY]), strict=True))
-    if marked := [grain for grain, values in found.items() if values and KEYS_ONLY in values]:
-        found.update(zip(marked, await read_whole(marked), strict=True))
-    return [found[grain] for grain in grains]
 
 
 class PageValues:

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from dbgrains.interfaces.capabilities import capabilities_of, capability
+from dbgrains.interfaces.capabilities import capability, flag_of
 from dbgrains.interfaces.state_index import Index, IndexedStore, IndexWrite, PagedIndexStore, entry_of, identity_in
 from dbgrains.interfaces.state_store import FencedContext, KeyRange, SaveCode, StateStore, Write
 from dbgrains.model.identity import ClusterIdentity, key_form
@@ -135,7 +135,7 @@ class IndexedStoreSuite:
     async def test_a_grain_that_was_forgotten_is_in_no_index(self, activate: Activate) -> None:
         store = await self.open_store(activate)
         activation, its_store = await activate(grain("x"))
-        if not capabilities_of(its_store).forgets_grains:
+        if not flag_of(its_store, "forgets_grains"):
             pytest.skip("the store cannot delete grains")
         await its_store.write(activation, 0, indexed(a=b"1", b=b"2"))
         other, its_store = await activate(grain("y"))

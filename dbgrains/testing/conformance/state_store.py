@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import pytest
 
-from dbgrains.interfaces.capabilities import capabilities_of, capability
+from dbgrains.interfaces.capabilities import capability, flag_of
 from dbgrains.interfaces.past_activation import PastActivation
 from dbgrains.interfaces.state_store import (
     PAGE_BYTES,
@@ -134,7 +134,7 @@ class StateStoreSuite:
 
     async def test_a_forgotten_grain_leaves_nothing_and_begins_anew(self, activate: Activate) -> None:
         first, store = await activate()
-        if not capabilities_of(store).forgets_grains:
+        if not flag_of(store, "forgets_grains"):
             pytest.skip("the store cannot delete grains")
         maps = {name: MapWrite({b"k": b"v"}) for name in ("m", "undeclared")}
         await store.write(first, 0, Write({"a": b"1", UNNAMED: b"2"}, maps))
@@ -158,7 +158,7 @@ class StateStoreSuite:
         old, old_store = await activate()
         await old_store.open(old)
         new, new_store = await activate()
-        if not capabilities_of(new_store).forgets_grains:
+        if not flag_of(new_store, "forgets_grains"):
             pytest.skip("the store cannot delete grains")
         await new_store.open(new)
         assert (await new_store.write(new, 0, Write(forgets=True))).code is SaveCode.OK
@@ -171,7 +171,7 @@ class StateStoreSuite:
 
     async def test_a_past_activation_deletes_nothing_that_a_newer_one_uses(self, activate: Activate) -> None:
         old, store = await activate()
-        if not capabilities_of(store).forgets_inactive_grains:
+        if not flag_of(store, "_forgets_inactive_grains"):
             pytest.skip("only activations can delete grains")
         await store.write(old, 0, Write({"a": b"old"}))
         past = PastActivation(old.cluster_identity, old.token, old.system)

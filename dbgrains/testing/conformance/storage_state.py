@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dbgrains.interfaces.capabilities import capabilities_of
+from dbgrains.interfaces.capabilities import flag_of
 from dbgrains.interfaces.state_store import UNNAMED, Write
 from dbgrains.lookups.db.storage import ReassertCode, SaveCode, ValueStorage
 from dbgrains.testing.conformance.storage_scene import LONG_S, Node, Rules, Scene, patiently
@@ -53,7 +53,7 @@ class StateRules(Rules):
 
     async def test_only_the_last_write_of_a_released_record_deletes_without_a_member(self, scene: Scene) -> None:
         a = await scene.node("a")
-        if not capabilities_of(a.storage).forgets_inactive_grains:
+        if not flag_of(a.storage, "_forgets_inactive_grains"):
             pytest.skip("only activations can delete grains")
         token = await a.own("k/a")
         await a.save("k/a", token, 0, b"a")
@@ -73,7 +73,7 @@ class StateRules(Rules):
 
     async def test_a_repeated_deletion_without_a_member_spares_the_next_state(self, scene: Scene) -> None:
         a = await scene.node("a")
-        if not capabilities_of(a.storage).forgets_inactive_grains:
+        if not flag_of(a.storage, "_forgets_inactive_grains"):
             pytest.skip("only activations can delete grains")
         old = await a.own("k/a")
         await a.save("k/a", old, 0, b"old")

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, StateError, StorageUnavailableError
 from dbgrains.errors.full_database import freeing_memory, is_database_full
-from dbgrains.jobs.queue.store import idle_us_of, latest_us
+from dbgrains.jobs.queue.store import latest_us
 from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.workflows.records import (
     BATCH_ENTRIES_MAX,
@@ -79,7 +79,7 @@ class Driver:
         self._timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
         self._idle_us_at_commit = 0
-        """The value of `idle_us_of` when the run last advanced."""
+        """The store's `_idle_us` when the run last advanced."""
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[Record]:
@@ -324,7 +324,7 @@ class Driver:
         if execution is not None:
             change = self._with_new_state(change, execution, finished)
         await self._write(change, finished)
-        self._idle_us_at_commit = idle_us_of(self._store.reminders.store)
+        self._idle_us_at_commit = self._store.reminders.store._idle_us
 
         if execution is not None:
             self._act_on_decisions(execution, change)
@@ -538,7 +538,7 @@ class Driver:
         shares the clock, and `Cluster.pass_time` need not wait for deactivations, which a pending `result` delays.
         """
         record = self._store.record
-        skipped_us = idle_us_of(self._store.reminders.store) - self._idle_us_at_commit
+        skipped_us = self._store.reminders.store._idle_us - self._idle_us_at_commit
         return record.state == "waiting" and skipped_us >= stay_s(record) * SECOND_US
 
     @property

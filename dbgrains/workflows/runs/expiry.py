@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.interfaces.capabilities import capabilities_of
 from dbgrains.interfaces.past_activation import PastActivation
 from dbgrains.interfaces.state_store import ReminderWrite, SaveCode, Write
 from dbgrains.jobs.queue.calls import RUN_JOB
@@ -34,7 +33,7 @@ def expiry_of(record: Record, writer: StateWriter, now_us: int) -> Expiry | None
     """For the job in the writer's next write. None if deleting the run needs more than one write, or is imminent."""
     if record.ending is None or record.timer_us is None or record.timer_us <= now_us + LEAVE_EARLY_US:
         return None
-    if record.readers or record.tickets or not capabilities_of(writer.store).forgets_inactive_grains:
+    if record.readers or record.tickets or not writer.store._forgets_inactive_grains:
         return None
     return Expiry(record.timer_us, writer.context.token, writer.version + 1)
 
@@ -42,7 +41,7 @@ def expiry_of(record: Record, writer: StateWriter, now_us: int) -> Expiry | None
 async def delete_expired_run(cluster: CoreCluster, run: ClusterIdentity, expiry: Expiry) -> bool:
     """Return False if nothing was deleted. Like any deletion, this keeps the run's due calls to others."""
     store, now_us = declared_state_store(cluster), REMINDERS.for_system(cluster.system).store.now_us
-    if now_us < expiry.at_us or not capabilities_of(store).forgets_inactive_grains:
+    if now_us < expiry.at_us or not store._forgets_inactive_grains:
         return False
     deletion = Write(reminders={RUN_JOB: ReminderWrite()}, forgets=True)
     reply = await store.write(PastActivation(run, expiry.token, cluster.system), expiry.version, deletion)

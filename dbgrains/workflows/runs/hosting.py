@@ -199,8 +199,7 @@ async def _resume_interrupted_runs(cluster: CoreCluster, workflow: str) -> None:
 
     Otherwise each crash would interrupt other runs, and none would show `WorkflowLimits` that the crashes repeat.
     """
-    oldest_first = (
-        capability(declared_state_store(cluster), PagedIndexStore, if_has=PagedIndexStore.find_descending) is not None
-    )  # new runs displace the latest ones
+    # New runs displace the latest ones.
+    oldest_first = capability(declared_state_store(cluster), PagedIndexStore) is not None
     page = await find_runs(cluster, workflow, state="running", descending=oldest_first).page(RESUMED_FIRST)
     await asyncio.gather(*(run._grain.resume_if_interrupted() for run in page.items), return_exceptions=True)

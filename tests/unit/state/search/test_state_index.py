@@ -23,9 +23,9 @@ from dbgrains import (
     SyncCluster,
     readonly,
 )
+from dbgrains.interfaces import full_state_store
 from dbgrains.state.declaration import indexes_of
 from dbgrains.state.memory import MemoryStateStore
-from dbgrains.state.search import values
 from tests.support.migration import grain_with, inside
 from tests.support.waiting import until
 
@@ -171,14 +171,14 @@ async def test_any_search_can_bring_any_state(cluster):
 
 
 async def test_row_that_no_longer_matches_is_omitted(cluster, monkeypatch):
-    look_at_each = values.look_at_each
+    look_at_each = full_state_store.look_at_each
 
     async def after_two_changes(*arguments):
         await cluster.grain(Ticket, "soon").set_status("closed")
         await cluster.grain(Ticket, "late").put(Data(tenant="rival"))
         return await look_at_each(*arguments)
 
-    monkeypatch.setattr(values, "look_at_each", after_two_changes)
+    monkeypatch.setattr(full_state_store, "look_at_each", after_two_changes)
     page = await cluster.find(Ticket, Ticket.inbox.where(tenant="acme", status="open")).page(9, values=Ticket.data)
 
     assert (page.items, page.values) == ([cluster.grain(Ticket, "none")], [TICKETS["none"]])
