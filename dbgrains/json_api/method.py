@@ -164,8 +164,7 @@ class ProtoJson:
             check_json(text, request.DESCRIPTOR)
         except MismatchError as error:
             raise ArgumentsError(name, error.text, path=error.path.removeprefix(".")) from None
-        except (json_format.ParseError, ValueError, TypeError, RecursionError) as error:
-            # Older versions of protobuf don't turn each of these into a ParseError.
+        except (json_format.ParseError, ValueError, RecursionError) as error:
             raise ArgumentsError(name, str(error), is_json=_is_json(arguments)) from None
         return self.method.call((request,))
 

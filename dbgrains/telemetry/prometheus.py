@@ -9,15 +9,13 @@ application with its own registry adds a collector instead:
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Iterator
 from itertools import accumulate
-from socketserver import ThreadingMixIn
 from threading import Thread
 from typing import Any
-from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
+from wsgiref.simple_server import WSGIServer
 
-from prometheus_client import CollectorRegistry, make_wsgi_app
+from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
@@ -78,22 +76,6 @@ def page(cluster: Cluster) -> bytes:
     return generate_latest(registry)
 
 
-class _QuietHandler(WSGIRequestHandler):
-    def log_message(self, format: str, *args: object) -> None:
-        """Do not print each scrape."""
-
-
-class _HttpServer(ThreadingMixIn, WSGIServer):
-    """Replaces `start_http_server`, whose server cannot be stopped in prometheus-client 0.19."""
-
-    daemon_threads = True
-
-    def __init__(self, host: str, port: int) -> None:
-        family, *_, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
-        self.address_family = family
-        super().__init__((str(address[0]), port), _QuietHandler)
-
-
 class MetricsServer:
     """An extension that serves `/metrics` on a port, for members without a web server.
 
@@ -115,15 +97,12 @@ class MetricsServer:
         registry = CollectorRegistry(auto_describe=False)
         registry.register(ClusterCollector(cluster))
         try:
-            server = _HttpServer(self._host, self.port)
+            server, serving = start_http_server(self.port, self._host, registry)
         except OSError as error:
             raise ConfigError(
                 f"MetricsServer: port {self.port} of {self._host!r}: {error}. Each process needs its own port; with "
                 "`dbgrains run --workers`, use --health-port instead"
             ) from error
-        server.set_app(make_wsgi_app(registry))
-        serving = Thread(target=server.serve_forever, name="dbgrains metrics", daemon=True)
-        serving.start()
         self._serving, self.port = (server, serving), server.server_port
 
     async def stop(self) -> None:

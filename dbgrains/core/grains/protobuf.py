@@ -211,10 +211,4 @@ def _define(message: Any, definitions: dict[str, object]) -> None:
         if field.message_type is not None:
             _define(field.message_type, definitions)
             one = {"$ref": f"#/$defs/{field.message_type.full_name}"}
-        properties[str(field.number)] = {"type": "array", "items": one} if is_repeated(field) else one
-
-
-def is_repeated(field: Any) -> bool:
-    """Protobuf 6.31 added `is_repeated`, and later versions removed `label`."""
-    repeated: bool = field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED
-    return repeated
+        properties[str(field.number)] = {"type": "array", "items": one} if field.is_repeated else one

@@ -26,7 +26,6 @@ from uuid import UUID
 import msgspec
 from google.protobuf.message import Message
 
-from dbgrains.core.grains.protobuf import is_repeated
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.models import Model
 from dbgrains.serialization.nodes import Entries, Items, Leaf, Node, Opaque, Untyped
@@ -222,7 +221,7 @@ def _is_part(cls: Any) -> bool:
 def has_submessages(node: Node) -> bool:
     """True if the value has Protobuf messages with mutable fields. No reference count shows who holds one of those."""
     messages = (one.cls.DESCRIPTOR for one in node.walk() if isinstance(one, ProtobufNode))
-    return any(field.message_type or is_repeated(field) for one in messages for field in one.fields)
+    return any(field.message_type or field.is_repeated for one in messages for field in one.fields)
 
 
 @lru_cache(maxsize=1024)

@@ -17,7 +17,7 @@ from google.protobuf.struct_pb2 import Struct
 from google.protobuf.wrappers_pb2 import Int64Value, StringValue
 
 from dbgrains import Cluster, Grain, SerializationError, oneway, readonly
-from dbgrains.core.grains import contract as contract_module
+from dbgrains.core.grains import contract_reader
 from dbgrains.core.grains.codec import shape_of
 from dbgrains.core.grains.protobuf import message_shape
 from dbgrains.model.contract import ContractShape, differences, mismatch
@@ -59,8 +59,8 @@ def test_inherited_methods_are_not_compiled_again():
     assert run_class("cart.first").contract().fingerprint
 
     with (
-        patch.object(contract_module, "TypedArguments") as compile_arguments,
-        patch.object(contract_module, "shape_of") as compute_shape,
+        patch.object(contract_reader, "TypedArguments") as compile_arguments,
+        patch.object(contract_reader, "shape_of") as compute_shape,
     ):
         assert run_class("cart.second").contract().fingerprint != run_class("cart.first").contract().fingerprint
 
@@ -290,7 +290,7 @@ def test_equal_fingerprints_may_have_differences():
 
 
 def test_fingerprint_describes_no_types(monkeypatch):
-    monkeypatch.delattr(contract_module, "CallDescriber")
+    monkeypatch.delattr(contract_reader, "CallDescriber")
 
     assert kind_with(Item).contract().fingerprint
 
