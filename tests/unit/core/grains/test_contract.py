@@ -290,7 +290,7 @@ def test_equal_fingerprints_may_have_differences():
 
 
 def test_fingerprint_describes_no_types(monkeypatch):
-    monkeypatch.delattr(contract_reader, "CallDescriber")
+    monkeypatch.delattr("dbgrains.core.grains.contract.CallDescriber")
 
     assert kind_with(Item).contract().fingerprint
 
