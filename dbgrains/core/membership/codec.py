@@ -25,7 +25,7 @@ from dbgrains.core.membership.gossip_state import (
     StateEntry,
 )
 from dbgrains.core.membership.heartbeat import RELIEF_MAX, ActorStatistics, GossipKeys, MemberHeartbeat, MemberState
-from dbgrains.core.membership.steps import GossipReply, GossipRequest, ProbeReply, ProbeRequest
+from dbgrains.core.membership.steps import GossipReply, GossipRequest
 from dbgrains.model.contract import Fingerprints
 from dbgrains.model.token_floor import TokenFloors
 from dbgrains.model.topology import Member
@@ -141,22 +141,10 @@ def reply_from_wire(data: wire.GossipReply, known: State = NO_STATE, states_max:
     return GossipReply(_deltas_from_wire(data.news[:states_max], known), wanted, data.refused, data.blocked)
 
 
-def probe_to_wire(probe: ProbeRequest) -> wire.ProbeRequest:
-    return wire.ProbeRequest(cluster=probe.cluster, sender=probe.sender, target=_member_to_wire(probe.target))
-
-
-def probe_from_wire(data: wire.ProbeRequest) -> ProbeRequest:
-    return ProbeRequest(data.cluster, data.sender, _member_from_wire(data.target))
-
-
-def probe_reply_to_wire(reply: ProbeReply) -> wire.ProbeReply:
-    return wire.ProbeReply(contact=reply.contact.value)
-
-
-def probe_reply_from_wire(data: wire.ProbeReply) -> Contact | None:
-    """Decode a helper's result. Returns None for a value from a newer release."""
+def contact_in(reply: object) -> Contact | None:
+    """The result of a helper's probe. None if `reply` is no `ProbeReply`, or has a value from a newer release."""
     try:
-        return Contact(data.contact)
+        return Contact(reply.contact) if isinstance(reply, wire.ProbeReply) else None
     except ValueError:
         return None
 
@@ -202,7 +190,7 @@ def _fill_entry(out: wire.Entry, key: str, entry: StateEntry) -> None:
 
 def _heartbeat_to_bytes(heartbeat: MemberHeartbeat) -> bytes:
     return wire.Heartbeat(
-        member=_member_to_wire(heartbeat.member),
+        member=member_to_wire(heartbeat.member),
         state=heartbeat.state.value,
         incarnation=heartbeat.incarnation,
         actor_count=dict(heartbeat.actor_statistics.actor_count),
@@ -214,10 +202,8 @@ def _heartbeat_to_bytes(heartbeat: MemberHeartbeat) -> bytes:
     ).SerializeToString()
 
 
-def _member_to_wire(member: Member) -> wire.Member:
-    return wire.Member(
-        id=member.id, address=member.address, kinds=sorted(member.kinds), labels=dict(member.labels)
-    )  # fmt: skip
+def member_to_wire(member: Member) -> wire.Member:
+    return wire.Member(id=member.id, address=member.address, kinds=sorted(member.kinds), labels=dict(member.labels))
 
 
 def _deltas_from_wire(data: Iterable[wire.News], known: State) -> tuple[Delta, ...]:
@@ -268,7 +254,7 @@ def _value_from_wire(entry: wire.Entry) -> object:
 def _heartbeat_from_bytes(encoded: bytes) -> MemberHeartbeat:
     data = wire.Heartbeat.FromString(encoded)
     return MemberHeartbeat(
-        member=_member_from_wire(data.member),
+        member=member_from_wire(data.member),
         # An unknown state comes from a newer release. Its sender is evidently running.
         state=_STATES.get(data.state, MemberState.ACTIVE),
         incarnation=data.incarnation,
@@ -282,6 +268,6 @@ def _heartbeat_from_bytes(encoded: bytes) -> MemberHeartbeat:
     )
 
 
-def _member_from_wire(data: wire.Member) -> Member:
+def member_from_wire(data: wire.Member) -> Member:
     labels = data.labels
     return Member(data.id, data.address, frozenset(data.kinds), dict(labels) if labels else _NO_LABELS)

@@ -28,10 +28,7 @@ from dbgrains.core.membership.steps import (
     EntryUpdated,
     Exchange,
     GossipReply,
-    GossipRequest,
     ProbeIndirectly,
-    ProbeReply,
-    ProbeRequest,
     Push,
     Step,
     SuspicionChanged,
@@ -198,14 +195,14 @@ class Gossiper(Process):
 
         Members that do not respond are omitted. Returns early once `is_enough` accepts the results so far.
         """
-        probe = gossip_codec.probe_to_wire(ProbeRequest(self.machine.cluster, self.machine.my_id, me))
+        probe = self._probe_of(me)
         results: dict[str, bool] = {}
         waiting = {member.id for member in members}
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def finish(member_id: str, reply: object) -> None:
             waiting.discard(member_id)
-            contact = gossip_codec.probe_reply_from_wire(reply) if isinstance(reply, wire.ProbeReply) else None
+            contact = gossip_codec.contact_in(reply)
             if contact is not None:
                 results[member_id] = contact is Contact.RESPONDED
             if not done.done() and (not waiting or is_enough(results)):
@@ -240,7 +237,7 @@ class Gossiper(Process):
         elif peer.is_client:
             self._serve_client(message, sender)
         elif isinstance(message, wire.ProbeRequest):
-            self._probe_for_peer(gossip_codec.probe_from_wire(message), sender)
+            self._probe_for_peer(message, sender)
         else:
             request = gossip_codec.request_from_wire(message, self.machine.state, self._config.gossip.max_send)
             reply, steps = self.machine.on_request(request, self._now())
@@ -261,7 +258,7 @@ class Gossiper(Process):
     def post_system(self, message: object) -> None:
         """Ignore the message: a gossiper lives as long as its member and cannot be watched."""
 
-    def _probe_for_peer(self, probe: ProbeRequest, sender: ReplyTo) -> None:
+    def _probe_for_peer(self, probe: wire.ProbeRequest, sender: ReplyTo) -> None:
         """Act as a helper: probe a member that `sender` cannot reach."""
         if (
             self._helper_probes >= HELPER_PROBES_MAX
@@ -270,20 +267,15 @@ class Gossiper(Process):
         ):
             return
         self._helper_probes += 1
+        target = gossip_codec.member_from_wire(probe.target)
 
         def done(contact: Contact) -> None:
             self._helper_probes -= 1
-            sender.reply(gossip_codec.probe_reply_to_wire(ProbeReply(contact)))
-            self._run_steps(self.machine.on_probe_for_peer(probe.target, contact, self._now()))
+            sender.reply(wire.ProbeReply(contact=contact.value))
+            self._run_steps(self.machine.on_probe_for_peer(target, contact, self._now()))
 
-        ping = GossipRequest(self.machine.cluster, self.machine.my_id)
-        self._request(
-            probe.target,
-            gossip_codec.request_to_wire(ping),
-            self._timeout_s,
-            lambda _: done(Contact.RESPONDED),
-            done,
-        )
+        ping = wire.GossipRequest(cluster=self.machine.cluster, sender=self.machine.my_id)
+        self._request(target, ping, self._timeout_s, lambda _: done(Contact.RESPONDED), done)
 
     # --- steps --------------------------------------------------------------------------------------------
 
@@ -347,18 +339,19 @@ class Gossiper(Process):
     def _probe_indirectly(self, step: ProbeIndirectly) -> None:
         """Ask other members to probe the target, and pass on all their results together. None stands for no result."""
         contacts: list[Contact | None] = []
-        probe = gossip_codec.probe_to_wire(ProbeRequest(self.machine.cluster, self.machine.my_id, step.target))
+        probe = self._probe_of(step.target)
 
-        def finish(contact: Contact | None) -> None:
-            contacts.append(contact)
+        def finish(reply: object) -> None:
+            contacts.append(gossip_codec.contact_in(reply))
             if len(contacts) == len(step.helpers):
                 self._run_steps(self.machine.on_indirect_probes(step.target, contacts, self._now()))
 
-        def on_reply(message: object) -> None:
-            finish(gossip_codec.probe_reply_from_wire(message) if isinstance(message, wire.ProbeReply) else None)
-
         for helper in step.helpers:
-            self._request(helper, probe, 2 * step.timeout_s, on_reply, lambda _: finish(None))
+            self._request(helper, probe, 2 * step.timeout_s, on_reply=finish, on_failure=finish)
+
+    def _probe_of(self, member: Member) -> wire.ProbeRequest:
+        target = gossip_codec.member_to_wire(member)
+        return wire.ProbeRequest(cluster=self.machine.cluster, sender=self.machine.my_id, target=target)
 
     def _request(
         self,

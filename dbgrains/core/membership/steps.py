@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from dbgrains.core.membership.blocks import BlockEntry
-from dbgrains.core.membership.failure_detector import Contact
 from dbgrains.core.membership.gossip_state import Delta, DeltaRequest, Digest, Update
 from dbgrains.model.topology import Member, Topology
 
@@ -31,20 +30,6 @@ class GossipReply:
 
     blocked: bool = False
     """True if the request was rejected because its sender is blocked."""
-
-
-@dataclass(frozen=True, slots=True)
-class ProbeRequest:
-    """Asks a helper to probe `target`."""
-
-    cluster: str
-    sender: str
-    target: Member
-
-
-@dataclass(frozen=True, slots=True)
-class ProbeReply:
-    contact: Contact
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.errors import DbgrainsError
 from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.message_log import log_of
-from dbgrains.pubsub.messages import ReadKept
 from dbgrains.util.backoff import backoff_s
+from dbgrains.wire.pubsub_pb2 import ReadKept
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
@@ -67,7 +67,7 @@ async def reactivate_late(runtime: TopicRuntime, store: object, timeout_s: float
 async def _activate_each(cluster: CoreCluster, topics: Iterator[str], left: dict[str, None]) -> None:
     """Activate topics and remove them from `left`, except those that are still on a leaving member."""
     for topic in topics:
-        await cluster.request(topic, TOPIC_KIND, ReadKept("", 0.0), TIMEOUT_S)
+        await cluster.request(topic, TOPIC_KIND, ReadKept(), TIMEOUT_S)
         pid = await cluster.get(topic, TOPIC_KIND)
         if any(host.id == pid.member_id for host in cluster.member_list.select(TOPIC_KIND)):
             left.pop(topic, None)

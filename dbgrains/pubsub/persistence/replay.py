@@ -15,9 +15,10 @@ from typing import TYPE_CHECKING, Any, Final
 from dbgrains.core.grains.page_reader import PageReader
 from dbgrains.errors import ConfigError, DbgrainsError, RequestTimeoutError
 from dbgrains.model.identity import TOPIC_KIND
-from dbgrains.pubsub.messages import FIRST, KeptMessages, ReadKept, Unreadable
+from dbgrains.pubsub.messages import FIRST, KeptMessages, Unreadable
 from dbgrains.pubsub.rules import Position, TopicGap
 from dbgrains.serialization.plain import as_shown
+from dbgrains.wire.pubsub_pb2 import ReadKept
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
@@ -144,9 +145,8 @@ async def replay(
             # After an error the first request does not wait either: an idle topic may stop during every long poll.
             has_position = start and not start.startswith("@")
             wait_s = WAIT_S if has_position and failing_since is None else 0.0
-            found: KeptMessages = await requests.request(
-                topic, TOPIC_KIND, ReadKept(start, wait_s), wait_s + RESPONSE_S
-            )
+            request = ReadKept(start=start, wait_ms=round(wait_s * 1000))
+            found: KeptMessages = await requests.request(topic, TOPIC_KIND, request, wait_s + RESPONSE_S)
         except DbgrainsError as error:
             failing_since = failing_since or loop.time()
             if not error.retryable or loop.time() - failing_since > UNAVAILABLE_S:

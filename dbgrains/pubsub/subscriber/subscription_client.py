@@ -20,7 +20,7 @@ from dbgrains.core.messaging.grain_client import GrainRequests
 from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError, RequestTimeoutError
 from dbgrains.model.headers import FORMER_HEADER
 from dbgrains.model.identity import TOPIC_KIND
-from dbgrains.pubsub.messages import ChangeSubscription, SubscribeFrom, SubscriptionChanged
+from dbgrains.pubsub.messages import ChangeSubscription, SubscribeFrom
 from dbgrains.pubsub.service import find_missing
 from dbgrains.pubsub.subscriber.subscriptions import (
     OwnSubscription,
@@ -33,6 +33,7 @@ from dbgrains.pubsub.subscriber.subscriptions import (
     wait_for_host,
 )
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, AT_MOST_ONCE, Choice, Guarantee, TopicHandler, TopicSubscription
+from dbgrains.wire.pubsub_pb2 import SubscriptionChanged
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers

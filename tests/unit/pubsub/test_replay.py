@@ -16,14 +16,12 @@ from dbgrains.errors import (
     ConnectionLostError,
     StorageCorruptError,
 )
-from dbgrains.pubsub.messages import (
-    KeptMessages,
-    ReadKept,
-)
+from dbgrains.pubsub.messages import KeptMessages
 from dbgrains.pubsub.persistence.replay import replay
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from dbgrains.wire.pubsub_pb2 import ReadKept
 from tests.simulation.support.operator_events import logged
 from tests.support.topics import (
     Number,
@@ -95,7 +93,7 @@ async def test_future_reader_gets_position_first():
 
     class Requests:
         async def request(self, topic, kind, question, timeout_s):
-            asked.append((question.start, question.wait_s > 0))
+            asked.append((question.start, question.wait_ms > 0))
             if len(asked) == 2:
                 raise AccessDeniedError("enough")
             return KeptMessages([], "1-5")

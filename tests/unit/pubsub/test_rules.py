@@ -104,6 +104,11 @@ def serializers() -> Serializers:
     return found
 
 
+@pytest.mark.parametrize("cls", [pb.SubscriptionChanged, pb.Unsubscribed, pb.Missing, pb.ReadKept])
+def test_generated_messages_keep_their_wire_names(cls):
+    assert serializers().wire_type_of(cls) == f"2:dbgrains.{cls.__name__}"
+
+
 def test_protocol_messages_round_trip():
     known = serializers()
     deliver = m.Deliver(
@@ -115,8 +120,8 @@ def test_protocol_messages_round_trip():
         m.Published(1, 2, 3, 4, (m.DeliveryFailure("s", 2, 1, "E", "t"),), 1),
         m.ChangeSubscription(TopicSubscription(PID("h:1", "a", "m.1"), AT_LEAST_ONCE), remove=True),
         m.ChangeSubscription(TopicSubscription(ClusterIdentity("k", "i"))),
-        m.SubscriptionChanged(1, 2, True, "1-7"),
-        m.Unsubscribed("t", "a"),
+        pb.SubscriptionChanged(epoch=1, subscribers=2, changed=True, position="1-7"),
+        pb.Unsubscribed(topic="t", local_id="a"),
         m.Report("t", 1, [m.DeliveryReport(7, False, [0], [setback]), m.DeliveryReport(8, True, [], [])]),
         m.Report("t", 1, [m.DeliveryReport(9, False, [], [], (setback,))]),
     ):

@@ -24,7 +24,7 @@ from dbgrains.core.membership.gossip_state import (
     write,
 )
 from dbgrains.core.membership.heartbeat import ActorStatistics, GossipKeys, MemberHeartbeat, MemberState
-from dbgrains.core.membership.steps import GossipReply, GossipRequest, ProbeReply, ProbeRequest
+from dbgrains.core.membership.steps import GossipReply, GossipRequest
 from dbgrains.model.contract import Fingerprints
 from dbgrains.model.token_floor import TokenFloors
 from dbgrains.model.topology import Member
@@ -182,11 +182,9 @@ def test_heartbeat_is_forwarded_verbatim():
 
 @pytest.mark.parametrize("contact", Contact)
 def test_probe_and_reply_round_trip(contact):
-    probe = ProbeRequest("shop", "a.01", ME)
-
-    assert gossip_codec.probe_from_wire(gossip_codec.probe_to_wire(probe)) == probe
-    assert gossip_codec.probe_reply_from_wire(gossip_codec.probe_reply_to_wire(ProbeReply(contact))) is contact
-    assert gossip_codec.probe_reply_from_wire(wire.ProbeReply(contact="a later word")) is None
+    assert gossip_codec.member_from_wire(gossip_codec.member_to_wire(ME)) == ME
+    assert gossip_codec.contact_in(wire.ProbeReply(contact=contact.value)) is contact
+    assert gossip_codec.contact_in(wire.ProbeReply(contact="a later word")) is None
 
 
 class TestSize:
