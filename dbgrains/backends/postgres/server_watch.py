@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.backends.postgres.tables import STATE_TABLES
 from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.data_loss import POSSIBLE_DATA_LOSS
-from dbgrains.core.cluster.health import MemberNotice
 from dbgrains.core.cluster.internals import internals
+from dbgrains.core.cluster.notice import MemberNotice
 from dbgrains.errors import DbgrainsError
 from dbgrains.logs.logger import get_logger
 

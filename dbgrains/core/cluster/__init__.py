@@ -6,7 +6,8 @@
     node                    one incarnation, with its `join` and `leave` procedures and its `topology` listener
     compatibility           whether the other members accept the version and settings of a node
     reachability            whether they can connect to it
-    health                  heartbeats, the event loop watchdog and the hard fence
+    heartbeat, notice       what a member reports about itself to the others, and to operators
+    watchdog, hard_fence    find the turn that blocks the event loop, and kill the process if it outlasts the lease
     debuggers               tells a breakpoint from a blocked event loop
     garbage_collection      keeps Python's collector from taking a member's CPU time or its lease
     access, client_guard    enforcement of the `AccessPolicy`

@@ -4,7 +4,7 @@ What remains is consistent, but memory is now ahead of it, and would skip the wo
 part that mirrors stored data compares itself with its store. Most signals are false alarms, such as a clean restart.
 
     sent by     `lookups/db/lease_loop` for Redis, and `backends/postgres/server_watch`
-    handled by  `state/loss_check`, `jobs/queue/grain` and `pubsub/topics`
+    handled by  `state/loss_check`, `jobs/queue/grain` and `pubsub/upkeep`
 
 The signal arrives a little late, and at different times on different members. Code that acknowledges a duplicate
 without a write therefore does not rely on it, and asks the store.
@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.core.cluster.health import MemberNotice
+from dbgrains.core.cluster.notice import MemberNotice
 
 if TYPE_CHECKING:
     from dbgrains.actor.event_stream import Subscription

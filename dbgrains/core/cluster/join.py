@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 from dbgrains.core.activation.delivery import Activate
 from dbgrains.core.activation.grain_names import serve_grain_names
 from dbgrains.core.cluster.garbage_collection.manager import GcManager
-from dbgrains.core.cluster.health import LoopStalled, Watchdog, describe_stall
 from dbgrains.core.cluster.leave import DRAIN_STEP
 from dbgrains.core.cluster.phase import JoinPolicy
+from dbgrains.core.cluster.watchdog import LoopStalled, Watchdog, describe_stall
 from dbgrains.core.membership.codec import size_of
 from dbgrains.core.membership.heartbeat import MemberState
 from dbgrains.core.membership.releases import RELEASE_LABELS

@@ -30,8 +30,8 @@ from dbgrains.remote.link import LinkReply
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
     from dbgrains.core.cluster.garbage_collection.manager import GcManager
-    from dbgrains.core.cluster.health import Watchdog
     from dbgrains.core.cluster.node import Node
+    from dbgrains.core.cluster.watchdog import Watchdog
     from dbgrains.interfaces.plugins import ClusterProvider, OrderedProvider
     from dbgrains.model.topology import Member
 

@@ -30,10 +30,12 @@ from dbgrains.core.activation.activator import Activator
 from dbgrains.core.activation.lifecycle.drain import fence_all
 from dbgrains.core.activation.short_outage import rejection_with_limit
 from dbgrains.core.cluster.compatibility import CompatibilityCheck
-from dbgrains.core.cluster.health import HardFence, Heartbeat, MemberNotice
+from dbgrains.core.cluster.hard_fence import HardFence
+from dbgrains.core.cluster.heartbeat import Heartbeat
 from dbgrains.core.cluster.join import JoinProcedure
 from dbgrains.core.cluster.lapsed_registration import LapsedRegistration
 from dbgrains.core.cluster.leave import LeaveProcedure
+from dbgrains.core.cluster.notice import MemberNotice
 from dbgrains.core.cluster.phase import MEMBER_PHASES, JoinPolicy, Phase
 from dbgrains.core.cluster.reachability import ReachabilityCheck
 from dbgrains.core.cluster.service import Service

@@ -9,7 +9,7 @@ from itertools import batched
 
 from dbgrains.concurrency.periodic import StopSignal
 from dbgrains.concurrency.tasks import TaskSet
-from dbgrains.core.cluster.health import HardFence
+from dbgrains.core.cluster.hard_fence import HardFence
 from dbgrains.core.membership.heartbeat import GossipKeys
 from dbgrains.errors import (
     HandshakeError,

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from dbgrains.core.cluster.health import LoopStalled, MemberNotice, describe_stall
+from dbgrains.core.cluster.notice import MemberNotice
+from dbgrains.core.cluster.watchdog import LoopStalled, describe_stall
 from dbgrains.core.membership.block_list import MemberBlocked, MemberCleared
 from dbgrains.core.membership.member_list import TopologyChanged
 from dbgrains.management.member.messages import EventRow

@@ -53,7 +53,7 @@ async def test_function_follows_moving_topics(unsubscribes):
         got.add(TopicMessage.of(context).topic)
 
     async def reached():
-        await first.pubsub._refresh()
+        await first.pubsub._upkeep.refresher.refresh()
         got.clear()
         for topic in NEWS_TOPICS:
             await first.publisher().publish(topic, "hello", wait_for="delivered")

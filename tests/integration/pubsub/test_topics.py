@@ -659,7 +659,7 @@ async def test_remote_unsubscribe_is_permanent(where: str):
         assert await other.unsubscribe("news", pid)
 
         await until(lambda: home.system.registry.get(pid.id) is None)  # it was made for the subscription
-        await home.pubsub._refresh()
+        await home.pubsub._upkeep.refresher.refresh()
         assert (await other.publisher().publish("news", Chat("lost"))).subscribers == 0
 
 

@@ -107,7 +107,7 @@ class Shop(Grain):
             raise
 
 
-WATCHDOG = "dbgrains.core.cluster.health"
+WATCHDOG = "dbgrains.core.cluster.watchdog"
 """The logger that reports a stalled event loop, which a busy machine can cause in any test."""
 
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from structlog.testing import capture_logs
 
-from dbgrains.core.cluster.health import MemberNotice
+from dbgrains.core.cluster.notice import MemberNotice
 from dbgrains.testing.simulation.simulation import SimulatedMember
 
 

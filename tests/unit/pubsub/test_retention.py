@@ -209,7 +209,7 @@ async def test_actor_resubscribes_without_retention():
         await until(lambda: not cluster.pubsub.statistics().topics)
         store.forget("kept")
 
-        await cluster.pubsub._refresh()
+        await cluster.pubsub._upkeep.refresher.refresh()
         await cluster.publisher().publish("kept", Number(1), wait_for="delivered")
 
         assert collector.messages == [Number(1)]

@@ -41,7 +41,8 @@ from dbgrains.pubsub.rules import TopicGap
 from dbgrains.pubsub.subscriber.subscription_client import SubscriptionClient
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.subscription import TopicSubscription
-from dbgrains.pubsub.topics import TICK_S, Topics
+from dbgrains.pubsub.topics import Topics
+from dbgrains.pubsub.upkeep import TICK_S
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.support.topics import (
     Chat,
@@ -297,7 +298,7 @@ async def test_renewal_survives_replaced_actor():
             cluster, "sports", ChangeSubscription(TopicSubscription(pid), remove=True), None
         )
 
-        await cluster.pubsub._refresh()
+        await cluster.pubsub._upkeep.refresher.refresh()
 
         await cluster.publisher().publish("sports", "goal", wait_for="delivered")
         assert other.messages == ["goal"]
@@ -313,9 +314,9 @@ async def test_failed_renewal_is_retried_soon(monkeypatch: pytest.MonkeyPatch):
         monkeypatch.setattr(MemorySubscriberStore, "find_missing", broken)
 
         with pytest.raises(RuntimeError, match="unforeseen"):
-            await cluster.pubsub._refresh()
+            await cluster.pubsub._upkeep.refresher.refresh()
 
-        assert cluster.pubsub._refresh_at < cluster.system.now() + 2 * TICK_S
+        assert cluster.pubsub._upkeep.refresher.due_at < cluster.system.now() + 2 * TICK_S
 
 
 @pytest.mark.parametrize("kind", ["handler", "actor"])
@@ -327,7 +328,7 @@ async def test_last_concurrent_change_wins(kind: str):
         _, was_subscribed = await asyncio.gather(
             cluster.subscribe("news", subscriber), cluster.unsubscribe("news", subscriber)
         )
-        await cluster.pubsub._refresh()
+        await cluster.pubsub._upkeep.refresher.refresh()
 
         assert was_subscribed
         assert (await cluster.publisher().publish("news", "lost", wait_for="delivered")).subscribers == 0
@@ -745,7 +746,7 @@ async def test_renewal_does_not_undo_unsubscribe(monkeypatch: pytest.MonkeyPatch
         for pid in pids:
             await member.subscribe("news", pid)
         monkeypatch.setattr(SubscriptionClient, "send", late)
-        refreshing = asyncio.create_task(member.pubsub._refresh())
+        refreshing = asyncio.create_task(member.pubsub._upkeep.refresher.refresh())
         await asyncio.sleep(0)  # the first subscription is being refreshed, the second not yet
 
         for pid in pids:

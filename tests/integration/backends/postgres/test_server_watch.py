@@ -9,7 +9,7 @@ import pytest
 
 from dbgrains import Cluster, ClusterConfig, Grain, RequestError, State, readonly
 from dbgrains.backends.postgres.schema import GUARD
-from dbgrains.core.cluster.health import MemberNotice
+from dbgrains.core.cluster.notice import MemberNotice
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.support.commands import run_well

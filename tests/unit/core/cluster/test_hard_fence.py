@@ -17,7 +17,7 @@ SCRIPT = """
 import asyncio, signal, time
 import structlog
 from dbgrains.config import LeaseConfig
-from dbgrains.core.cluster.health import HardFence
+from dbgrains.core.cluster.hard_fence import HardFence
 from dbgrains.errors import ConfigError
 
 def boottime():

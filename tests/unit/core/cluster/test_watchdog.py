@@ -13,7 +13,7 @@ import pytest
 import structlog
 from django.utils.functional import SimpleLazyObject
 
-from dbgrains.core.cluster.health import LoopStalled, Watchdog
+from dbgrains.core.cluster.watchdog import LoopStalled, Watchdog
 from tests.support.waiting import until
 
 STALLED_AFTER_S = 0.2
@@ -71,7 +71,7 @@ async def test_thread_survives_unreadable_stack(monkeypatch, caplog):
     watchdog = Watchdog(STALLED_AFTER_S, reports.append)
     try:
         with monkeypatch.context() as patch:
-            patch.setattr("dbgrains.core.cluster.health._turn_of", fail)
+            patch.setattr("dbgrains.core.cluster.watchdog._turn_of", fail)
             watchdog.start()
             block_until_logged("unavailable: RecursionError")
             await until(lambda: reports)

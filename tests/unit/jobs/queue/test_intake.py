@@ -7,7 +7,7 @@ import pytest
 
 from dbgrains import Cluster, Grain, Reminders
 from dbgrains.core.cluster.data_loss import POSSIBLE_DATA_LOSS
-from dbgrains.core.cluster.health import MemberNotice
+from dbgrains.core.cluster.notice import MemberNotice
 from dbgrains.core.cluster.timeline import Timeline, TracksTimeline
 from dbgrains.jobs.queue.intake import BATCH_MIN
 from dbgrains.jobs.queue.memory import MemoryReminderStore
