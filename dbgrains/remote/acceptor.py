@@ -45,17 +45,7 @@ class Acceptor:
             parts.inbound.statistics.handshakes_refused += 1
             self._rejections.add("peer not accepted", connection.peer, str(error))
             if isinstance(error, HandshakeRefusedError) and error.peer and self._is_reportable(error, own, connection):
-                peer = error.peer
-                parts.system.event_stream.publish(
-                    EndpointRejected(
-                        address=peer.address,
-                        member_id=peer.member_id,
-                        code=error.code,
-                        reason=str(error),
-                        peer=peer,
-                        about=error.about,
-                    )
-                )
+                parts.system.event_stream.publish(EndpointRejected._of(error.peer.address, error.peer.member_id, error))
             return
         if own.member_id != parts.system.id:
             await connection.close("this process joined again as a new incarnation")

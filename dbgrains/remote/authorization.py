@@ -10,6 +10,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
+from dbgrains.logs.throttle import LogThrottle
+
 if TYPE_CHECKING:
     from dbgrains.actor.process import Process
     from dbgrains.errors import DbgrainsError
@@ -55,19 +57,10 @@ class RejectionLog:
 
     def __init__(self, log: Logger) -> None:
         self._log = log
-        self._second = 0
-        self._lines = 0
-        self._suppressed = 0
+        self._throttle = LogThrottle(REJECTIONS_LOGGED_MAX, interval_s=1.0)
 
     def add(self, event: str, peer: str, reason: str, **fields: str) -> None:
-        second = int(asyncio.get_running_loop().time())
-        if second != self._second:
-            self._second = second
-            self._lines = 0
-        self._lines += 1
-        if self._lines > REJECTIONS_LOGGED_MAX:
-            self._suppressed += 1
-            return
-        more = {"left_out": self._suppressed} if self._suppressed else {}
-        self._suppressed = 0
-        self._log.warning(event, peer=peer, reason=reason, **fields, **more)
+        suppressed = self._throttle.admit(asyncio.get_running_loop().time())
+        if suppressed is not None:
+            more = {"left_out": suppressed} if suppressed else {}
+            self._log.warning(event, peer=peer, reason=reason, **fields, **more)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Self
 
-from dbgrains.remote.handshake import Hello, RejectionCode
+from dbgrains.remote.handshake import HandshakeRefusedError, Hello, RejectionCode
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +36,10 @@ class EndpointRejected:
 
     about: str = ""
     """The member ID of the process at fault. Empty if unknown."""
+
+    @classmethod
+    def _of(cls, address: str, member_id: str, error: HandshakeRefusedError) -> Self:
+        return cls(address, member_id, error.code, str(error), error.peer, error.about)
 
 
 @dataclass(frozen=True, slots=True)

@@ -81,4 +81,4 @@ async def greet_blocked(parts: RemoteParts, key: PeerKey) -> None:
     # With access control, the names in the peer's certificate must permit the role that it claims.
     is_trusted = parts.admission is None or parts.admission.rejection(names, error.peer) is None
     if is_trusted:
-        parts.system.event_stream.publish(EndpointRejected(*key, error.code, str(error), error.peer, error.about))
+        parts.system.event_stream.publish(EndpointRejected._of(*key, error))
