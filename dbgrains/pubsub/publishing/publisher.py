@@ -172,7 +172,7 @@ class Publisher:
         """
         taken = self._as_decoded(message) if idempotency_key is None else self.taken(message)
         digests = None if idempotency_key is None else self._early_digests([taken])
-        return self._publish(topic, taken, wait_for, timeout, idempotency_key, digests)
+        return self._publish(topic, [taken], wait_for, timeout, idempotency_key, digests)
 
     def _early_digests(self, taken: Sequence[object]) -> Headers | None:
         """The digests for a key, if a message shares objects that could be mutated before `send`. Otherwise None."""
@@ -184,21 +184,6 @@ class Publisher:
                 self.encoded(one)
                 messages.append(object_of(one))
         return digest_headers(messages, self.serializers)
-
-    async def _publish(
-        self,
-        topic: str,
-        message: object,
-        wait_for: WaitFor,
-        timeout: float | timedelta | None,
-        idempotency_key: str | None,
-        digests: Headers | None,
-    ) -> PublishResult:
-        topic = self._check(topic, wait_for)
-        await self.turn()
-        payload = self.encoded(message)
-        content = self.content(topic, [object_of(message)], [] if payload is None else [payload])
-        return await self.send(topic, content, (), wait_for, timeout, idempotency_key, directly=True, digests=digests)
 
     def publish_batch(
         self,
@@ -220,9 +205,9 @@ class Publisher:
             )
         taken = list(map(self._as_decoded if idempotency_key is None else self.taken, messages))
         digests = None if idempotency_key is None else self._early_digests(taken)
-        return self._publish_batch(topic, taken, wait_for, timeout, idempotency_key, digests)
+        return self._publish(topic, taken, wait_for, timeout, idempotency_key, digests)
 
-    async def _publish_batch(
+    async def _publish(
         self,
         topic: str,
         messages: Sequence[object],
