@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import fsum
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -23,6 +24,7 @@ from dbgrains.management.member.messages import (
     ActivityReport,
     EventRow,
     GrainRow,
+    KindRow,
     MethodRow,
     ReportActivity,
     TopicRow,
@@ -373,33 +375,13 @@ def shared_events(events: dict[str, list[EventRow]]) -> list[SharedEvent]:
 
 
 def _member_view(member: Member, response: Response) -> MemberView:
-    match response:
-        case ActivityReport():
-            return MemberView(
-                id=member.id,
-                address=member.address,
-                labels=dict(member.labels),
-                state=response.state,
-                version=response.version,
-                up_s=response.up_s,
-                activations=response.activations,
-                calls_per_s=response.calls_per_s,
-                errors_per_s=response.errors_per_s,
-                loop_lag_s=response.loop_lag_s,
-                memory_bytes=response.memory_bytes,
-                memory_limit_bytes=response.memory_limit_bytes,
-                memory_used_bytes=response.memory_used_bytes,
-                evicted=response.evicted,
-                members=response.members,
-                unreachable=response.unreachable,
-                storage=response.storage,
-                storage_latency_s=response.storage_latency_s,
-                outdated_kinds=response.outdated_kinds,
-            )
-        case error:
-            return MemberView(
-                id=member.id, address=member.address, labels=dict(member.labels), state="no answer", error=str(error)
-            )
+    """A view has those fields of the member's report that `MemberView` declares."""
+    if isinstance(response, ActivityReport):
+        reported = msgspec.structs.asdict(response)
+    else:
+        reported = {"state": "no answer", "error": str(response)}
+    listed = {"id": member.id, "address": member.address, "labels": dict(member.labels)}
+    return msgspec.convert(reported | listed, MemberView)
 
 
 def _methods(reports: list[ActivityReport]) -> list[MethodRow]:
@@ -426,31 +408,23 @@ def _merge_method_rows(kind: str, method: str, rows: list[MethodRow]) -> MethodR
 
 
 def _kinds(reports: list[ActivityReport], methods: list[MethodRow]) -> list[KindView]:
-    active: Counter[str] = Counter()
-    changing: Counter[str] = Counter()
-    members: Counter[str] = Counter()
+    rows: dict[str, list[KindRow]] = defaultdict(list)
     for report in reports:
         for kind in report.kinds:
-            active[kind.name] += kind.active
-            changing[kind.name] += kind.changing
-            members[kind.name] += 1
-    calls: dict[str, float] = defaultdict(float)
-    errors: dict[str, float] = defaultdict(float)
-    for row in methods:
-        calls[row.kind] += row.calls_per_s
-        errors[row.kind] += row.errors_per_s
-    found = [
-        KindView(
-            name,
-            active=active[name],
-            changing=changing[name],
-            members=members[name],
-            calls_per_s=calls[name],
-            errors_per_s=errors[name],
-        )
-        for name in members
-    ]
+            rows[kind.name].append(kind)
+    found = [_kind_view(name, same, [row for row in methods if row.kind == name]) for name, same in rows.items()]
     return sorted(found, key=lambda kind: (-kind.active, kind.name))
+
+
+def _kind_view(name: str, rows: list[KindRow], methods: list[MethodRow]) -> KindView:
+    return KindView(
+        name,
+        active=sum(row.active for row in rows),
+        changing=sum(row.changing for row in rows),
+        members=len(rows),
+        calls_per_s=fsum(row.calls_per_s for row in methods),
+        errors_per_s=fsum(row.errors_per_s for row in methods),
+    )
 
 
 def _running(reports: list[ActivityReport], bottlenecks: list[Bottleneck]) -> list[Placed]:
