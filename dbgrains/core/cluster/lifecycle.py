@@ -182,11 +182,6 @@ class Lifecycle:
         handler_s = 0.0 if self.leave_handler is None else self.leave_handler.within_s
         return handler_s + self._cluster.config.shutdown_timeout_s
 
-    @property
-    def incompatibility(self) -> str:
-        """The reason why older members have rejected this process. Empty if they have not."""
-        return self.stop_description if self.stop_reason is StopReason.INCOMPATIBLE else ""
-
     def on_leave_command(self, begin: Callable[[], None], within_s: float) -> None:
         """Let an operator's drain command call `begin`, and delay the shutdown by up to `within_s`."""
         self.leave_handler = LeaveHandler(begin, within_s)

@@ -70,18 +70,6 @@ class MemberState(Enum):
         return self in (MemberState.ACTIVE, MemberState.STALLED)
 
 
-STATE_CHANGES: Final[Mapping[MemberState, tuple[MemberState, ...]]] = MappingProxyType(
-    {
-        MemberState.JOINING: (MemberState.ACTIVE, MemberState.LEAVING),
-        MemberState.ACTIVE: (MemberState.STALLED, MemberState.LEAVING),
-        MemberState.STALLED: (MemberState.ACTIVE, MemberState.LEAVING),
-        MemberState.LEAVING: (MemberState.LEFT,),
-        MemberState.LEFT: (),
-    }
-)
-"""The allowed transitions. A member that has left or was blocked can only rejoin with a new id."""
-
-
 @dataclass(frozen=True, slots=True)
 class ActorStatistics:
     """The activation counts of a member."""

@@ -12,7 +12,7 @@ from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.concurrency.tasks import TaskSet, new_task
+from dbgrains.concurrency.tasks import TaskSet, cancel_and_wait, new_task
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ClusterNotRunningError, DbgrainsError
 from dbgrains.errors.failure_text import failure_fields
@@ -76,9 +76,7 @@ class QueueActivator:
         self._periodic_task = new_task(self._activate_forever(), name="dbgrains reminders")
 
     async def stop(self) -> None:
-        if self._periodic_task is not None:
-            self._periodic_task.cancel()
-            await asyncio.wait((self._periodic_task,))
+        await cancel_and_wait(self._periodic_task)
 
     async def _activate_forever(self) -> None:
         cluster = self._cluster

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextvars import Context
 from weakref import WeakValueDictionary
 
-from dbgrains.concurrency.tasks import new_task
+from dbgrains.concurrency.tasks import cancel_and_wait, new_task
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import Outcome, RequestCancelledError
 from dbgrains.jobs.queue.calls import CallId
@@ -95,9 +95,6 @@ class JobSlots:
             self._with_slot.discard(job)
 
     async def close(self) -> None:
-        tasks = list(self._jobs.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._jobs.values())
         self._jobs.clear()
         self._slots.clear()

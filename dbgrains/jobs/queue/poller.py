@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final
 
-from dbgrains.concurrency.tasks import TaskSet
+from dbgrains.concurrency.tasks import TaskSet, cancel_and_wait
 from dbgrains.errors import StorageError
 from dbgrains.jobs.queue.store_clock import StoreClock
 from dbgrains.logs.logger import get_logger
@@ -50,10 +50,7 @@ class QueuePoller:
         self._wake(set(self._waiting.values()))
 
     async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait((self._task,))
-            self._task = None
+        await cancel_and_wait(self._task)
 
     async def _poll_while_waited_for(self) -> None:
         while True:

@@ -2,7 +2,22 @@
 
 from __future__ import annotations
 
-from dbgrains.core.membership.heartbeat import STATE_CHANGES
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Final
+
+from dbgrains.core.membership.heartbeat import MemberState
+
+STATE_CHANGES: Final[Mapping[MemberState, tuple[MemberState, ...]]] = MappingProxyType(
+    {
+        MemberState.JOINING: (MemberState.ACTIVE, MemberState.LEAVING),
+        MemberState.ACTIVE: (MemberState.STALLED, MemberState.LEAVING),
+        MemberState.STALLED: (MemberState.ACTIVE, MemberState.LEAVING),
+        MemberState.LEAVING: (MemberState.LEFT,),
+        MemberState.LEFT: (),
+    }
+)
+"""The allowed transitions. A member that has left or was blocked can only rejoin with a new id."""
 
 
 def diagram() -> str:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from dbgrains.core.membership.failure_detector import ContactHistory
-from dbgrains.core.membership.heartbeat import STATE_CHANGES, MemberHeartbeat, MemberState
+from dbgrains.core.membership.heartbeat import MemberHeartbeat, MemberState
 from dbgrains.core.membership.protocol import Peer, members_of
 from dbgrains.model.topology import Member, is_older
+from tests.unit.core.membership.state_diagram import STATE_CHANGES
 
 ME = Member("me.01AAA", "me:1")
 X, Y = Member("x.01BBB", "x:1"), Member("y.01CCC", "y:1")
