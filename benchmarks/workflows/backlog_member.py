@@ -54,7 +54,7 @@ async def _record_lapses(cluster: Cluster, path: Path) -> None:
     """Append a line whenever the lease suspends this member's queues. A file outlives a member that is killed."""
     was_valid = True
     while True:
-        is_valid = not any(cell._is_fenced() for cell in internals(cluster).hosted_kinds[QUEUE_KIND].active.values())
+        is_valid = not any(cell.is_fenced() for cell in internals(cluster).hosted_kinds[QUEUE_KIND].active.values())
         if was_valid and not is_valid:
             with path.open("a") as lapses:
                 print(cluster.member_id, file=lapses)

@@ -13,7 +13,7 @@ from dbgrains.errors import DbgrainsError
 lazy from dbgrains.state.session import session_of
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.core.cluster.node import Node
 
 CONCURRENCY: Final = 4
@@ -40,10 +40,11 @@ class LossCheck(NodePlugin):
         while True:
             await self._is_due.wait()
             self._is_due.clear()
-            cells = deque(sorted(self._node.activator.cells(), key=lambda cell: -cell.last_used))
+            latest_first = sorted(self._node.activator.cells(), key=lambda cell: -cell.last_used)
+            cells: deque[ActivationView] = deque(latest_first)
             await asyncio.gather(*(self._check_each(cells) for _ in range(CONCURRENCY)))
 
-    async def _check_each(self, cells: deque[GrainCell]) -> None:
+    async def _check_each(self, cells: deque[ActivationView]) -> None:
         while cells and not self._is_due.is_set():  # another signal restarts the pass
             cell = cells.popleft()
             if cell.is_stopped or (session := session_of(grain_in(cell))) is None:

@@ -15,10 +15,9 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, cast
 
-from dbgrains.actor.cells.queries import has_begun_to_stop, is_between_turns
 from dbgrains.concurrency.tasks import TaskSet, new_task
 from dbgrains.core.activation.hosted_grain import grain_in
-from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
+from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.logs.logger import get_logger
 from dbgrains.state.save_schedule import TICK_S, SaveSchedule
 from dbgrains.state.save_slots import RETRY_S, SaveSlots
@@ -27,6 +26,7 @@ from dbgrains.state.session import StateSession, session_of
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.protocols import ActivationHost
+    from dbgrains.core.activation.view import ActivationView
 
 WITHIN_MAX_S: Final = 86_400
 
@@ -114,11 +114,11 @@ class WriteBehind:
         oldest = min(self._schedule.first_deadline, min(self._unmet_deadlines.values(), default=inf))
         return max(self._now() - oldest, 0.0)
 
-    def has_saved_since(self, cell: GrainCell, asked_at: float) -> bool:
+    def has_saved_since(self, cell: ActivationView, asked_at: float) -> bool:
         session = session_of(grain_in(cell))
         return session is None or self._unmet_deadlines.get(session, self._schedule.deadline_of(session)) > asked_at
 
-    def save_soon(self, cell: GrainCell) -> None:
+    def save_soon(self, cell: ActivationView) -> None:
         session = session_of(grain_in(cell))
         if session is None:
             return
@@ -212,7 +212,7 @@ class WriteBehind:
 
     def _start(self, session: StateSession) -> None:
         self._unmet_deadlines.setdefault(session, self._schedule.remove(session))
-        is_stopping = has_begun_to_stop(session.context)  # its last turn saves
+        is_stopping = session.context.has_begun_to_stop()  # its last turn saves
         if is_stopping or session in self._writes or session in self._waiting_for_turn:
             return
         if session.context.may_act:
@@ -239,9 +239,9 @@ class WriteBehind:
     async def _write(self, session: StateSession, *, holds_mailbox: bool) -> Exception | None:
         """Write a grain's pending values, or arrange that for the end of its turn, which may have changed only some."""
         cell = session.context
-        if not holds_mailbox and session.has_pending_saves and not is_between_turns(cell):
+        if not holds_mailbox and session.has_pending_saves and not cell.is_between_turns():
             del self._writes[session]
-            if not has_begun_to_stop(cell):
+            if not cell.has_begun_to_stop():
                 self._waiting_for_turn.add(session)
                 cell.run_next(partial(self._write_after_turn, session))
             return None
@@ -250,7 +250,7 @@ class WriteBehind:
         if session.has_pending_saves and (session.lock is None or not session.lock.transactions):
             self._slots.take(session)  # not behind a transaction, or a few slow ones would delay all other saves
         # Without a turn of its own, the write would count as a side effect of whichever call runs concurrently.
-        CURRENT_TURN.set(turn := Turn(cell, "save_later", None, None))
+        CURRENT_TURN.set(turn := cell.background_turn("save_later"))
         is_saved = False
         try:
             error = await try_pending_saves(session)
@@ -272,7 +272,7 @@ class WriteBehind:
         if self._slots.saved_count % SAVES_PER_RELEASE == 0:
             self._activator.held.release(1)
         if (cell := session.context) in cell.hosted.saving_for_eviction:
-            self._activator.stopping.deactivate_for_capacity(cell)
+            self._activator.stopping.deactivate_for_capacity(cast("GrainCell", cell))
 
 
 async def try_pending_saves(session: StateSession) -> Exception | None:

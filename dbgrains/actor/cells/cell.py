@@ -210,7 +210,7 @@ class Cell(Process):
 
     def check_fence(self) -> None:
         """Raise `FencedError` unless the lease is valid. Call this before any outgoing effect."""
-        if self.fence is not None and self._is_fenced():
+        if self.fence is not None and self.is_fenced():
             raise self._fenced_error()
 
     @property
@@ -219,14 +219,14 @@ class Cell(Process):
 
         Its lease, if it has one, must be valid, and its topmost ancestor must not have stopped.
         """
-        if self._is_fenced():
+        if self.is_fenced():
             return False
         root: Cell = self
         while root._parent is not None:
             root = root._parent
         return not root._status & STOPPED
 
-    def _is_fenced(self) -> bool:
+    def is_fenced(self) -> bool:
         fence = self.fence
         return fence is not None and fence.boottime() >= fence.valid_until
 

@@ -123,7 +123,7 @@ class LifecycleCell(TurnCell):
         system = self._system
         if self.props.mailbox_always:
             self._status |= ALWAYS_BOX
-        if self._is_fenced():
+        if self.is_fenced():
             self._park()
             return
         if system.in_turn:  # inline turns do not nest
@@ -326,7 +326,7 @@ class LifecycleCell(TurnCell):
         if self._status & ENDED:
             return
         discard_unstarted(self)
-        if self._is_fenced():
+        if self.is_fenced():
             self._rare_state().postponed_restart = reason  # the restart then runs from the beginning
             self._suspend()
             self._park()
@@ -344,7 +344,7 @@ class LifecycleCell(TurnCell):
         if self._rare is not None:
             self._rare.store = None  # the values of `context.set`
         self._enter(Phase.STARTING)
-        if self._is_fenced():  # the lease has expired during the awaits above; only the start is left to do
+        if self.is_fenced():  # the lease has expired during the awaits above; only the start is left to do
             self._park()
         else:
             await start_on_worker(self)
@@ -375,7 +375,7 @@ class LifecycleCell(TurnCell):
         if self.fence is not None:
             self.fence.forget(self)
         cancel_instance_work(self)
-        if not self._is_fenced():
+        if not self.is_fenced():
             # Failed children wait for a supervision decision that will never come, and Stopping may wait for them.
             stop_undecided(children_of(self))
             await run_teardown_turn(self, STOPPING_MESSAGE)

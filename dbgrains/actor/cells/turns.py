@@ -249,7 +249,7 @@ class TurnCell(Cell):
         if type(message) not in SCALAR_TYPES and (not self._has_methods or self._status & RESPONDED):
             message = self._copy_response(message)
         if isinstance(sender, PID):  # the sender is an actor, which gets the response as an ordinary message
-            if self.fence is not None and self._is_fenced():  # an actor cannot be sent an error
+            if self.fence is not None and self.is_fenced():  # an actor cannot be sent an error
                 self._system.dead_letters.add(sender, message, None, headers)
                 return
             if sender is self._pid:  # mark it as the actor's own message, which does not reset the idle time
@@ -260,7 +260,7 @@ class TurnCell(Cell):
                 _log.warning("response lost", actor=self.describe(), asker=str(sender), **failure_fields(error))
                 self._system.dead_letters.add(sender, message, None, headers)
         elif sender is not None:
-            if self.fence is not None and self._is_fenced() and type(sender) is not UnfencedReply:
+            if self.fence is not None and self.is_fenced() and type(sender) is not UnfencedReply:
                 sender.fail(self._fenced_error())
             else:
                 sender.reply(message, headers)
@@ -270,13 +270,13 @@ class TurnCell(Cell):
         failed = self._failed(error)
         for sender in senders:
             if isinstance(sender, ReplyTo):
-                sender.fail(self._fenced_error() if self._is_fenced() else failed)
+                sender.fail(self._fenced_error() if self.is_fenced() else failed)
 
     def _no_reply_to_message(self) -> RequestError:
         return self._no_reply(self._message)
 
     def _no_reply(self, message: object) -> RequestError:
-        if self._is_fenced():
+        if self.is_fenced():
             return self._fenced_error()
         return NoReplyError(
             f"{self.describe()} finished {type(message).__name__} without a response, and without taking its sender. "
@@ -359,7 +359,7 @@ class TurnCell(Cell):
                 waiting = self._run_lifecycle_step()
             elif turns_left <= 0 or (turns_left < turns_max and workers.must_yield):
                 break  # yield to other actors and to the event loop
-            elif self._is_fenced():
+            elif self.is_fenced():
                 if self._has_turns():
                     self._park()
                 break
@@ -411,7 +411,7 @@ class TurnCell(Cell):
         """
         while (box := self.box) and accepts(head := next(iter(box))):
             has_urgent_turns = self._rare is not None and self._rare.urgent
-            if self._status & (SYSTEM | BLOCKED) or has_urgent_turns or self._is_fenced():
+            if self._status & (SYSTEM | BLOCKED) or has_urgent_turns or self.is_fenced():
                 break
             if (item := box.pop()) is not head:  # a mailbox that combines messages
                 assert item is not None
@@ -454,7 +454,7 @@ class TurnCell(Cell):
         blockers = self._status & BLOCKED  # the reasons why no message may run: unstarted, suspended, parked, stopping
         if blockers != UNSTARTED:
             return False
-        if self._is_fenced():
+        if self.is_fenced():
             self._park()
             return False
         return True

@@ -155,7 +155,7 @@ class RouterCell(ActorCell):
             return False
         finally:
             self._waiting_senders -= 1
-        return not self._is_fenced()
+        return not self.is_fenced()
 
     def _run_message(self, item: Queued) -> Waiting | None:
         if isinstance(item[0], Terminated):
@@ -168,7 +168,7 @@ class RouterCell(ActorCell):
             bool(self._status & _NOT_READY)
             or bool(self.box)
             or isinstance(message, _FOR_ROUTERS)
-            or self._is_fenced()  # routing needs a valid lease
+            or self.is_fenced()  # routing needs a valid lease
         )
 
     def _reject_stopping(self, item: Queued) -> None:

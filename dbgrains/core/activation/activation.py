@@ -19,6 +19,8 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
+from dbgrains.actor.cells import queries as cell_queries
+from dbgrains.actor.cells import urgent
 from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.cells.lifecycle_turns import schedule_exit_if_signal
 from dbgrains.actor.cells.status import MAY_WAIT, RUNNING
@@ -30,11 +32,11 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import FOLLOW_UP, SELF_LOOP, Headers, ReplyTo, Sender
 from dbgrains.core.activation.one_way import is_accepted_oneway
 from dbgrains.core.activation.short_outage import wait_for_lease
+from dbgrains.core.activation.turns import queries as turn_queries
 from dbgrains.core.activation.turns.call_chain import begin_call
 from dbgrains.core.activation.turns.deadlock import deadlock_error, mailbox_waits_for
 from dbgrains.core.activation.turns.effects import Operation, has_effects, record_effect
 from dbgrains.core.activation.turns.open_transaction import check_direct_effect
-from dbgrains.core.activation.turns.queries import method_turns
 from dbgrains.core.activation.turns.running_turns import RunningTurns
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, responsible_turns
 from dbgrains.core.grains.context import ActivationContext
@@ -67,6 +69,17 @@ class GrainCell(ActorCell):
     __slots__ = ("_running_turns", "created_at", "hosted", "identity", "token")
 
     _mailbox_turn: Turn | None  # pyright: ignore[reportIncompatibleVariableOverride]
+
+    # Parts of `view.ActivationView`. The functions are bound as methods, because a wrapper would cost another call.
+    has_begun_to_stop = cell_queries.has_begun_to_stop
+    is_between_turns = cell_queries.is_between_turns
+    mailbox_sender = cell_queries.mailbox_sender
+    has_kept_sender = cell_queries.has_kept_sender
+    waiting_callbacks = cell_queries.waiting_callbacks
+    run_later = urgent.run_later
+    method_turns = turn_queries.method_turns
+    recorded_mailbox_turn = turn_queries.recorded_mailbox_turn
+    ensure_mailbox_turn = turn_queries.ensure_mailbox_turn
 
     def __init__(self, hosted: HostedKind, identity: str, granted: Granted) -> None:
         # Set these two first: `describe()` needs them, and the watchdog thread may call it at any time.
@@ -194,7 +207,7 @@ class GrainCell(ActorCell):
 
         def run_callback(done: asyncio.Future[object]) -> object:
             # Count a side effect, so that a failure here is not retried. A retry would repeat the scheduling turn too.
-            self._record_mailbox_turn().effects += 1
+            self.record_mailbox_turn().effects += 1
             return self._run_callback(scheduling_turn, callback, done)
 
         # The task that runs `awaitable` would inherit CURRENT_TURN, and its calls would look as if this turn awaited
@@ -261,7 +274,7 @@ class GrainCell(ActorCell):
         return self.hosted.receiver(self.identity) is self
 
     def _unfinished_headers(self) -> list[Headers | None]:
-        return [*super()._unfinished_headers(), *(turn.headers for turn in method_turns(self))]
+        return [*super()._unfinished_headers(), *(turn.headers for turn in self.method_turns())]
 
     def _timer_started(self) -> None:
         record_effect(responsible_turns(self))
@@ -328,14 +341,14 @@ class GrainCell(ActorCell):
             return inherited
 
         handler_can_suspend = self._status & MAY_WAIT
-        if not (handler_can_suspend and self._is_in_handler()):
+        if not (handler_can_suspend and self.is_in_handler()):
             return None
 
-        turn = self._record_mailbox_turn()
+        turn = self.record_mailbox_turn()
         CURRENT_TURN.set(turn)
         return turn
 
-    def _is_in_handler(self) -> bool:
+    def is_in_handler(self) -> bool:
         """True if the running code handles the mailbox's current message, and is no background task."""
         if not self._status & RUNNING:
             return False
@@ -343,17 +356,21 @@ class GrainCell(ActorCell):
         handler_task = self._system.workers.task_of(self)
         return handler_task is None or handler_task is asyncio.current_task()
 
-    def _is_in_readonly_handler(self) -> bool:
+    def is_in_readonly_handler(self) -> bool:
         """True in a `@readonly` method that holds the mailbox. One that cannot suspend has no `Turn` to show that."""
         message = self._message
-        return isinstance(message, CallMessage) and message.method.mode is TurnMode.SHARED and self._is_in_handler()
+        return isinstance(message, CallMessage) and message.method.mode is TurnMode.SHARED and self.is_in_handler()
 
-    def _record_mailbox_turn(self) -> Turn:
+    def record_mailbox_turn(self) -> Turn:
         """Return the record of the turn that holds the mailbox, and create it if necessary. A turn must be running."""
         turn = self._mailbox_turn
         if turn is None:
             turn = self._mailbox_turn = Turn(self, self.name_of(self._message), None, self._headers)
         return turn
+
+    def background_turn(self, name: str) -> Turn:
+        """Create the record for work that belongs to no call, and does not hold the mailbox."""
+        return Turn(self, name, None, None)
 
     def apply(self, captured: CapturedContext) -> None:
         super().apply(captured)

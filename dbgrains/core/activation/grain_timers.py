@@ -106,7 +106,7 @@ class _MethodTimer(OwnTimer):
     def _send(self) -> None:
         """A tick must not reach the next activation, or the wait queue of a full mailbox, where `cancel` misses it."""
         cell = self._cell
-        if cell._is_reachable and not (cell.is_full or cell._is_fenced()):
+        if cell._is_reachable and not (cell.is_full or cell.is_fenced()):
             if not self.is_active:
                 self.cancel()  # frees the name of a one-shot timer
             cell.post_user(self._message, None, FencedHeaders.of(cell, self._headers))  # `send` would strip the name

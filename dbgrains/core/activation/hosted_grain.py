@@ -5,17 +5,17 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.core.grains.context import GrainBase
     from dbgrains.core.grains.contract import GrainContract
 
 
-def grain_in(cell: GrainCell) -> GrainBase | None:
+def grain_in(cell: ActivationView) -> GrainBase | None:
     """The grain object. None if it is not constructed yet, or if the kind is a plain actor."""
     return getattr(cell.actor, "grain", None)
 
 
-def contract_in(cell: GrainCell) -> GrainContract:
+def contract_in(cell: ActivationView) -> GrainContract:
     """The contract of the grain's class. The kind must not be a plain actor."""
     contract = cell.hosted.kind.contract
     assert contract is not None

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.protocols import ActivationHost
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.core.grains.kind import ClusterKind
 
 BACKOFF_MIN_S: Final = 0.2
@@ -126,7 +127,7 @@ class HostedKind:
         pending = self.pending.get(identity)
         return pending.cell if pending is not None and pending.phase in RECEIVING else None
 
-    def pending_of(self, cell: GrainCell) -> PendingActivation | None:
+    def pending_of(self, cell: ActivationView) -> PendingActivation | None:
         """The record of `cell` while it is being activated or deactivated. None once another cell has replaced it."""
         pending = self.pending.get(cell.identity)
         return pending if pending is not None and pending.cell is cell else None

@@ -34,7 +34,6 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import TYPE_CHECKING, Final, TypeGuard
 
-from dbgrains.actor.cells.queries import has_begun_to_stop
 from dbgrains.actor.cells.status import RUNNING
 from dbgrains.actor.process import Headers
 from dbgrains.config import LAPSED_WAIT_S, LeaseConfig
@@ -55,6 +54,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.fence import Fence
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.protocols import ActivationHost
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.core.grains.context import StoreSession
 
 
@@ -224,7 +224,7 @@ def _outage_of(turn: Turn) -> TurnOutage:
 
 
 async def resend[T](
-    cell: GrainCell,
+    cell: ActivationView,
     error: StorageUnavailableError,
     request: Callable[[], Awaitable[T]],
     *,
@@ -260,7 +260,7 @@ async def resend[T](
 
 
 async def resending[T](
-    cell: GrainCell,
+    cell: ActivationView,
     request: Callable[[], Awaitable[T]],
     *,
     accepts: Callable[[T], bool] = lambda _: True,
@@ -284,7 +284,7 @@ async def read_again[T](turn: Turn, error: StorageUnavailableError, method: Call
 
 
 @contextmanager
-def without_waiting(cell: GrainCell) -> Iterator[None]:
+def without_waiting(cell: ActivationView) -> Iterator[None]:
     """Let the running method's requests fail immediately, because it retries them itself."""
     outage = TurnOutage() if (turn := method_turn(cell)) is None else _outage_of(turn)
     outage.is_retried_by_method = True
@@ -294,7 +294,7 @@ def without_waiting(cell: GrainCell) -> Iterator[None]:
         outage.is_retried_by_method = False
 
 
-async def wait_for_store(cell: GrainCell) -> bool:
+async def wait_for_store(cell: ActivationView) -> bool:
     """After a failed request, wait until the store responds and the lease is valid. False if the call must fail."""
     if (turn := method_turn(cell)) is None or (session := _session_of(cell)) is None:
         return False
@@ -321,16 +321,16 @@ async def wait_for_store(cell: GrainCell) -> bool:
             if must_stop or not await wait_for_next_check():
                 break
 
-    if not (outage.is_ongoing or cell._is_fenced() or _is_abandoned(turn)):
+    if not (outage.is_ongoing or cell.is_fenced() or _is_abandoned(turn)):
         return True
-    if had_lease and not (has_begun_to_stop(cell) or turn.is_over):  # a FencedError leads to the next activation
+    if had_lease and not (cell.has_begun_to_stop() or turn.is_over):  # a FencedError leads to the next activation
         for waiting in map(_outage_of, (turn, *turn.group)):
             waiting.waited_in_vain_since = waiting.waited_in_vain_since or waited_since
             waiting.waited_in_vain_s += now() - waited_since
     return False
 
 
-def _session_of(cell: GrainCell) -> StoreSession | None:
+def _session_of(cell: ActivationView) -> StoreSession | None:
     grain = grain_in(cell)
     return None if grain is None or grain.__dbgrains_states__ is None else grain.__dbgrains_states__.session_of(grain)
 
@@ -371,38 +371,38 @@ def _deadline_of_wait(turn: Turn, may_wait: Callable[[Turn], bool]) -> float | N
 def _is_abandoned(turn: Turn) -> bool:
     """True if the call's member, activation, method or caller has stopped."""
     cell = turn.cell
-    return cell.hosted.activator.closed is not None or has_begun_to_stop(cell) or turn.is_over or turn.has_lost_caller
+    return cell.hosted.activator.closed is not None or cell.has_begun_to_stop() or turn.is_over or turn.has_lost_caller
 
 
 # --- in a method: its lease has expired -----------------------------------------------------------------------
 
 
-async def require_lease(cell: GrainCell) -> None:
+async def require_lease(cell: ActivationView) -> None:
     """Raise FencedError unless the lease is valid, or is renewed while the running method waits for it."""
     await wait_for_lease(cell)
     cell.check_fence()
 
 
-async def wait_for_lease(cell: GrainCell) -> bool:
+async def wait_for_lease(cell: ActivationView) -> bool:
     """Wait for an expired lease if the running method may. Returns True if it has waited, and the lease is valid."""
     turn = method_turn(cell)
-    if turn is None or turn.mode is TurnMode.SHARED or not cell._is_fenced():
+    if turn is None or turn.mode is TurnMode.SHARED or not cell.is_fenced():
         return False
     async with _waiting(turn, _is_retried_by_caller) as wait_for_next_check:
-        while cell._is_fenced() and _expects_renewal(cell):
+        while cell.is_fenced() and _expects_renewal(cell):
             if not await wait_for_next_check():
                 break
-    return not cell._is_fenced()
+    return not cell.is_fenced()
 
 
-async def wait_before_write(cell: GrainCell) -> None:
+async def wait_before_write(cell: ActivationView) -> None:
     """Like `wait_for_lease`. But if a failed wait has used up the lease, raise the error that a write would get."""
     turn = method_turn(cell)
     if turn is None or turn.outage is None or turn.outage.waited_in_vain_since is None:
         await wait_for_lease(cell)
         return
     await asyncio.sleep(0)  # a loop of retries must not block the event loop
-    if cell._is_fenced() and not (has_begun_to_stop(cell) or turn.has_lost_caller):
+    if cell.is_fenced() and not (cell.has_begun_to_stop() or turn.has_lost_caller):
         error = StorageUnavailableError(f"Cannot save {cell.cluster_identity}: the database is still unavailable")
         error.was_sent = False
         raise error
@@ -451,21 +451,21 @@ def _id_of(turn: Turn) -> _CallId:
     return cell.kind, cell.identity, cell.token, turn.method, (turn.headers or {}).get(IDEMPOTENCY_HEADER)
 
 
-def _expects_renewal(cell: GrainCell) -> bool:
+def _expects_renewal(cell: ActivationView) -> bool:
     age_s = asyncio.get_running_loop().time() - _lease_lost_at(cell)
     return age_s + CHECK_S < STORE_LIMIT_S + RENEWAL_S or _still_queues_calls(cell)
 
 
-def _still_queues_calls(cell: GrainCell) -> bool:
+def _still_queues_calls(cell: ActivationView) -> bool:
     """True while the member expects to renew its lease, as after a pause of its process, which is no outage."""
     return cell.fence is not None and cell.fence.rejection is None
 
 
-def _lease_left_s(cell: GrainCell) -> float:
+def _lease_left_s(cell: ActivationView) -> float:
     return cell.fence_deadline - cell.system.clock.boottime()
 
 
-def _lease_lost_at(cell: GrainCell) -> float:
+def _lease_lost_at(cell: ActivationView) -> float:
     """The start of the outage in which the lease has expired. Infinite while it is valid."""
     if cell.fence is None or cell.fence.is_open:
         return inf

@@ -101,7 +101,7 @@ class TypedCell(GrainCell):
 
     def _join_turn(self, context: Context, following: ReceiveNext) -> object:
         """Make the running task part of the current turn. Middleware may call `next` from an older task."""
-        CURRENT_TURN.set(self._record_mailbox_turn() if self._status & RUNNING else None)
+        CURRENT_TURN.set(self.record_mailbox_turn() if self._status & RUNNING else None)
         return following(context)
 
     @property
@@ -207,7 +207,7 @@ class TypedCell(GrainCell):
         done: asyncio.Future[object],
     ) -> object:
         """Run a `reenter_after` callback with its completed future. An exception fails the call, not the grain."""
-        CURRENT_TURN.set(self._record_mailbox_turn())
+        CURRENT_TURN.set(self.record_mailbox_turn())
         try:
             result = callback(done)
             return await result if is_awaitable(result) else result
@@ -252,7 +252,7 @@ class TypedCell(GrainCell):
                 may_be_awaited = headers is not None and self._status >= MAY_WAIT and has_running_methods(self)
                 if may_be_awaited and try_start_or_reject(self, message, sender, headers):
                     return
-        elif isinstance(message, StreamNext | StreamCancel) and not self._is_fenced():
+        elif isinstance(message, StreamNext | StreamCancel) and not self.is_fenced():
             # An open stream runs concurrently with the mailbox, as long as the lease is valid.
             stream_message(self, message, sender)
             return

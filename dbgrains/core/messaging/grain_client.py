@@ -107,7 +107,7 @@ class GrainRequests(Requests, GrainCalls):
             # It is no side effect, because it rolls back with the block.
             return await self._cluster._send_request(identity, kind, message, timeout, headers)
         cell = self._cell
-        if cell.fence is not None and cell._is_fenced():
+        if cell.fence is not None and cell.is_fenced():
             await require_lease(cell)
         turn = cell.current_turn()
         is_repeatable = isinstance(message, CallMessage) and message.method.repeatable
@@ -142,7 +142,7 @@ class GrainRequests(Requests, GrainCalls):
         Returns None if the receiver is unreachable or full, and the request was buffered (see `store_and_forward`).
         """
         check_direct_effect("call a grain directly")
-        if self._cell._is_fenced():
+        if self._cell.is_fenced():
             await require_lease(self._cell)
         fenced_headers = FencedHeaders.of(self._cell, headers)
         with Operation(responsible_turns(self._cell)):  # records the side effect
@@ -162,7 +162,7 @@ class GrainRequests(Requests, GrainCalls):
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
     ) -> Any:
         """Send a request that belongs to no turn, so it continues after the turn's caller has timed out."""
-        if self._cell._is_fenced():
+        if self._cell.is_fenced():
             await require_lease(self._cell)
         fenced_headers = FencedHeaders.of(self._cell, headers)
         return await self._cluster._send_request(identity, kind, message, timeout, fenced_headers)

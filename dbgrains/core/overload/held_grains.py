@@ -24,6 +24,7 @@ from dbgrains.core.overload.shedding import QueueGauge, is_sheddable
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
 
 CALLS_MAX: Final = 32
 """A grain with more queued calls runs them, because together they cause only one save."""
@@ -47,7 +48,7 @@ class HeldGrains:
     def _covers_kind(self, cell: GrainCell) -> bool:
         return self._is_holding and (bool(cell.hosted.states_saved_later) or cell.hosted.name in self._calling_kinds)
 
-    def record_change(self, cell: GrainCell) -> None:
+    def record_change(self, cell: ActivationView) -> None:
         """Called for a `save_later` while calls are held. A nested call cannot wait, so hold the kind that began it."""
         if calls := calls_in(cell.headers):
             self._calling_kinds.add(calls[0].partition("/")[0])

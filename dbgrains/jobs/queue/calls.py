@@ -14,7 +14,7 @@ from dbgrains.model.headers import OUTBOX_HEADER, REMINDER_HEADER, TIMEOUT_HEADE
 from dbgrains.model.identity import TOPIC_KIND, ClusterIdentity, encoded, from_key_form
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.core.grains.method import GrainMethod
     from dbgrains.jobs.queue.rules import Plan, Progress, StoredCall
@@ -109,7 +109,7 @@ def headers_for(reminder: StoredReminder, progress: Progress, call: StoredCall |
     return headers
 
 
-def calling_reminder(context: GrainCell) -> tuple[str, int] | None:
+def calling_reminder(context: ActivationView) -> tuple[str, int] | None:
     """The name and version of the reminder that called the running method, if any."""
     turn = context.current_turn()
     value = None if turn is None or turn.headers is None else turn.headers.get(REMINDER_HEADER)
@@ -131,7 +131,7 @@ async def check_still_due(store: ReminderStore, grain: str, headers: Mapping[str
         )
 
 
-def calling_outbox(context: GrainCell) -> CallId | None:
+def calling_outbox(context: ActivationView) -> CallId | None:
     """The job that has called the running method, if any."""
     turn = context.current_turn()
     return None if turn is None else job_of(turn.headers)

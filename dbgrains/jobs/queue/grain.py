@@ -48,7 +48,7 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.jobs.queue.runtime import ReminderRuntime
 
 HELD_POLL_S: Final = 0.1
@@ -98,7 +98,7 @@ class QueueActor:
         self._reminders = reminders
         self._store = reminders.store
         self._queue = 0
-        self._cell: GrainCell
+        self._cell: ActivationView
         self._tasks = TaskSet(log, "reminder queue failed")
         self._cursor = QueueCursor()
         self._clock = SetBackDetector()
@@ -123,7 +123,7 @@ class QueueActor:
         self._recovery: Recovery | None = None
         """None before the first read."""
 
-    async def receive(self, context: GrainCell) -> object:
+    async def receive(self, context: ActivationView) -> object:
         message = context.message
         match message:
             case TendQueue():
@@ -153,7 +153,7 @@ class QueueActor:
         call = self._calls.get((reminder.grain, reminder.name))
         return call is not None and (call.request is None or call.request.has_begun is not False)
 
-    async def _stay_or_move(self, context: GrainCell, message: TendQueue) -> QueueTended:
+    async def _stay_or_move(self, context: ActivationView, message: TendQueue) -> QueueTended:
         """Migrate the queue to the requesting member, if this member agrees that it belongs there."""
         now = self._last_request_at = asyncio.get_running_loop().time()
         if message.member_id in ("", context.system.id) or now - self._started_at < MOVED_AFTER_S:

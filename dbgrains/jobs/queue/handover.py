@@ -36,7 +36,7 @@ from dbgrains.model.identity import ClusterIdentity
 
 if TYPE_CHECKING:
     from dbgrains.concurrency.tasks import TaskSet
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.core.cluster.node import Node
     from dbgrains.jobs.queue.queue_calls import Call
@@ -161,7 +161,7 @@ class QueueDrain:
     def __init__(
         self,
         handover: Handover,
-        cell: GrainCell,
+        cell: ActivationView,
         calls: Mapping[tuple[str, str], Call],
         tasks: TaskSet,
         *,

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import replace
 
@@ -74,7 +74,8 @@ from dbgrains.model.identity import ClusterIdentity, from_key_form
 from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.actor.cells.cell import Cell
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.core.messaging.call import ClusterCall
     from dbgrains.jobs.queue.runtime import ReminderRuntime
 
@@ -139,13 +140,14 @@ class QueueCalls:
     def __init__(
         self,
         reminders: ReminderRuntime,
-        cell: GrainCell,
+        cell: ActivationView,
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
         write: Callable[[ReminderChange], None],
     ) -> None:
         """`cell` is the queue's activation. `write` gets exactly one change for each call that is not withdrawn."""
         self._reminders, self._cluster, self._store = reminders, reminders.cluster, reminders.store
         self._cell, self._spawn, self._write = cell, spawn, write
+        self._fenced = partial(FencedHeaders.of, cast("Cell", cell))
         self._has_warned = False
         """True after the first entry that this member cannot decode."""
 
@@ -196,7 +198,7 @@ class QueueCalls:
         try:
             self._cell.check_fence()  # without a valid lease, another member may be calling the same entry
             # The call may wait before it is sent. Fenced headers make it check this queue's lease again then.
-            fenced = FencedHeaders.of(self._cell, {**headers, IDEMPOTENCY_HEADER: key_of(headers)})
+            fenced = self._fenced({**headers, IDEMPOTENCY_HEADER: key_of(headers)})
             message = call_of(cluster, receiver.kind, plan.method, call.reminder.due_us, plan.call)
             if internals(cluster).has_interceptors:  # they are coroutines, so they need a task
                 withdraw: Callable[[], object] = self._spawn(self._send_in_task(call, fenced)).cancel
@@ -287,7 +289,7 @@ class QueueCalls:
     def _on_error(self, call: Call, error: BaseException) -> None:
         """If this member's class cannot take the call, let a member with another version of it try."""
         if is_unsupported_call(error) and internals(self._cluster).other_versions(call.receiver.kind):
-            self._spawn(self._send_in_task(call, FencedHeaders.of(self._cell, call.headers())))
+            self._spawn(self._send_in_task(call, self._fenced(call.headers())))
         else:
             self._spawn(self._failed(call, error))
 

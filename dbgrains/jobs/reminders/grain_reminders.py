@@ -49,7 +49,7 @@ from dbgrains.jobs.reminders.times import checked_delay, checked_period, checked
 from dbgrains.model.identity import check_name, key_form, plain
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.core.grains.context import ActivationContext
 
 NAME_BYTES_MAX: Final = 255
@@ -99,7 +99,7 @@ class GrainReminders:
 
     def __init__(self, context: ActivationContext, store: FullReminderStore, on_set: Callable[[str], None]) -> None:
         """`on_set` is called with the grain of each reminder that was set."""
-        self._context = cast("GrainCell", context)
+        self._context = cast("ActivationView", context)
         self._store = store
         self._on_set = on_set
 

@@ -29,7 +29,7 @@ from dbgrains.state.reader import StateReader
 from dbgrains.state.session import StateSession, session_of
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.core.grains.context import GrainBase
     from dbgrains.state.commit.value_in_memory import ValueInMemory
 
@@ -190,7 +190,7 @@ class LockedState:
 
 @asynccontextmanager
 async def locked_state(
-    cell: GrainCell, cls: type, grain: GrainBase | None, fingerprint: str
+    cell: ActivationView, cls: type, grain: GrainBase | None, fingerprint: str
 ) -> AsyncIterator[LockedState]:
     """An active grain first stores its pending saves. An inactive one decodes nothing, and keeps its retention time.
 

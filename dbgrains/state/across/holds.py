@@ -96,7 +96,7 @@ class Holds:
                 # The dispatcher has retried the other errors. A hold whose reply was lost expires by itself.
                 is_reply_lost = error.retryable and error.outcome is Outcome.MAY_HAVE_RUN
                 # Without a lease, each request fails before it is sent, so retries would block the event loop.
-                if not is_reply_lost or self.left_s <= 0 or self._cell._is_fenced():
+                if not is_reply_lost or self.left_s <= 0 or self._cell.is_fenced():
                     raise self.error_for(name, error) from error.__cause__
             if len(self.pids) <= count:
                 self.release(Verdict.ABORTED)

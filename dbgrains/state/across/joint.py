@@ -10,11 +10,11 @@ from dbgrains.state.commit.draft import Draft
 from dbgrains.state.commit.transaction import Transaction
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.state.commit.value_in_memory import ValueInMemory
 
 
-def silence_s(cell: GrainCell) -> float:
+def silence_s(cell: ActivationView) -> float:
     """The time after which a participant gives up on a coordinator that it does not hear from."""
     return cell.hosted.activator.config.lease.ttl_s / 2
 

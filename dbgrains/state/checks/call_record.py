@@ -11,7 +11,7 @@ from dbgrains.core.cluster.internals import internals
 from dbgrains.state.checks.mutation_watch import MutationWatch
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.state.encoding.versioned import VersionedCodec
 
 ENTRIES_MAX: Final = 10
@@ -19,8 +19,8 @@ ENTRIES_MAX: Final = 10
 
 
 class CallRecord:
-    def __init__(self, context: GrainCell) -> None:
-        self.context: GrainCell | None = context
+    def __init__(self, context: ActivationView) -> None:
+        self.context: ActivationView | None = context
         """None once the call has ended. Its tasks may outlive it."""
         self.reads = MutationWatch(is_thorough=internals(context.system.cluster).is_development)
         self.has_written = False
@@ -41,7 +41,7 @@ class CallRecord:
 CALL_RECORD: Final = ContextVar[CallRecord | None]("dbgrains_call_record", default=None)
 
 
-def record_of(context: GrainCell) -> CallRecord | None:
+def record_of(context: ActivationView) -> CallRecord | None:
     """The record of the running code's call, if that call is being checked."""
     record = CALL_RECORD.get()
     return record if record is not None and record.context is context else None

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any
 
-from dbgrains.actor.cells.queries import waiting_callbacks
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.turns.task_marker import TASK_MARKER
 from dbgrains.state.commit.object_graph import (
@@ -51,7 +50,7 @@ def find_held_by_grain(
 ) -> set[int] | None:
     """Search the grain's attributes and callbacks, and `tasks`. None if that is inconclusive."""
     context = memory.session.context
-    return _find(memory, ids, [*referents_of(grain_in(context)), *waiting_callbacks(context), *tasks])
+    return _find(memory, ids, [*referents_of(grain_in(context)), *context.waiting_callbacks(), *tasks])
 
 
 def _find(memory: ValueInMemory[Any], ids: Collection[int], roots: Iterable[object]) -> set[int] | None:

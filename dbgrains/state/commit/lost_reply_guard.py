@@ -27,7 +27,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from dbgrains.actor.messages import Stopping
-from dbgrains.core.activation.turns.queries import ensure_mailbox_turn
 from dbgrains.core.activation.turns.turn import Turn, method_turn, responsible_turns
 from dbgrains.errors import (
     Outcome,
@@ -41,7 +40,7 @@ from dbgrains.interfaces.state_store import (
 from dbgrains.state.commit.changes import Changes, partially_overwrites
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
 
 
 @dataclass(slots=True)
@@ -63,7 +62,7 @@ class LostReplyGuard:
 
     __slots__ = ("_context", "last_correction")
 
-    def __init__(self, context: GrainCell) -> None:
+    def __init__(self, context: ActivationView) -> None:
         self._context = context
         self.last_correction: Write | None = None
         """The latest write in doubt that turned out to be applied after turns may have read the old state."""
@@ -92,7 +91,7 @@ class LostReplyGuard:
         """Reject all further saves of the running turn, and of the turn that holds the mailbox."""
         if (turn := self.saving_turn) is not None:
             self._ensure_record(turn).has_stale_read = True
-        if (turn := ensure_mailbox_turn(self._context)) is not None:
+        if (turn := self._context.ensure_mailbox_turn()) is not None:
             self._ensure_record(turn).has_stale_read = True
 
     def reject_stale_read(self) -> StorageUnavailableError:

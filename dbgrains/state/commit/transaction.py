@@ -141,7 +141,7 @@ class Transaction:
                 f"transaction(self). Its class needs a State, StateMap or StateList attribute"
             )
         self._session = session
-        self._cluster: HostCluster = session.context._system.cluster
+        self._cluster: HostCluster = session.context.hosted.activator.system.cluster
         self._phase = Phase.CLOSED
         self._outer: Self | None = None
         """The block in which this one is nested."""

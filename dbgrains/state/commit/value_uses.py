@@ -46,9 +46,9 @@ def running_turn(memory: ValueInMemory[Any]) -> Turn | Other:
         return turn
     if asyncio._get_running_loop() is None:  # a thread
         return turn or Other.TASK
-    if context._is_in_readonly_handler():
+    if context.is_in_readonly_handler():
         return Other.READER
-    return turn or (context._record_mailbox_turn() if context._is_in_handler() else Other.TASK)
+    return turn or (context.record_mailbox_turn() if context.is_in_handler() else Other.TASK)
 
 
 def use_of(memory: ValueInMemory[Any], turn: Turn) -> Use:
@@ -80,7 +80,7 @@ def read(memory: ValueInMemory[Any]) -> Any:
     """Return the object for code outside a transaction."""
     watch = memory.watch
     is_as_after_read = watch is not None and watch.is_read and watch.last is None
-    if is_as_after_read and CURRENT_TURN.get() is None and memory.session.context._is_in_readonly_handler():
+    if is_as_after_read and CURRENT_TURN.get() is None and memory.session.context.is_in_readonly_handler():
         pass  # a shortcut for the most frequent read
     elif memory.spec.may_be_mutable and is_mutable(memory.current):
         record_use(memory, running_turn(memory))

@@ -22,7 +22,7 @@ from dbgrains.core.activation.turns.turn import Turn, method_turn
 from dbgrains.errors import StateError, StorageUnavailableError
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.state.commit.changes import Changes
     from dbgrains.state.commit.held_calls import Replacement
     from dbgrains.state.commit.writer import StateWriter
@@ -140,7 +140,7 @@ async def _wait(writer: StateWriter, lock: WriteLock, wait_s: float | None) -> N
             turn.is_held = False
 
 
-def deadlock_of(lock: WriteLock, context: GrainCell) -> str | None:
+def deadlock_of(lock: WriteLock, context: ActivationView) -> str | None:
     """If the transaction that holds `lock` waits for the running call, return the error message for its writes."""
     turn = context.current_turn()
     if turn is None or lock.holder is None or not lock.holder.waits_for(turn.headers):
@@ -152,7 +152,7 @@ def deadlock_of(lock: WriteLock, context: GrainCell) -> str | None:
     )
 
 
-def _wait_limit_s(lock: WriteLock, context: GrainCell) -> float:
+def _wait_limit_s(lock: WriteLock, context: ActivationView) -> float:
     """How long the running code may wait behind a transaction. Raises StateError if that wait would deadlock."""
     turn = context.current_turn()
     if (deadlock := deadlock_of(lock, context)) is not None:

@@ -11,7 +11,6 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.actor.cells.urgent import run_later
 from dbgrains.errors import DbgrainsError
 from dbgrains.jobs.queue.calls import FORGET
 from dbgrains.jobs.queue.rules import Plan
@@ -23,7 +22,7 @@ from dbgrains.model.identity import encoded, key_form
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
 
 INTERVAL_FRACTION: Final = 1 / 8
 """Fraction of `forget_after` after which an active grain resets its reminder."""
@@ -36,7 +35,7 @@ RETRY_S: Final = 60.0
 log = get_logger(__name__)
 
 
-async def confirm_expiry(context: GrainCell, headers: Headers | None) -> bool:
+async def confirm_expiry(context: ActivationView, headers: Headers | None) -> bool:
     """Return whether the retention reminder that sent `headers` may delete its grain. If not, reschedule it as needed.
 
     The reminder was set under the configuration of the grain's last activation. The current `forget_after` takes
@@ -61,13 +60,13 @@ async def confirm_expiry(context: GrainCell, headers: Headers | None) -> bool:
     return extension_us <= 0
 
 
-async def postpone_expiry(context: GrainCell) -> None:
+async def postpone_expiry(context: ActivationView) -> None:
     """Restart the retention period of an inactive grain, because a job waits there."""
     if (forget_after := context.hosted.kind.forget_after) is not None:
         await _set_expiry(context, forget_after)
 
 
-async def keep_alive(context: GrainCell, forget_after: timedelta, *, is_starting: bool = False) -> None:
+async def keep_alive(context: ActivationView, forget_after: timedelta, *, is_starting: bool = False) -> None:
     """Restart the grain's retention period, now and periodically until it is deactivated.
 
     An activation fails to start if the reminder cannot be reset: the old reminder could delete what it saves.
@@ -80,10 +79,10 @@ async def keep_alive(context: GrainCell, forget_after: timedelta, *, is_starting
             raise
         interval_s = min(interval_s, RETRY_S)
         log.debug("retention reminder not reset", kind=context.kind, identity=context.identity, error=str(error))
-    run_later(context, interval_s, partial(keep_alive, context, forget_after))
+    context.run_later(interval_s, partial(keep_alive, context, forget_after))
 
 
-async def _set_expiry(context: GrainCell, forget_after: timedelta, due_us: int | None = None) -> None:
+async def _set_expiry(context: ActivationView, forget_after: timedelta, due_us: int | None = None) -> None:
     reminders, grain = REMINDERS.for_system(context.system), key_form(context.kind, context.identity)
     delay_us = _delay_us(forget_after)
     # The reminder fires once. Its plan records the period, for `confirm_expiry` and for imports.

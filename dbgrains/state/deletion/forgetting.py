@@ -44,14 +44,14 @@ from dbgrains.state.session import StateSession, session_of
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
-    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.core.grains.context import GrainBase
     from dbgrains.state.commit.transaction import Transaction
 
 
 async def forget(grain: GrainBase, *, keeps_keys: bool) -> None:
     """Delete an active grain: see `Grain.forget`."""
-    context = cast("GrainCell", grain.context)
+    context = cast("ActivationView", grain.context)
     if (block := transaction_of(context)) is None:
         check_may_change(context)
     elif block._is_in_group_commit:
@@ -60,7 +60,9 @@ async def forget(grain: GrainBase, *, keeps_keys: bool) -> None:
     await _Deletion(context, type(grain), grain).run(session, keeps_keys=keeps_keys)
 
 
-async def forget_inactive(context: GrainCell, cls: type | None, headers: Headers | None, *, if_unused: bool) -> None:
+async def forget_inactive(
+    context: ActivationView, cls: type | None, headers: Headers | None, *, if_unused: bool
+) -> None:
     """Delete an inactive grain, or its expired data, without decoding its state or running its code.
 
     `cls` is the grain's class, if that declares state. An operator's request deletes the whole grain. With `if_unused`
@@ -74,7 +76,7 @@ async def forget_inactive(context: GrainCell, cls: type | None, headers: Headers
         await _delete_if_expired(context, cls, headers)
 
 
-async def _delete_if_expired(context: GrainCell, cls: type | None, headers: Headers | None) -> None:
+async def _delete_if_expired(context: ActivationView, cls: type | None, headers: Headers | None) -> None:
     """Delete a grain whose `forget_after` reminder has fired, unless it was used since then or still has work."""
     if not await confirm_expiry(context, headers):
         return
@@ -86,7 +88,7 @@ async def _delete_if_expired(context: GrainCell, cls: type | None, headers: Head
         await _Deletion(context, cls).run(session, keeps_keys=True)
 
 
-async def _delete_expired_idempotency_keys(context: GrainCell, cls: type | None) -> None:
+async def _delete_expired_idempotency_keys(context: ActivationView, cls: type | None) -> None:
     context.check_fence()
     session = new_session(context, cls)
     versions = (await session.open()).index_versions
@@ -95,7 +97,7 @@ async def _delete_expired_idempotency_keys(context: GrainCell, cls: type | None)
     await session.sweep_keys(is_active=False)
 
 
-async def _open_session(context: GrainCell, cls: type | None) -> StateSession | None:
+async def _open_session(context: ActivationView, cls: type | None) -> StateSession | None:
     """Read the grain's stored record, without decoding its state. None if the cluster has no state store."""
     await require_lease(context)
     session = None
@@ -133,7 +135,7 @@ class _Deletion:
     that a running job has scheduled under its own key, as a poller does. It is stored inside that job's outbox entry.
     """
 
-    def __init__(self, context: GrainCell, cls: type | None, grain: GrainBase | None = None) -> None:
+    def __init__(self, context: ActivationView, cls: type | None, grain: GrainBase | None = None) -> None:
         """`cls` declares the grain's state, if it has any. `grain` is None if the grain is not active."""
         self._context, self._cls, self._grain = context, cls, grain
         self._grain_key = key_form(context.kind, context.identity)

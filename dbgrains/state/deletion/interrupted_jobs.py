@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from dbgrains.core.activation.turns.queries import method_turns
 from dbgrains.jobs.queue.calls import CallId, calling_outbox, job_of
 from dbgrains.jobs.queue.job_entries import ended_jobs
 from dbgrains.jobs.queue.slot import REMINDERS
@@ -54,5 +53,5 @@ def _warn_of_dropped_jobs(session: StateSession, jobs: list[CallId]) -> None:
 
 def _running_jobs(session: StateSession) -> set[CallId]:
     """The jobs whose methods the grain is executing right now."""
-    jobs = (job_of(turn.headers) for turn in method_turns(session.context))
+    jobs = (job_of(turn.headers) for turn in session.context.method_turns())
     return {job for job in jobs if job is not None}

@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from dbgrains.actor.cells.urgent import run_later
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.jobs.queue.calls import CallId
 from dbgrains.jobs.queue.job_entries import ended_jobs
@@ -180,7 +179,7 @@ class Journal:
             self._prune_later(records, PRUNE_S, attempt=1)
 
     def _prune_later(self, records: JobRecords, delay_s: float, *, attempt: int) -> None:
-        run_later(self.session.context, delay_s, partial(self._prune_periodically, records, attempt))
+        self.session.context.run_later(delay_s, partial(self._prune_periodically, records, attempt))
         records.has_prune_timer = True
 
     async def _prune_periodically(self, records: JobRecords, attempt: int) -> None:

@@ -11,8 +11,8 @@ from weakref import WeakKeyDictionary
 from dbgrains.util.token_bucket import TokenBucket
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.hosted_kind import HostedKind
+    from dbgrains.core.activation.view import ActivationView
 
 BYTES_PER_HOUR: Final = 1_000_000
 """For one kind on one member. With keys that last a day, a flood fills about 30 MB."""
@@ -23,7 +23,7 @@ RECORD_BYTES: Final = 1_000
 _buckets: Final = WeakKeyDictionary["HostedKind", TokenBucket]()
 
 
-def admit_key(cell: GrainCell, answer_bytes: int) -> bool:
+def admit_key(cell: ActivationView, answer_bytes: int) -> bool:
     """Count an answer of a grain without data against the limit. Returns False, and warns, if it must not be stored."""
     bucket = _buckets.get(cell.hosted)
     if bucket is None:

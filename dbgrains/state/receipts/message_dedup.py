@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
 
-from dbgrains.actor.cells.queries import mailbox_sender
 from dbgrains.actor.reply import PassedOnReply
 from dbgrains.core.activation.methods.invoker import GrainActor
 from dbgrains.core.grains.method import IS_TRANSACTION
@@ -158,7 +157,7 @@ class HandledMessages:
 
         A handler ends after its last write, so only the acknowledgement (`ack`) of its message shows how it ended.
         """
-        sender = mailbox_sender(self._session.context)
+        sender = self._session.context.mailbox_sender()
         previous = self._last_acks.pop(name, None)
         if not isinstance(sender, AckSender):  # the message was forwarded
             return None
@@ -254,7 +253,7 @@ class _SkipWarnings:
 
         When two subscribers forward one message to this grain, the second copy looks like a redelivery.
         """
-        was_forwarded = isinstance(mailbox_sender(self._session.context), PassedOnReply)
+        was_forwarded = isinstance(self._session.context.mailbox_sender(), PassedOnReply)
         if was_forwarded and not self._has_warned_of_forwarding:
             self._has_warned_of_forwarding = True
             log.warning(

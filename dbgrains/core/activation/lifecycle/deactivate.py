@@ -51,6 +51,7 @@ from dbgrains.util.can_wait import Handling, handling_of
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
     from dbgrains.core.activation.activator import Activator
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.interfaces.plugins import Activation, IdentityLookup
 
 DRAIN_POLL_MIN_S: Final = 0.01
@@ -309,17 +310,18 @@ class ActivationStopper:
             return
         self._system.loop.call_later(CALLERS_POLL_S, self._poll_callers, pending, cell, calls)
 
-    def restart_stop_timeout(self, cell: GrainCell) -> None:
+    def restart_stop_timeout(self, cell: ActivationView) -> None:
         """Restart the stop timeout, if it is running, so that the next step of the stop has the full time."""
         pending = cell.hosted.pending_of(cell)
         if pending is not None and pending.phase is Phase.STOPPING and pending.timer is not None:
-            pending.set_timer(self._system.loop.call_later(self._timeout_s, self._timed_out, cell))
+            assert pending.cell is not None
+            pending.set_timer(self._system.loop.call_later(self._timeout_s, self._timed_out, pending.cell))
 
     def limit_restart(self, cell: GrainCell) -> asyncio.TimerHandle:
         """Start the timer that deactivates `cell` if its restart takes too long."""
         return self._system.loop.call_later(self._timeout_s, self._restart_timed_out, cell)
 
-    def is_dropped(self, cell: GrainCell) -> bool:
+    def is_dropped(self, cell: ActivationView) -> bool:
         """True if a stopping grain has lost its grant, so that no lease renewal lets it act again."""
         pending = cell.hosted.pending_of(cell)
         return pending is None or pending.phase is Phase.FENCED

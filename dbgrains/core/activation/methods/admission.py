@@ -37,7 +37,7 @@ async def wait_until_unblocked(context: TypedCell, method: GrainMethod | HoldGra
             if is_long_outage and not method.oneway:  # a one-way call has no caller left to retry it
                 return decision
             if decision is not TurnDecision.WAIT:  # no turn is left to wait for, but perhaps the lease
-                has_lease = not context._is_fenced()
+                has_lease = not context.is_fenced()
                 is_stopping = has_begun_to_stop(context)
                 if has_lease or is_stopping:
                     return decision

@@ -95,7 +95,7 @@ def start_queued_reentrant(cell: TypedCell) -> None:
 def _may_interleave(cell: TypedCell) -> bool:
     status = cell._status
     is_idle = status <= MAY_WAIT
-    if is_idle or status & (BLOCKED | SYSTEM_TURN) or cell._is_fenced():
+    if is_idle or status & (BLOCKED | SYSTEM_TURN) or cell.is_fenced():
         return False
     return has_running_methods(cell) or _is_in_on_receive(cell)
 
@@ -142,7 +142,7 @@ def _start(cell: TypedCell, turn: Turn, message: CallMessage) -> None:
         turn.resume(cell.rejection(), None)
     elif isinstance(sender, ReplyTo) and sender.abandoned and not sender.has_response:
         turn.resume(turn_not_reached(type(message).__name__, cell.describe()), None)
-    elif cell._is_fenced():
+    elif cell.is_fenced():
         turn.resume(fenced_before_start(cell), None)
     else:
         turn.caller = cell._fenced_sender(sender)  # checks the lease again when the method replies

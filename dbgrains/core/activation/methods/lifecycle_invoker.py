@@ -49,7 +49,7 @@ class LifecycleActor(GrainActor):
         """Returns an awaitable for the work, or None if it is done."""
         if isinstance(message, Started):
             return self._start_traced(context, lambda: self._start(context))
-        HOOK_TURN.set(context._record_mailbox_turn())
+        HOOK_TURN.set(context.record_mailbox_turn())
         if isinstance(message, Stopping):
             hook = self._hook(message)
             return None if hook is None else self._stop(context, hook)
@@ -82,7 +82,7 @@ class LifecycleActor(GrainActor):
             await grain.on_started()
         else:
             # Tasks that the hook starts inherit this variable, through which they share its ORM connections.
-            HOOK_TURN.set(context._record_mailbox_turn())
+            HOOK_TURN.set(context.record_mailbox_turn())
             with context.hosted.checks.around(grain, "on_started"):
                 await checking_saves(context, grain.on_started())
         release_values(context._mailbox_turn)

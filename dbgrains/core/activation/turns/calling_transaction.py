@@ -18,9 +18,10 @@ from dbgrains.model.headers import IDEMPOTENCY_HEADER, TRANSACTION_HEADER
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
     from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.view import ActivationView
 
 
-def refusal_of_changes(cell: GrainCell) -> ConfigError | None:
+def refusal_of_changes(cell: ActivationView) -> ConfigError | None:
     """The error for a change by the running code. None if it may make one."""
     if (caller := cell.headers.get(TRANSACTION_HEADER)) is None:
         return None
@@ -43,6 +44,6 @@ def with_inherited_mark(cell: GrainCell, headers: Headers | None) -> Headers | N
     return with_header(headers, TRANSACTION_HEADER, cell.headers[TRANSACTION_HEADER])
 
 
-def check_may_change(cell: GrainCell) -> None:
+def check_may_change(cell: ActivationView) -> None:
     if (refusal := refusal_of_changes(cell)) is not None:
         raise refusal

@@ -20,7 +20,7 @@ def recorded_mailbox_turn(cell: GrainCell) -> Turn | None:
 
 def ensure_mailbox_turn(cell: GrainCell) -> Turn | None:
     """Return the turn that holds the mailbox, and create its record if necessary. None between turns."""
-    return cell._record_mailbox_turn() if is_in_turn(cell) else None
+    return cell.record_mailbox_turn() if is_in_turn(cell) else None
 
 
 def concurrent_turns(cell: GrainCell) -> RunningTurns | None:
