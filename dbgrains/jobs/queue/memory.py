@@ -16,6 +16,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
+from dbgrains.concurrency.tasks import settle
 from dbgrains.config.durations import in_seconds
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.interfaces.state_store import ReminderWrite
@@ -360,8 +361,7 @@ class MemoryReminderStore(FullReminderStore):
     def _wake(self) -> None:
         self._up_to_date.clear()
         for changed in self._waiting:
-            if not changed.done():
-                changed.set_result(None)
+            settle(changed)
 
     async def _perform[T](self, verb: str, operation: Callable[[ReminderTable, int], T]) -> T:
         database = self._database

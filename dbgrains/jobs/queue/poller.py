@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final
 
-from dbgrains.concurrency.tasks import TaskSet, cancel_and_wait
+from dbgrains.concurrency.tasks import TaskSet, cancel_and_wait, settle
 from dbgrains.errors import StorageError
 from dbgrains.jobs.queue.store_clock import StoreClock
 from dbgrains.logs.logger import get_logger
@@ -72,5 +72,5 @@ class QueuePoller:
 
     def _wake(self, queues: Collection[int]) -> None:
         for woken, queue in self._waiting.items():
-            if queue in queues and not woken.done():
-                woken.set_result(None)
+            if queue in queues:
+                settle(woken)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from dbgrains.actor.fence import Fence
-from dbgrains.concurrency.tasks import TaskSet
+from dbgrains.concurrency.tasks import TaskSet, settle
 from dbgrains.config import ClusterConfig, LeaseConfig
 from dbgrains.core.activation.short_outage import allow_retries, is_outage
 from dbgrains.errors import DbgrainsError, OverloadedError, StorageCorruptError, StorageError, StorageUnavailableError
@@ -342,7 +342,7 @@ class Releases:
     async def release(self, key: str, token: int) -> None:
         """Release the record and wait for the first attempt. Cancelling the caller does not cancel the release."""
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.add(key, token, lambda: None if done.done() else done.set_result(None))
+        self.add(key, token, lambda: settle(done))
         await done
 
     def retry(self) -> None:

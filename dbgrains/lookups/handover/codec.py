@@ -28,17 +28,12 @@ class HeldIdentity(NamedTuple):
 def identities_to_wire(rows: Iterable[HeldIdentity]) -> Identities:
     """Encode identities in columns, sending each kind name once."""
     kinds: dict[str, int] = {}
-    wire = Identities()
     kind_rows, names, tokens = [], [], []
     for kind, identity, token in rows:
         kind_rows.append(kinds.setdefault(kind, len(kinds)))
         names.append(identity)
         tokens.append(token)
-    wire.kinds.extend(kinds)
-    wire.kind_rows.extend(kind_rows)
-    wire.names.extend(names)
-    wire.tokens.extend(tokens)
-    return wire
+    return Identities(kinds=list(kinds), kind_rows=kind_rows, names=names, tokens=tokens)
 
 
 def identities_from_wire(wire: Identities) -> Sequence[HeldIdentity]:

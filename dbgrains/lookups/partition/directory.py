@@ -10,7 +10,7 @@ entries to the newest layer and drops the rest.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from dbgrains.concurrency.time_slice import paced
@@ -198,16 +198,3 @@ class Directory:
 
     def __len__(self) -> int:
         return sum(len(entries) for layer in self._layers for entries in layer.by_kind.values())
-
-    def entries(self) -> Iterable[tuple[str, str, DirectoryEntry]]:
-        """All valid entries, for tests and diagnostics."""
-        keys: set[tuple[str, str]] = set()
-        for layer in self._layers:
-            for kind, entries in layer.by_kind.items():
-                keys.update((kind, identity) for identity in entries)
-        valid = []
-        for kind, identity in sorted(keys):
-            entry = self._get(kind, identity)
-            if entry is not None:
-                valid.append((kind, identity, entry))
-        return valid

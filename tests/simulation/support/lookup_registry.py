@@ -26,6 +26,7 @@ from dbgrains.model.placement import Rendezvous
 from dbgrains.model.topology import NO_VIEW, Member, Topology, View
 from dbgrains.testing.virtual_clock import VirtualClock
 from tests.simulation.support.lookup_members import KIND, Grain, LookupCluster, SimulatedMember, identity
+from tests.support.partition import directory_entries
 
 T = TypeVar("T")
 
@@ -409,7 +410,8 @@ class RegistryCluster(LookupCluster[RegistryMember]):
             owners = [
                 m.id
                 for m in self.alive()
-                if isinstance(m.lookup, PartitionIdentityLookup) and (KIND, name, member.id) in m.lookup.entries()
+                if isinstance(m.lookup, PartitionIdentityLookup)
+                and (KIND, name, member.id) in directory_entries(m.lookup)
             ]
             if len(owners) != 1:
                 self.violations.append(f"in peace {name} is active on {member}, and {owners} know that")

@@ -24,6 +24,7 @@ from dbgrains.testing.waiting import until
 from dbgrains.wire.lookup_pb2 import LATER, Chunk, Claims, Find, Identities, Pull, Releases, Supersede
 from tests.simulation.support.lookup_members import KIND
 from tests.simulation.support.lookup_registry import LEASE, SLOTS, RegistryCluster, RegistryMember
+from tests.support.partition import directory_entries
 
 
 def in_a_cluster(
@@ -179,7 +180,7 @@ def test_pending_releases_are_limited(monkeypatch: pytest.MonkeyPatch):
         cluster.cuts.clear()
         assert isinstance(owner.lookup, PartitionIdentityLookup)
         known = owner.lookup
-        await until(lambda: len([name for _, name, _ in known.entries() if name in names]) == 15)
+        await until(lambda: len([name for _, name, _ in directory_entries(known) if name in names]) == 15)
         for name in names:
             assert await cluster.request(name, within_s=5.0) == "ok"
 
@@ -409,7 +410,7 @@ def test_crash_during_handover_loses_no_identity(transfer: Literal["push", "pull
             assert await cluster.request(name, within_s=5.0) == "ok"
         newcomer = await cluster.join()
         assert isinstance(newcomer.lookup, PartitionIdentityLookup)
-        while not (known := list(newcomer.lookup.entries())):
+        while not (known := directory_entries(newcomer.lookup)):
             await asyncio.sleep(0.0005)
         owned = [name for name in names if newcomer.choose_member(KIND, name) == newcomer.member]
 

@@ -22,6 +22,7 @@ from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing.cluster_fixture import ClusterFixture, MemorySite, Parts, cluster_of
 from dbgrains.testing.conformance.lookup_grains import MESSAGES, Add, Nap, Where, Witness, grain_kind
 from dbgrains.testing.waiting import until
+from tests.support.partition import directory_entries
 
 LOOKUPS = [PartitionIdentityLookup, ConsistentHashIdentityLookup]
 
@@ -240,9 +241,9 @@ async def test_partition_transfers_only_delta():
         await cluster.agreed()
         await filled(cluster, 10)
         newcomer: PartitionIdentityLookup = cluster.members[-1].lookup  # type: ignore[assignment]
-        await until(lambda: len(list(newcomer.entries())) > 500, ANSWERED_WITHIN_S)
+        await until(lambda: len(directory_entries(newcomer)) > 500, ANSWERED_WITHIN_S)
 
-        moved = len(list(newcomer.entries()))
+        moved = len(directory_entries(newcomer))
         assert moved < 1_000
         assert told() - before < 40 * moved
 
