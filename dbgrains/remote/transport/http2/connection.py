@@ -696,7 +696,9 @@ class Http2Connection:
             raise Http2Error(FRAME_SIZE_ERROR, f"{len(payload)} bytes are not valid settings")
         for name, value in struct.iter_unpack(">HI", payload):
             if name == HEADER_TABLE_SIZE:
-                self._encoder.header_table_size = min(value, 4096)
+                # Setting the same size again would make hpack forget the update that it has yet to send.
+                if (size := min(value, 4096)) != self._encoder.header_table_size:
+                    self._encoder.header_table_size = size
             elif name == ENABLE_PUSH and value > 1:
                 raise Http2Error(PROTOCOL_ERROR, f"ENABLE_PUSH is {value}")
             elif name == MAX_FRAME_SIZE:

@@ -435,3 +435,17 @@ def test_slow_sender_gets_keepalives():
     server.connection.tick()
 
     assert list(frames(server.take())) == [(WINDOW_UPDATE, 0, 1, (100_000).to_bytes(4, "big"))]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "update"), [([0], b"\x20"), ([0, 0], b"\x20"), ([0, 8192, 4096], b"\x20\x3f\xe1\x1f")]
+)
+def test_next_header_block_confirms_the_table_size(sizes, update):
+    server = Side(is_client=False)
+    announced = (frame(SETTINGS, 0, 0, struct.pack(">HI", http2.HEADER_TABLE_SIZE, size)) for size in sizes)
+    server.connection.receive(GREETING + b"".join(announced) + headers(1))
+    server.take()
+
+    server.connection.send_headers(1, [(b":status", b"200")])
+
+    assert server.take() == frame(HEADERS, END_HEADERS, 1, update + b"\x88")
