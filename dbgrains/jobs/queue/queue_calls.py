@@ -420,18 +420,19 @@ class QueueCalls:
         }  # fmt: skip
         warn = partial(self._cell.system.summary.warning, kind=receiver.kind)
         about = {"identity": receiver.identity}
+        what = "reminder" if call.plan.call is None else "job"
         if is_last:
             log.error(
-                "reminder failed for good",
+                f"{what} failed for good",
                 **fields,
                 attempts=progress.failures,
                 help="it has no attempts left, and is not called again. `dbgrains reminders --failed` lists it",
             )
         elif isinstance(error, MethodMissingError) and not call.progress.pauses:
             log.warning(
-                "reminder without a method",
+                f"{what} without a method",
                 **fields,
-                help="the grain's class lacks this method. Add it again, or cancel the reminder or job",
+                help=f"the grain's class lacks this method. Add it again, or cancel the {what}",
             )
         elif isinstance(error, NoMemberForKindError):
             warn("job waits for a member that hosts its kind", about)

@@ -237,7 +237,7 @@ async def test_deliberate_error_is_reported_only_if_job_fails(events, cluster):
     await cluster.outbox.call(shop.reject)
     await until(lambda: events)
 
-    assert [event["extra"]["dbgrains"]["event"] for event in events] == ["reminder failed for good"]
+    assert [event["extra"]["dbgrains"]["event"] for event in events] == ["job failed for good"]
 
 
 @pytest.mark.parametrize("cleanup_fails", [False, True])
