@@ -41,13 +41,14 @@ async def test_reader_resumes_at_position_or_time():
 
         found = await numbers(cluster, "room/7", 11, start="first")
         rest = await numbers(cluster, "room/7", 7, after=found[3].position)
+        resumed = await numbers(cluster, "room/7", 7, start="first", after=found[3].position)
         since = await numbers(cluster, "room/7", 1, start=later)
         reading = asyncio.create_task(numbers(cluster, "room/7", 1))
         await asyncio.sleep(0.01)
         await publisher.publish("room/7", Number(11))
 
         assert [message.value for message in found] == [Number(number) for number in range(11)]
-        assert rest == found[4:]
+        assert rest == resumed == found[4:]
         assert since == found[10:]
         assert later - timedelta(seconds=5) < found[0].at < later <= found[10].at
         assert [message.value for message in await reading] == [Number(11)]
