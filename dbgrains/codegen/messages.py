@@ -22,6 +22,7 @@ _KEYWORD_DEFINITION: Final = re.compile(
 """The definition of a message, enum or enum value whose name is a Python keyword."""
 _KEYWORD_TYPE: Final = re.compile(r"(?:\w+_pb2\.)?(?:getattr\([\w.]+, '\w+'\)|globals\(\)\['\w+'\])")
 """A reference to a keyword-named definition, as protoc writes it."""
+_DESCRIPTOR: Final = re.compile(r"^DESCRIPTOR = _descriptor_pool\.", re.MULTILINE)
 _VERSION: Final = re.compile(r"^# Protobuf Python Version: (?P<version>.+)$|^    \d+,$", re.MULTILINE)
 """The protobuf version, in a module's header and in its runtime version check."""
 
@@ -29,7 +30,19 @@ _VERSION: Final = re.compile(r"^# Protobuf Python Version: (?P<version>.+)$|^   
 def adapt(text: str, path: PurePath, modules: Container[str], imports: Imports) -> str:
     """Patch the module or stub `text` that protoc wrote to `path`. `modules` lists all modules of the same run."""
     text = _strict(text) if path.suffix == ".pyi" else text
-    return _with_imports(text, path.with_suffix("").as_posix().replace("/", "."), modules, imports)
+    module = path.with_suffix("").as_posix().replace("/", ".")
+    text = _with_imports(text, module, modules, imports)
+    return _preferring_installed(text, module) if module.startswith("google.") else text
+
+
+def _preferring_installed(text: str, module: str) -> str:
+    """Make the copy of one of Google's files, such as google/rpc/status.proto, use the installed one if there is any.
+
+    A process can have only one file of each name, and libraries such as grpcio-status import the installed one.
+    Deciding here instead would make the generated code depend on the machine that has generated it.
+    """
+    installed = f"try:\n  from {module} import DESCRIPTOR\nexcept ImportError:\n  "
+    return _DESCRIPTOR.sub(lambda found: installed + found[0], text, count=1)
 
 
 def protobuf_of(module: str) -> str:

@@ -418,3 +418,24 @@ def test_build_generates_and_packages(cart: Path, tmp_path: Path):
 def test_invalid_pyproject_table_is_named(cart: Path, tmp_path: Path, config: dict[str, object], error: str):
     with pytest.raises(CommandError, match=error):
         job_of(config, tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", [1, -1], ids=["generated first", "installed first"])
+def test_copy_of_a_google_file_shares_a_process_with_the_installed_one(tmp_path, order):
+    protos = tmp_path / "protos"
+    (protos / "google/type").mkdir(parents=True)
+    for name, fields in {"money": "string currency_code = 1;", "unreleased": ""}.items():
+        text = f'syntax = "proto3"; package google.type; message {name.title()} {{ {fields} }}'
+        (protos / f"google/type/{name}.proto").write_text(text)
+    (protos / "till.proto").write_text(
+        'syntax = "proto3"; import "google/type/money.proto"; import "google/type/unreleased.proto";'
+        "service Till { rpc Total (google.type.Unreleased) returns (google.type.Money); }"
+    )
+    assert main([f"{protos}/till.proto", "-I", str(protos), "--out", f"{tmp_path}/shop", "--imports", "relative"]) == 0
+    imports = ["from shop.google.type import money_pb2 as copy", "from google.type import money_pb2 as installed"]
+    program = "; ".join([*imports[::order], "import shop.till_grain", "print(copy.Money is installed.Money)"])
+
+    done = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    assert done.stdout == "True\n", done.stderr
