@@ -21,7 +21,7 @@ from dbgrains.concurrency.daemon_threads import DaemonThreads
 from dbgrains.core.grains.reference import GrainReference
 from dbgrains.errors import ConfigError
 from dbgrains.extensions.django.hooks import run_and_close
-from dbgrains.util.introspection import annotations_of, resolve
+from dbgrains.util.introspection import annotations_of, resolve, signature
 
 RESULT_BYTES_MAX: Final = 1_000_000
 """Largest result of a step. All results are loaded when the grain is activated."""
@@ -41,6 +41,8 @@ class _Traits(NamedTuple):
     """Without module and class: moving a function does not make it another one."""
     result_type: Any
     needs_thread: bool
+    parameters: inspect.Signature | None = None
+    """None unless the function's own `def` determines which arguments it takes."""
 
 
 _TRAITS: Final = WeakKeyDictionary[FunctionType, _Traits]()
@@ -60,10 +62,18 @@ class StepFunction:
         if isinstance(self._owner, GrainReference):
             traits = _traits_of(function, what)._replace(needs_thread=False)
         elif type(plain) is FunctionType:
-            traits = _TRAITS.get(plain) or _TRAITS.setdefault(plain, _traits_of(function, what))
+            traits = _TRAITS.get(plain) or _TRAITS.setdefault(
+                plain, _traits_of(function, what)._replace(parameters=_parameters_of(plain))
+            )
         else:
             traits = _traits_of(function, what)
-        self.name, self.result_type, self.needs_thread = traits
+        self.name, self.result_type, self.needs_thread, parameters = traits
+        if parameters is not None and call.func is function:
+            owner = () if plain is function else (self._owner,)
+            try:
+                parameters.bind(*owner, *call.args, **call.keywords)
+            except TypeError as error:  # in an attempt, it would look like a failure that a retry may fix
+                raise ConfigError(f"{what} cannot call {self.name}: {error}. Fix its arguments") from None
 
     async def run(self) -> Any:
         result = await self.call()
@@ -102,6 +112,11 @@ def _traits_of(function: Callable[..., object], what: str) -> _Traits:
         is_async = True
     name = getattr(declared, "__name__", None) or type(function).__name__
     return _Traits(name, Any if isinstance(result_type, TypeVar) else result_type, needs_thread=not is_async)
+
+
+def _parameters_of(function: FunctionType) -> inspect.Signature | None:
+    """A decorator may supply arguments itself, so the signature of the function that it wraps does not apply."""
+    return None if hasattr(function, "__wrapped__") or hasattr(function, "__signature__") else signature(function)
 
 
 def _declaration_of(function: Callable[..., object]) -> Callable[..., object]:

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
+from functools import wraps
 from typing import Any
 
 import pytest
@@ -265,6 +266,31 @@ async def test_non_callable_step_gives_hint(cluster):
 
     with pytest.raises(WorkflowBlockedError, match="expected a function"):
         await run.result()
+
+
+async def ship(order: str, *, express: bool = False) -> str:
+    return order
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs", "problem"),
+    [((), {}, "missing a required argument: 'order'"), (("a", "b"), {}, "too many"), (("a",), {"fast": 1}, "'fast'")],
+)
+async def test_step_with_wrong_arguments_blocks_its_run(cluster, args, kwargs, problem):
+    run = await start(cluster, lambda _: workflow.step("ship", ship, *args, **kwargs))
+
+    with pytest.raises(WorkflowBlockedError, match=f"cannot call ship: .*{problem}"):
+        await run.result()
+
+
+async def test_decorator_may_supply_the_arguments_of_a_step(cluster):
+    @wraps(ship)
+    async def ship_latest():
+        return await ship("latest")
+
+    run = await start(cluster, lambda _: workflow.step("ship", ship_latest))
+
+    assert await run.result() == "latest"
 
 
 async def test_step_times_out_while_awaiting_run(cluster):
