@@ -14,7 +14,7 @@ import traceback
 from collections.abc import AsyncGenerator
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, closing, nullcontext, suppress
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, TextIO
 from urllib.parse import urlsplit
 
 import typer
@@ -28,6 +28,7 @@ from dbgrains.cli.workers.cpu_limits import usable_cpus
 from dbgrains.cli.workers.ready_line import ReadyLine, ReadyReport
 from dbgrains.cli.workers.worker_health import WorkersHealthApp, serve_queries, serving_health
 from dbgrains.cli.workers.worker_processes import (
+    ERROR_FILE_VARIABLE,
     EXIT_DRAINED,
     EXIT_NOT_LOADED,
     LOOPBACK,
@@ -96,6 +97,7 @@ def run(
         raise typer.BadParameter("--data-dir holds the data of the embedded Redis; add --dev")
     if dev_port is not None and not dev:
         raise typer.BadParameter("--dev-port is the port of the embedded Redis; add --dev")
+    errors = _error_stream()
     try:
         use_transport(transport)
         needs_supervisor = count > 1 or workers == "auto" or reload or dev or health_address is not None
@@ -106,9 +108,10 @@ def run(
             logging.basicConfig(level=level, format=LOG_FORMAT, datefmt="%H:%M:%S")
             if dev and log_level is None:
                 logging.getLogger("dbgrains").setLevel(logging.WARNING)
-            code = _run_worker(program, is_dev=dev) if WORKER_VARIABLE in os.environ else run_member(_load(program))
+            is_worker = WORKER_VARIABLE in os.environ
+            code = _run_worker(program, errors, is_dev=dev) if is_worker else run_member(_load(program, errors))
     except (DbgrainsError, RedisServerError) as error:
-        print(f"dbgrains run {program}: {error}", file=sys.stderr)
+        print(f"dbgrains run {program}: {error}", file=errors)
         code = EXIT_UNAVAILABLE if is_transient(error) else EXIT_MISCONFIGURED
     sys.exit(code)
 
@@ -122,7 +125,7 @@ def _worker_count(option: str) -> int:
     raise typer.BadParameter(f"--workers: got {option!r}; expected auto, or a number from 1 to {PROCESSES_MAX}")
 
 
-def _load(program: str) -> Cluster:
+def _load(program: str, errors: TextIO) -> Cluster:
     """Load the application's cluster. Exits if the application raises."""
     gc.unfreeze()  # the CLI has frozen its imports, and the member would take that for the application's decision
     try:
@@ -130,20 +133,20 @@ def _load(program: str) -> Cluster:
     except DbgrainsError:
         raise
     except Exception as error:  # noqa: BLE001  raised by the program: shown without our own frames
-        traceback.print_exception(type(error), error, traceback_after(error, _NOT_OF_PROGRAM))
+        traceback.print_exception(type(error), error, traceback_after(error, _NOT_OF_PROGRAM), file=errors)
         sys.exit(EXIT_STOPPED)
 
 
-def _run_worker(program: str, *, is_dev: bool) -> int:
+def _run_worker(program: str, errors: TextIO, *, is_dev: bool) -> int:
     """Run a supervised member. The exit code lets the supervisor decide whether to replace it."""
     listener, ready = _inherited_listener(), _inherited(READY_PIPE_VARIABLE)
     if (pipe := _inherited(SUPERVISOR_PIPE_VARIABLE)) is None:
         raise ConfigError(f"{WORKER_VARIABLE} is set, but not by a current supervisor; unset it, or restart that one")
     try:
-        cluster = _load(program)
+        cluster = _load(program, errors)
     except SystemExit as ending:  # also the application's own, as in sys.exit("REDIS_URL is not set")
         if isinstance(ending.code, str):
-            print(ending.code, file=sys.stderr)
+            print(ending.code, file=errors)
         return EXIT_NOT_LOADED
     internals(cluster).is_development = is_dev
     processes = int(os.environ[WORKER_VARIABLE])
@@ -165,6 +168,14 @@ def _inherited(variable: str) -> int | None:
     descriptor = int(os.environ.pop(variable))
     os.set_inheritable(descriptor, False)
     return descriptor
+
+
+def _error_stream() -> TextIO:
+    """Where to report why the program cannot start. A supervisor shows the same error of its workers only once."""
+    descriptor = _inherited(ERROR_FILE_VARIABLE)
+    if descriptor is None:
+        return sys.stderr
+    return open(descriptor, "w", buffering=1, encoding="utf-8", errors="backslashreplace", closefd=False)
 
 
 def _inherited_listener() -> socket.socket | None:

@@ -19,6 +19,7 @@ from asyncio.subprocess import DEVNULL, Process
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Final
 
 from dbgrains.api.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, EXIT_WORK_LOST
@@ -39,6 +40,9 @@ SUPERVISOR_PIPE_VARIABLE: Final = "DBGRAINS_WORKER_PIPE"
 
 READY_PIPE_VARIABLE: Final = "DBGRAINS_WORKER_READY"
 """The descriptor of a pipe to which a worker writes one report, after it has joined."""
+
+ERROR_FILE_VARIABLE: Final = "DBGRAINS_WORKER_ERROR"
+"""The descriptor of a file for the error that keeps a worker from starting. All workers usually have the same one."""
 
 REPORT_BYTES_MAX: Final = 4096
 
@@ -78,6 +82,8 @@ class WorkerProcesses:
         self._stopping = asyncio.Event()
         self._changed = asyncio.Event()
         self._exit_code = EXIT_LEFT
+        self._last_error = ""
+        """The last error that was shown, until a worker joins or a file changes."""
 
     async def run(self, reload_folder: Path | None = None) -> int:
         """Supervise the workers until SIGTERM or SIGINT, and return the exit code. A second signal kills them.
@@ -138,12 +144,12 @@ class WorkerProcesses:
                 env=os.environ | {name: str(descriptor) for name, descriptor in inherited.items()},
             )
 
-    async def _run_once(self, number: int, pipe: int) -> tuple[Process, int]:
+    async def _run_once(self, number: int, inherited: dict[str, int]) -> tuple[Process, int]:
         """Run a worker until it exits, and return it with its exit code."""
         loop = asyncio.get_running_loop()
         reports, their_end = os.pipe()
         try:
-            process = await self._spawn(number, {SUPERVISOR_PIPE_VARIABLE: pipe, READY_PIPE_VARIABLE: their_end})
+            process = await self._spawn(number, inherited | {READY_PIPE_VARIABLE: their_end})
             self._running.add(process)
             if self._stopping.is_set():  # `stop` ran during the spawn, so it has missed this process
                 _send(process, signal.SIGTERM)
@@ -156,9 +162,15 @@ class WorkerProcesses:
         self._running.discard(process)
         return process, code
 
+    def _show_error(self, text: str) -> None:
+        if text and text != self._last_error:
+            self._last_error = text
+            sys.stderr.write(text)
+
     def _read_report(self, process: Process, reports: int) -> None:
         report = os.read(reports, REPORT_BYTES_MAX)
         self._ready.add(process)
+        self._last_error = ""
         serving = len(self._ready - self._reloading)
         if self._on_ready is not None and serving == len(self.query_ports) and not self._stopping.is_set():
             self._on_ready(serving, report)
@@ -169,7 +181,11 @@ class WorkerProcesses:
         is_replacement = False
         while not self._stopping.is_set():
             began_at = asyncio.get_running_loop().time()
-            process, code = await self._run_once(number, pipe)
+            with TemporaryFile("w+", encoding="utf-8") as error_file:
+                inherited = {SUPERVISOR_PIPE_VARIABLE: pipe, ERROR_FILE_VARIABLE: error_file.fileno()}
+                process, code = await self._run_once(number, inherited)
+                error_file.seek(0)
+                self._show_error(error_file.read())
             has_joined = process in self._ready
             self._ready.discard(process)
             self.query_ports[number] = None
@@ -219,6 +235,7 @@ class WorkerProcesses:
             names = sorted({str(Path(path).relative_to(folder)) for _, path in changes})
             print(f"{', '.join(names[:3])} changed: restarting.", file=sys.stderr)
             self._reloading |= self._running
+            self._last_error = ""
             self._signal_all(signal.SIGTERM)
             self._changed.set()
 

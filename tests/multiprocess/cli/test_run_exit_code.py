@@ -76,3 +76,21 @@ def test_stop_during_the_start_of_a_replacement_is_graceful(tmp_path):
         code, output = command.ended()
 
     assert code == 0, output
+
+
+@pytest.mark.parametrize(
+    ("program", "message", "expected"),
+    [
+        ("shop:alone", "has no database to share", 78),
+        ("broken:cluster", "ZeroDivisionError", 1),
+        ("quits:x", "no URL", 1),
+    ],
+)
+def test_error_of_all_workers_is_shown_once(tmp_path, program, message, expected):
+    (tmp_path / "broken.py").write_text("1 / 0")
+    (tmp_path / "quits.py").write_text("raise SystemExit('no URL')")
+
+    with running(tmp_path, program, "--workers=3") as command:
+        code, output = command.ended()
+
+    assert (code, output.count(message)) == (expected, 1), output
