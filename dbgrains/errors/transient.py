@@ -1,4 +1,4 @@
-"""Tells whether a restart can help after an error at startup.
+"""Tells which errors are outages, and whether a restart can help after an error at startup.
 
 Some outages raise a ConfigError, and applications catch that class. Only their exit code sets them apart.
 """
@@ -6,8 +6,12 @@ Some outages raise a ConfigError, and applications catch that class. Only their 
 from __future__ import annotations
 
 import socket
+from typing import Final
 
-from dbgrains.errors import ConfigError, StorageUnavailableError
+from dbgrains.errors import ConfigError, FencedError, StateConflictError, StateFencedError, StorageUnavailableError
+
+OUTAGES: Final = (StorageUnavailableError, StateFencedError, StateConflictError, FencedError)
+"""Errors in a method that its code has not caused: the database is down, or the activation is outdated."""
 
 
 def is_transient(error: Exception) -> bool:

@@ -20,7 +20,8 @@ from dbgrains.core.grains.hooks import HOOKS, awaitable
 from dbgrains.core.grains.method import IS_TRANSACTION
 from dbgrains.errors import ConfigError
 from dbgrains.state.checks import mistakes
-from dbgrains.state.declaration import attach_loader, declarations_of
+from dbgrains.state.declaration import declarations_of
+from dbgrains.state.loader import attach_loader
 from dbgrains.state.receipts.exactly_once import in_block
 from dbgrains.state.session import session_of
 from dbgrains.state.transaction import Transaction

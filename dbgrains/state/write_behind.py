@@ -271,8 +271,9 @@ class WriteBehind:
             self.add(session, 0)
         if self._slots.saved_count % SAVES_PER_RELEASE == 0:
             self._activator.held.release(1)
-        if (cell := session.context) in cell.hosted.saving_for_eviction:
-            self._activator.stopping.deactivate_for_capacity(cast("GrainCell", cell))
+        cell = cast("GrainCell", session.context)  # the core's eviction needs all of it
+        if cell in cell.hosted.saving_for_eviction:
+            self._activator.stopping.deactivate_for_capacity(cell)
 
 
 async def try_pending_saves(session: StateSession) -> Exception | None:

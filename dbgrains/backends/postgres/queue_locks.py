@@ -11,7 +11,8 @@ import zlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.backends.postgres.pool import IDLE_S, PostgresPool, is_lock_timeout, may_be_committed
+from dbgrains.backends.postgres.errors import is_lock_timeout, may_be_committed
+from dbgrains.backends.postgres.pool import IDLE_S, PostgresPool
 from dbgrains.errors import StateError, StorageUnavailableError
 from dbgrains.jobs.queue.store import QUEUES_MIN
 from dbgrains.jobs.queue.store_clock import StoreClock

@@ -14,8 +14,9 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.backends.postgres.driver import Connection, fetch_one
+from dbgrains.backends.postgres.errors import may_be_committed
 from dbgrains.backends.postgres.plans import PLAN_IS_CURRENT, PlanGuard
-from dbgrains.backends.postgres.pool import PostgresPool, may_be_committed
+from dbgrains.backends.postgres.pool import PostgresPool
 from dbgrains.backends.postgres.tables import TOPIC_TABLES
 from dbgrains.backends.postgres.url import parse_url
 from dbgrains.backends.topic_database import SubscriberList

@@ -7,21 +7,14 @@ setting. Errors here never quote the input: in a malformed URL, any part may bel
 from __future__ import annotations
 
 import math
-import os
 import re
-import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, Final
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
+from dbgrains.backends.postgres.tls import translate_tls
 from dbgrains.errors import StorageConfigError
-
-SSL_MODES: Final = ("disable", "allow", "prefer", "require", "verify-ca", "verify-full")
-"""The values of `sslmode`, weakest first."""
-
-_SSL_FLAGS: Final = {"true": "require", "1": "require", "false": "disable", "0": "disable"}
 
 _SCHEME: Final = re.compile(r"(?:postgres|postgresql|postgis|pgsql)(?:\+\w+)?://", re.IGNORECASE)
 
@@ -100,7 +93,7 @@ def _parse(text: object) -> PostgresUrl:
     if not re.fullmatch(r"\d+(,\d+)*", parameters.get("port", "0")):
         raise StorageConfigError("port must be a number")
 
-    _translate_tls(parameters)
+    translate_tls(parameters)
     options = _take_options(parameters)
     database = path[1:] or parameters.get("dbname", "")
     if not hosts and "port" in parameters:
@@ -160,45 +153,6 @@ def _keywords(text: str) -> list[tuple[str, str]]:
             pairs.append((pair[1], value))
         position = pair.end()
     return pairs
-
-
-def _translate_tls(parameters: dict[str, str]) -> None:
-    """Express the TLS parameters as `sslmode` and `sslrootcert`, at least as strictly as they were given."""
-    modes = {parameters.pop(key).lower() for key in ("sslmode", "ssl", "requiressl") if key in parameters}
-    modes = {_SSL_FLAGS.get(mode, mode.replace("_", "-")) for mode in modes}
-    if not modes <= set(SSL_MODES):
-        raise StorageConfigError(f"sslmode (or ssl) must be one of {', '.join(SSL_MODES)}")
-    mode = max(modes, key=SSL_MODES.index, default=None)
-
-    binding = parameters.pop("channel_binding", "prefer")
-    if binding not in ("disable", "prefer", "require"):
-        raise StorageConfigError("channel_binding must be disable, prefer or require")
-    if binding == "require":
-        # asyncpg has no channel binding. Verifying the certificate stops the same attack, a man in the middle.
-        parameters.setdefault("sslrootcert", os.environ.get("PGSSLROOTCERT") or "system")
-    # Anyone can get a certificate from a public CA, so with the system's CAs the host name must be verified too.
-    uses_system_cas = parameters.get("sslrootcert") == "system"
-    if binding == "require" or uses_system_cas:
-        if mode == "disable":
-            raise StorageConfigError("channel_binding=require and sslrootcert=system need TLS; remove sslmode=disable")
-        mode = "verify-full"
-    if uses_system_cas:
-        parameters["sslrootcert"] = _system_ca_bundle()
-    if mode is not None:
-        parameters["sslmode"] = mode
-
-
-def _system_ca_bundle() -> str:
-    """Find the system's CA bundle. asyncpg needs a file, but some Python builds know only a directory."""
-    paths = ssl.get_default_verify_paths()
-    if paths.cafile:
-        return paths.cafile
-    for name in ("ca-certificates.crt", "ca-bundle.crt"):
-        if paths.capath and (bundle := Path(paths.capath, name)).exists():
-            return str(bundle)
-    raise StorageConfigError(
-        "no CA bundle found to verify the server; install ca-certificates, or add sslrootcert=PATH"
-    )
 
 
 def _take_options(parameters: dict[str, str]) -> dict[str, Any]:

@@ -15,7 +15,8 @@ from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, json_l
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_index import IndexProgress
 from dbgrains.json_api.host_service import ask_host
-from dbgrains.state.declaration import DECLARED, indexes_of
+from dbgrains.state.declaration import indexes_of
+from dbgrains.state.loader import DECLARED
 from dbgrains.state.search.find import AddToIndexes, FindTyped, find_entries, find_identities
 from dbgrains.state.value import State
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from dbgrains.api.cluster import Cluster
-from dbgrains.backends.postgres.pool import PostgresPool, is_disk_full
+from dbgrains.backends.postgres.errors import is_disk_full
+from dbgrains.backends.postgres.pool import PostgresPool
 from dbgrains.backends.postgres.schema import (
     GUARD_ADVICE,
     RESTORE_ADVICE,

@@ -22,9 +22,10 @@ from dbgrains.state.access.declared import (
 from dbgrains.state.commit.change_authors import compare
 from dbgrains.state.commit.changes import Changes, ListChange
 from dbgrains.state.commit.plain_saves import start_repair
-from dbgrains.state.declaration import indexes_of, new_session, storage_key_of
+from dbgrains.state.declaration import indexes_of, storage_key_of
 from dbgrains.state.deletion.expiry import postpone_expiry
 from dbgrains.state.list import item_key
+from dbgrains.state.loader import new_session
 from dbgrains.state.reader import StateReader
 from dbgrains.state.session import StateSession, session_of
 

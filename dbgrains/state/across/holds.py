@@ -17,16 +17,13 @@ from dbgrains.errors import (
     CallCycleError,
     ConfigError,
     DbgrainsError,
-    FencedError,
     IdentityRefusedError,
     MessageError,
     NoMemberForKindError,
     Outcome,
-    StateConflictError,
-    StateFencedError,
-    StorageUnavailableError,
     TransactionAbortedError,
 )
+from dbgrains.errors.transient import OUTAGES
 from dbgrains.model.headers import CHAIN_HEADER
 from dbgrains.state.across.joint import silence_s
 from dbgrains.state.across.messages import KeepHolding, Release, Verdict
@@ -54,8 +51,6 @@ _FINAL: Final = (
     MessageError, NoMemberForKindError,
 )  # fmt: skip
 """The errors that a retry would meet again."""
-
-_OUTAGES: Final = (StorageUnavailableError, StateFencedError, StateConflictError, FencedError)
 
 
 class Holds:
@@ -157,7 +152,7 @@ class Holds:
     def error_for(self, name: Name, error: DbgrainsError) -> DbgrainsError:
         """The error for the method, if a request to `name` has failed. Whatever has happened, nothing is committed."""
         raised = error.raised if isinstance(error, ActorFailedError) else None
-        if isinstance(error, _FINAL) and not (raised is not None and issubclass(raised, _OUTAGES)):
+        if isinstance(error, _FINAL) and not (raised is not None and issubclass(raised, OUTAGES)):
             return error
         aborted = self.aborted(f"{'/'.join(name):.160}: {error}")
         aborted.__cause__ = error

@@ -32,9 +32,10 @@ from dbgrains.model.identity import key_form
 from dbgrains.pubsub.slot import PUBSUB
 from dbgrains.state.commit.changes import Changes, stores_job
 from dbgrains.state.commit.writer_state import Ended
-from dbgrains.state.declaration import declarations_of, new_session
+from dbgrains.state.declaration import declarations_of
 from dbgrains.state.deletion.expiry import confirm_expiry, postpone_expiry
 from dbgrains.state.deletion.interrupted_jobs import find_interrupted_jobs
+from dbgrains.state.loader import new_session
 from dbgrains.state.receipts.job_journal import PAGE_MAX
 from dbgrains.state.receipts.key_after_call import key_of_deleting_call
 from dbgrains.state.receipts.key_sweep import KeySweep

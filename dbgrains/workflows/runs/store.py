@@ -32,7 +32,8 @@ from dbgrains.model.identity import LIMIT_KIND, key_form
 from dbgrains.serialization.stored import decode_stored
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.writer_state import Ended
-from dbgrains.state.declaration import DeclaredStateLoader, indexes_of
+from dbgrains.state.declaration import indexes_of
+from dbgrains.state.loader import DeclaredStateLoader
 from dbgrains.state.map import SavedMap, StateMap
 from dbgrains.state.session import SESSION, StateSession
 from dbgrains.state.value import State

@@ -17,17 +17,16 @@ from dbgrains.errors import (
     AccessDeniedError,
     ActorFailedError,
     DbgrainsError,
-    FencedError,
     GrainError,
     IdentityRefusedError,
     MessageTooLargeError,
     Outcome,
     StateConflictError,
-    StateFencedError,
     StorageUnavailableError,
 )
 from dbgrains.errors.bugs import is_transient
 from dbgrains.errors.failure_text import headline_of
+from dbgrains.errors.transient import OUTAGES
 from dbgrains.jobs.queue.calls import skips_duplicates
 from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, KEEP_HEADER, RUN_HEADER
@@ -54,7 +53,6 @@ RESEND_MAX_S: Final = 10.0
 FAILING_AFTER: Final = timedelta(minutes=1)
 """A call that is still resent after this time counts as a step that keeps failing."""
 
-_OUTAGES: Final = (StateFencedError, StateConflictError, FencedError)
 _LOST_RESULTS: Final = ("idempotency_key_reused", "idempotency_result_lost")
 
 
@@ -162,7 +160,7 @@ class CallStep:
             # It is not retryable, so the method has had a side effect, which a resend would repeat.
             # `has_failed` makes a later `retry()` of the run use a new idempotency key.
             return attempt.unusable(error, has_failed=True)
-        if raised is not None and issubclass(raised, _OUTAGES):
+        if raised is not None and issubclass(raised, OUTAGES):
             return None
 
         if isinstance(error, ActorFailedError | IdentityRefusedError):

@@ -13,7 +13,8 @@ from pathlib import Path
 import atheris
 
 PARSERS = (
-    "dbgrains.backends.postgres.url", "dbgrains.backends.redis.client.url", "dbgrains.backup.file_format",
+    "dbgrains.backends.postgres.tls", "dbgrains.backends.postgres.url",
+    "dbgrains.backends.redis.client.url", "dbgrains.backup.file_format",
     "dbgrains.json_api.method", "dbgrains.model.identity", "dbgrains.jobs.queue.rules",
     "dbgrains.jobs.reminders.schedule",
     "dbgrains.jobs.queue.store", "dbgrains.remote.frame", "dbgrains.remote.transport.http2.connection",

@@ -1,6 +1,6 @@
 """A Redis client that runs scripts with deadlines and follows the current primary. It is unaware of leases and members.
 
-opening      creates the client for a URL and checks each server; start here
+opening      creates the client for a URL, and runs the `server_checks`; start here
 persistence  keeps a cluster's first data out of a server that would lose it
 info         reads INFO
 client       the client for one server, which sends pipelines through `command_queue`

@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 
 from dbgrains.backends.redis.client.acl import acl_rules
 from dbgrains.backends.redis.client.client import RedisClient
-from dbgrains.backends.redis.client.opening import check_server
+from dbgrains.backends.redis.client.server_checks import check_server
 from dbgrains.backends.redis.client.url import RedisTarget
 from dbgrains.backends.redis.client.url_options import RedisTls
 from dbgrains.backends.redis.identity import RedisIdentityStorage
@@ -195,7 +195,7 @@ async def test_cluster_mode_is_rejected():
 @pytest.mark.slow
 async def test_every_script_uses_one_slot(monkeypatch: pytest.MonkeyPatch):
     """On a node in cluster mode that has all slots: whatever crosses slots is refused by the server."""
-    monkeypatch.setattr("dbgrains.backends.redis.client.opening._check_role", lambda info, where: None)
+    monkeypatch.setattr("dbgrains.backends.redis.client.server_checks._check_role", lambda info, where: None)
     async with EmbeddedRedis(options=cluster_options()) as server:
         assert server.reply_to("CLUSTER", "ADDSLOTSRANGE", "0", "16383") == "OK"
         async with Redis(port=server.port, protocol=2) as client, asyncio.timeout(10):
