@@ -182,25 +182,27 @@ class _Constraints(_Pass):
 
 
 class _Enforce(_Constraints):
-    """Rejects values that violate a constraint. In two positions it only warns, because stored jobs, signals and step
-    results may have violations there, and must load: in type arguments, as in `Box[PositiveInt]`, and in a TypedDict
-    from `typing_extensions`.
+    """Rejects values that violate a constraint.
+
+    For the arguments of a call it only warns in two positions, because stored jobs may have violations there, and must
+    load: in type arguments, as in `Box[PositiveInt]`, and in a TypedDict from `typing_extensions`. A state loads such
+    values leniently instead.
     """
 
     def _build_step(self, node: Node) -> Step | None:
         is_extensions_dict = hints.is_typed_dict(node.cls) and not typing.is_typeddict(node.cls)
         has_type_arguments = (isinstance(node, Record) or hints.is_alias(node.cls)) and node.annotation is not node.cls
         if is_extensions_dict:
-            return self._warning_step(node)
+            return self._step_for_arguments(node)
         if has_type_arguments:
-            warn = self._warning_step(node)
             # Enforce what `Box` itself declares. Any violation that is left comes from the type arguments.
-            return _chain(self.compile(node.mode.node(node.cls)), warn)
+            return _chain(self.compile(node.mode.node(node.cls)), self._step_for_arguments(node))
         return super()._build_step(node)
 
-    def _warning_step(self, node: Node) -> Step | None:
+    def _step_for_arguments(self, node: Node) -> Step | None:
         with suppress(UncheckedConstraintError):
-            return _Warn(node.annotation).compile(node)
+            may_be_job = not (node.mode.is_stored or node.mode.is_web)
+            return (_Warn(node.annotation) if may_be_job else _Constraints()).compile(node)
         return None
 
 

@@ -22,6 +22,7 @@ from dbgrains import Cluster, Grain, GrainError, State, transaction
 from dbgrains.errors import StorageCorruptError
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.serialization.web import json_reader
 from dbgrains.state.encoding.codec import StateCodec
 from tests.support import sample_values as zoo
 from tests.support.serialization import reset_warnings
@@ -64,20 +65,19 @@ def state(annotation):
     return StateCodec("state", annotation)
 
 
-@pytest.mark.parametrize(
-    ("annotation", "value", "warning"),
-    [
-        (Box[PositiveInt], Box(0), "constraint"),
-        (Stock, {"count": 0}, "constraint"),
-    ],
-)
-def test_doubtful_legacy_value_warns_once(annotation, value, warning):
+@pytest.mark.parametrize(("annotation", "value"), [(Box[PositiveInt], Box(0)), (Stock, {"count": 0})])
+def test_constraint_that_old_data_may_break_is_enforced_for_new_data(annotation, value):
     reset_warnings()
     with capture_logs() as logs:
-        state(annotation).encode(value)
-        state(annotation).encode(value)
+        stored = AnnotationCodec(annotation).encode(value)  # as the arguments of a job
+        AnnotationCodec(annotation).encode(value)
 
-    assert [warning in one["event"] for one in logs] == [True]
+    assert ["constraint" in one["event"] for one in logs] == [True]
+    assert state(annotation).decode(stored) == value
+    with pytest.raises(TypeError, match="greater than 0"):
+        state(annotation).encode(value)
+    with pytest.raises(ValueError, match="greater than 0"):
+        json_reader(annotation)(msgspec.json.encode(value))
 
 
 @pytest.mark.parametrize(
