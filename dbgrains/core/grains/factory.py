@@ -13,12 +13,14 @@ import types
 import typing
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from functools import lru_cache
 from typing import Final, Protocol
 
 from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.context import Context
 from dbgrains.config import described
 from dbgrains.core.grains.context import ActivationContext, GrainBase
+from dbgrains.core.grains.contract import WorkflowDeclaration
 from dbgrains.errors import ConfigError
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.util.introspection import signature, type_hints
@@ -260,4 +262,18 @@ def _checked(kind: str, grain: object, base: type[GrainBase]) -> GrainBase:
         raise TypeError(
             f"kind {kind!r}: its factory returned {type(grain).__qualname__}; expected a {base.__qualname__}"
         )
+    if type(grain) is not base:
+        _check_workflows(kind, type(grain), base)
     return grain
+
+
+@lru_cache(maxsize=1024)
+def _check_workflows(kind: str, made: type, base: type) -> None:
+    """A run needs no instance, so it would run the workflow of `base` without ever seeing the factory's class."""
+    for name in dir(base):
+        declared = inspect.getattr_static(base, name, None)
+        if isinstance(declared, WorkflowDeclaration) and inspect.getattr_static(made, name) is not declared:
+            raise ConfigError(
+                f"kind {kind!r}: its factory returned a {made.__qualname__}, whose workflow {name} would never run. "
+                f"Register that class instead of {base.__qualname__}, or override a private method that a step calls"
+            )

@@ -12,6 +12,7 @@ from pydantic import BaseModel
 from dbgrains import (
     ActivationFailedError,
     Cluster,
+    Grain,
     GrainError,
     WorkflowBlockedError,
     workflow,
@@ -305,3 +306,29 @@ async def test_step_times_out_while_awaiting_run(cluster):
         await run.result()
     await cluster.reminders.pass_time(DAY)
     assert await child.result() == 1
+
+
+class Report(Grain):
+    async def title(self) -> str:
+        return "plain"
+
+    @workflow
+    async def build(self) -> str:
+        return "plain"
+
+
+async def test_factory_must_not_return_a_class_that_overrides_a_workflow():
+    class Titled(Report):
+        async def title(self) -> str:
+            return "titled"
+
+    class Fancy(Report):
+        @workflow
+        async def build(self) -> str:
+            return "fancy"
+
+    kind = Report.kind(lambda context: Titled() if context.identity == "titled" else Fancy())
+    async with Cluster("reports", kinds=[kind]) as cluster:
+        assert await cluster.grain(Report, "titled").title() == "titled"
+        with pytest.raises(ActivationFailedError, match="whose workflow build would never run"):
+            await cluster.grain(Report, "fancy").title()
