@@ -3,13 +3,26 @@
 // All resources come from this server. Strings go through `h`, which creates text nodes, never HTML.
 
 import { h } from "./elements.js";
+import { indentJson, parseJson, toJson } from "./json.js";
 
 const DEPTH_MAX = 6; // schemas can be recursive
 const EVENTS_SHOWN_MAX = 1000;
+const STREAMS_MAX = 4; // a browser opens only six connections to a server, and other calls would wait for one
+
+const FORMAT_EXAMPLES = {
+  __proto__: null,
+  date: "2030-01-31",
+  "date-time": "2030-01-31T12:00:00Z",
+  time: "12:00:00Z",
+  duration: "PT60S",
+  decimal: "0",
+  uuid: "3fa85f64-5717-4562-b3fc-2c963f66afa6",
+};
 
 const main = document.getElementById("main");
 const status = document.getElementById("status");
 const filter = document.getElementById("filter");
+const streams = new Set(); // the AbortController of each open stream, oldest first
 let schemas = {};
 
 // --- schemas -----------------------------------------------------------------------------------------------
@@ -22,8 +35,8 @@ function typeOf(schema, depth = 0) {
   if (!schema || depth > DEPTH_MAX) return "anything";
   const choices = schema.anyOf ?? schema.oneOf ?? schema.allOf;
   if (choices) return choices.map((one) => typeOf(one, depth + 1)).join(" or ");
-  if ("const" in schema) return JSON.stringify(schema.const);
-  if (schema.enum) return schema.enum.map((one) => JSON.stringify(one)).join(" or ");
+  if ("const" in schema) return toJson(schema.const);
+  if (schema.enum) return schema.enum.map((one) => toJson(one)).join(" or ");
   if (schema.type === "array") return schema.items ? `list of ${typeOf(schema.items, depth + 1)}` : "list";
   if (Array.isArray(schema.type)) return schema.type.join(" or ");
   return schema.format ? `${schema.type} (${schema.format})` : (schema.type ?? schema.title ?? "anything");
@@ -36,6 +49,7 @@ function exampleOf(schema, depth = 0) {
   if ("default" in found) return found.default;
   if ("const" in found) return found.const;
   if (found.enum) return found.enum[0];
+  if (found.examples?.length) return found.examples[0];
   const choices = found.anyOf ?? found.oneOf ?? found.allOf;
   if (choices) return exampleOf(choices[0], depth + 1);
   switch (Array.isArray(found.type) ? found.type[0] : found.type) {
@@ -53,7 +67,7 @@ function exampleOf(schema, depth = 0) {
     case "null":
       return null;
     default:
-      return found.format === "date" ? "2030-01-31" : found.format === "date-time" ? "2030-01-31T12:00:00Z" : "";
+      return FORMAT_EXAMPLES[found.format] ?? "";
   }
 }
 
@@ -68,7 +82,7 @@ function fieldsOf(schema) {
       h(
         "td",
         {},
-        required.includes(name) ? "required" : "default" in one ? `default ${JSON.stringify(one.default)}` : "optional",
+        required.includes(name) ? "required" : "default" in one ? `default ${toJson(one.default)}` : "optional",
       ),
       h("td", {}, one.description ?? ""),
     ),
@@ -78,27 +92,29 @@ function fieldsOf(schema) {
 
 // --- calls -------------------------------------------------------------------------------------------------
 
-async function call(path, identity, text, answer) {
+async function call(path, identity, text, answer, signal) {
+  const show = (style, message) => answer.replaceChildren(h("p", { class: style, role: "status" }, message));
+  if (identity === "." || identity === "..") {
+    show("bad", `Not sent: a browser removes "${identity}" from a URL, even if it is percent-encoded.`);
+    return;
+  }
   const headers = { "Content-Type": "application/json" };
   const credentials = document.getElementById("credentials").value;
   if (credentials) headers.Authorization = credentials;
   const began = performance.now();
-  answer.replaceChildren(h("p", { class: "quiet", role: "status" }, "Calling …"));
+  show("quiet", "Calling …");
   try {
     const url = path.slice(1).replace("{identity}", encodeURIComponent(identity));
-    const response = await fetch(url, { method: "POST", headers, body: text.trim() || "{}" });
+    const response = await fetch(url, { method: "POST", headers, body: text.trim() || "{}", signal });
     const took = `${Math.round(performance.now() - began)} ms`;
-    const heading = h(
-      "p",
-      { class: response.ok ? "good" : "bad", role: "status" },
-      `${response.status} ${response.statusText}, ${took}`,
-    );
-    const body = h("pre", {});
-    answer.replaceChildren(heading, body);
-    if (response.headers.get("Content-Type")?.startsWith("text/event-stream")) await read(response, body);
-    else body.textContent = pretty(await response.text());
+    show(response.ok ? "good" : "bad", `${response.status} ${response.statusText}, ${took}`);
+    const body = answer.appendChild(h("pre", {}));
+    const type = response.headers.get("Content-Type") ?? "";
+    if (type.startsWith("text/event-stream")) await read(response, body);
+    else body.textContent = type.includes("json") ? indentJson(await response.text()) : await response.text();
   } catch (error) {
-    answer.replaceChildren(h("p", { class: "bad", role: "status" }, `No answer: ${error.message}`));
+    if (signal.aborted) answer.append(h("p", { class: "quiet", role: "status" }, signal.reason));
+    else show("bad", `No answer: ${error.message}`);
   }
 }
 
@@ -113,12 +129,46 @@ async function read(response, body) {
   body.append("\n… and more, which this page does not read");
 }
 
-function pretty(text) {
-  try {
-    return JSON.stringify(JSON.parse(text), null, 2);
-  } catch {
-    return text;
-  }
+function stop(stream, reason) {
+  stream?.abort(reason);
+  streams.delete(stream);
+}
+
+// A method is called only when its previous call has ended. A stream replaces its previous call instead.
+function callForm(path, schema, isStream) {
+  const identity = h("input", { required: true, autocomplete: "off", spellcheck: "false" });
+  const text = h("textarea", { rows: 6, spellcheck: "false" });
+  text.value = toJson(exampleOf(schema) ?? {}, 2);
+  let running = null;
+  const ignoreDoubleClick = (event) => event.detail < 2;
+  const stopButton = h("button", { type: "button", hidden: true, onclick: () => stop(running, "Stopped.") }, "Stop");
+  const form = h(
+    "form",
+    { class: "call" },
+    h("label", {}, "Identity of the grain", identity),
+    h("label", {}, "Arguments, as JSON", text),
+    h("button", { onclick: ignoreDoubleClick }, "Call"),
+    " ",
+    stopButton,
+  );
+  const answers = h("div", {});
+  form.addEventListener("submit", async (event) => {
+    event.preventDefault();
+    if (running && !isStream) return;
+    stop(running, "Replaced.");
+    const own = new AbortController();
+    running = own;
+    if (isStream && streams.add(own).size > STREAMS_MAX)
+      stop([...streams][0], `Stopped, because this page reads at most ${STREAMS_MAX} streams at a time.`);
+    stopButton.hidden = !isStream;
+    answers.replaceChildren(h("div", {})); // a replaced call keeps its own element
+    await call(path, identity.value, text.value, answers.firstChild, own.signal);
+    streams.delete(own);
+    if (running !== own) return;
+    running = null;
+    stopButton.hidden = true;
+  });
+  return [form, answers];
 }
 
 // --- the page ----------------------------------------------------------------------------------------------
@@ -126,35 +176,15 @@ function pretty(text) {
 function methodOf(path, operation) {
   const schema = operation.requestBody.content["application/json"].schema;
   const [type, result] = Object.entries(operation.responses["200"].content)[0];
-  const identity = h("input", { required: true, autocomplete: "off", spellcheck: "false" });
-  const text = h("textarea", { rows: 6, spellcheck: "false" });
-  text.value = JSON.stringify(exampleOf(schema) ?? {}, null, 2);
-  const answer = h("div", {});
-  const form = h(
-    "form",
-    { class: "call" },
-    h("label", {}, "Identity of the grain", identity),
-    h("label", {}, "Arguments, as JSON", text),
-    h("button", {}, "Call"),
-  );
-  form.addEventListener("submit", (event) => {
-    event.preventDefault();
-    call(path, identity.value, text.value, answer);
-  });
+  const isStream = type === "text/event-stream";
   return h(
     "details",
     { "data-name": path.toLowerCase() },
     h("summary", {}, h("span", { class: "path" }, `POST ${path}`)),
     operation.description ? h("p", {}, operation.description) : null,
     fieldsOf(schema),
-    h(
-      "p",
-      {},
-      type === "text/event-stream" ? "Yields, as server-sent events: " : "Returns: ",
-      h("code", {}, typeOf(result.schema)),
-    ),
-    form,
-    answer,
+    h("p", {}, isStream ? "Yields, as server-sent events: " : "Returns: ", h("code", {}, typeOf(result.schema))),
+    callForm(path, schema, isStream),
   );
 }
 
@@ -167,7 +197,7 @@ function classes() {
     "section",
     {},
     h("h2", {}, "Types"),
-    names.map((name) => h("details", {}, h("summary", {}, name), h("pre", {}, JSON.stringify(schemas[name], null, 2)))),
+    names.map((name) => h("details", {}, h("summary", {}, name), h("pre", {}, toJson(schemas[name], 2)))),
   );
 }
 
@@ -185,7 +215,7 @@ async function run() {
     const credentials = document.getElementById("credentials").value;
     const response = await fetch("openapi.json", { headers: credentials ? { Authorization: credentials } : {} });
     if (!response.ok) throw new Error(await response.text());
-    const description = await response.json();
+    const description = parseJson(await response.text());
     status.className = "";
     status.textContent = "Each method is called with an identity and a JSON object of its arguments.";
     const listed = Object.keys(description.paths).join();
