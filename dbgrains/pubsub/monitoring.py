@@ -15,6 +15,8 @@ class LookAtTopic(msgspec.Struct, frozen=True):
     """Request a `TopicView` from a `TopicService` or from the topic."""
 
     topic: str
+    containing: str = ""
+    """Selects the subscribers with this text in their names."""
 
     def __dbgrains_reaches__(self) -> Iterator[Read]:
         yield Read(TOPIC_KIND, with_values=False)
@@ -56,10 +58,13 @@ class SubscriberRow(msgspec.Struct, frozen=True):
     name: str
     guarantee: str
     behind: int
-    """Messages that it has not handled."""
+    """Its *lag*: the messages that the topic has accepted and it has not finished."""
 
     attempts: int
     """Failed attempts at the next message."""
+
+    has_timed_out: bool = False
+    """True if it may still have messages of an at-most-once delivery that timed out. `behind` omits them."""
 
 
 class TopicView(msgspec.Struct, frozen=True):
@@ -115,7 +120,8 @@ class TopicStatistics:
     """Messages that topics of this process have accepted and some subscriber has not finished."""
 
     lag: int = 0
-    """Messages that wait for the slowest subscriber in this process."""
+    """The most messages that one subscriber has not finished, among the topics of this process. At-most-once messages
+    that are still queued after a timeout count in their subscriber's process instead."""
 
     delivered_to_clients: int = 0
     """Messages of topics of this process that subscribers in clients have handled. These count them as `delivered`."""

@@ -445,7 +445,7 @@ METRICS: Final = (
     Metric(
         "dbgrains_topic_lag",
         Type.GAUGE,
-        "Messages queued for the slowest subscriber in this process",
+        "Most messages that one subscriber has not finished, among the topics of this process",
         readers.read_topics("lag"),
         alert="growing for minutes",
     ),

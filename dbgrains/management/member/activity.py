@@ -129,9 +129,9 @@ def _topics(cluster: CoreCluster) -> list[TopicRow]:
     topics: list[Any] = []
     for extension in cluster.extensions:
         if busiest := getattr(extension, "busiest", None):
-            topics = busiest(ROWS_MAX)
+            topics = busiest(ROWS_MAX, "")
             break
-    return [TopicRow(one.topic, len(one.subscribers), one.pending_count, one.log.retained_count) for one in topics]
+    return [TopicRow(one.topic, len(one.subscribers), one.lag, one.log.retained_count) for one in topics]
 
 
 def _figures(cluster: CoreCluster) -> dict[str, dict[str, float]]:

@@ -120,7 +120,7 @@ async def test_grain_replay_survives_pending_delivery():
         await cluster.subscribe("kept", slow, guarantee="at_least_once")
         await cluster.publisher().publish("kept", 0, wait_for="delivered")
         await cluster.publisher().publish("kept", 1)
-        await until(lambda: delivery.lag == 1)
+        await until(lambda: queued(delivery) == 1)
         await cluster.unsubscribe("kept", slow)
         await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
         await until(lambda: new_subscription_waits(cluster))
@@ -147,7 +147,7 @@ async def test_actor_replay_survives_pending_delivery():
         await cluster.subscribe("kept", pid, guarantee="at_least_once")
         await cluster.publisher().publish("kept", 0, wait_for="delivered")
         await cluster.publisher().publish("kept", 1)
-        await until(lambda: delivery.lag == 2)  # the message timed out and was redelivered
+        await until(lambda: queued(delivery) == 2)  # the message timed out and was redelivered
         await cluster.unsubscribe("kept", pid)
         await cluster.subscribe("kept", pid, guarantee="at_least_once", start="first")
         await until(lambda: new_subscription_waits(cluster))
@@ -175,7 +175,7 @@ async def test_replay_survives_full_mailbox():
         await cluster.subscribe("kept", slow, guarantee="at_least_once")
         await cluster.publisher().publish("kept", 0, wait_for="delivered")
         await cluster.publisher().publish("kept", 1)
-        await until(lambda: delivery.lag == 1)
+        await until(lambda: queued(delivery) == 1)
         await cluster.unsubscribe("kept", slow)
         await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
         await until(lambda: new_subscription_waits(cluster))
@@ -207,7 +207,7 @@ async def test_replay_survives_concurrent_publish(
         await cluster.subscribe("kept", slow, guarantee="at_least_once")
         await cluster.publisher().publish_batch("kept", [0, 1, 2], wait_for="delivered")
         await cluster.publisher().publish("kept", 3)
-        await until(lambda: runtime.delivery.lag == 1)
+        await until(lambda: queued(runtime.delivery) == 1)
         await cluster.unsubscribe("kept", slow)
         await cluster.subscribe("kept", slow, guarantee="at_least_once", start="first")
         await until(lambda: new_subscription_waits(cluster))
@@ -218,3 +218,7 @@ async def test_replay_survives_concurrent_publish(
         await publishing
 
         assert got == [0, 1, 2, 3, 0, 1, 2, 3, 4]
+
+
+def queued(delivery) -> int:
+    return sum(inbox.queued_count for inbox in delivery.busy)
