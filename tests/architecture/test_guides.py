@@ -10,7 +10,17 @@ from decimal import Decimal
 import pytest
 from fastapi.testclient import TestClient
 
-from dbgrains import ActorSystem, Cluster, Grain, GrainError, Outcome, Props, State, StorageUnavailableError
+from dbgrains import (
+    ActorSystem,
+    Cluster,
+    Grain,
+    GrainError,
+    Outcome,
+    Props,
+    State,
+    StorageUnavailableError,
+    transaction,
+)
 from dbgrains.testing import Simulation, Stage, cluster_of
 from tests.architecture.pages import definitions, empty_module, examples
 from tests.architecture.source import ROOT
@@ -172,3 +182,47 @@ async def test_own_database_rejects_an_older_token():
             with pytest.raises(GrainError, match="newer activation"):
                 await tea.add(5)
         assert db.execute("SELECT count FROM stock").fetchone() == (3,)
+
+
+async def test_only_the_saved_change_of_a_login_is_stored():
+    page = definitions(ROOT / "docs/guides/state.md")
+
+    class Login(page.Login, kind="login"):
+        async def count(self) -> int:
+            return self.failures.value
+
+    async with Cluster("shop", kinds=[Login]) as cluster:
+        login = cluster.grain(Login, "ada")
+        with pytest.raises(GrainError, match="wrong password"):
+            await login.reject()
+        with pytest.raises(GrainError, match="StateError"):
+            await login.reset()
+
+        assert await login.count() == 1
+
+
+async def test_deleted_user_frees_its_name():
+    page = definitions(ROOT / "docs/guides/across.md")
+
+    class User(page.User, kind="user"):
+        @transaction(across=True)
+        async def delete(self, name: page.Name) -> None:
+            await name.release()
+            await self.forget()
+
+    async with Cluster("forum", kinds=[User, page.Name]) as cluster:
+        await cluster.grain(User, "1").rename("owl")
+        await cluster.grain(User, "1").delete(cluster.grain(page.Name, "owl"))
+
+        await cluster.grain(User, "2").rename("owl")
+
+
+async def test_readme_payment_changes_both_accounts_or_neither():
+    page = definitions(ROOT / "README.md")
+
+    async with Cluster("bank", kinds=[page.Account]) as cluster:
+        ada, bob = cluster.grain(page.Account, "ada"), cluster.grain(page.Account, "bob")
+        with pytest.raises(GrainError, match="insufficient funds"):
+            await ada.pay(bob, 101)
+
+        assert await ada.pay(bob, 100) == (0, 200)
