@@ -11,7 +11,6 @@ from datetime import timedelta
 from functools import partial
 
 from dbgrains import Cluster, ClusterConfig, Grain, GrainOutbox, LeaseConfig, NonRetryableError, State, reentrant, run
-from dbgrains.jobs.queue.queue_calls import QueueCalls
 from dbgrains.testing.member_process import announce, parent_gone
 
 STATUSES = {
@@ -78,6 +77,8 @@ async def store(cluster: Cluster) -> None:
         job = jobs[name] = await (outbox.call(sale.fulfil) if status == "failed" else sender.send(name))
         while await cluster.outbox.status(job) != status or not await sale.events():
             await asyncio.sleep(0.05)
+    from dbgrains.reminders.queue_calls import QueueCalls  # only 0.10.0 runs this function
+
     QueueCalls._wake_job = lambda *_: asyncio.Event().wait()  # the member is killed before it delivers this signal
     await cluster.grain(Sale, "signalled").approve()
     await serve(cluster, jobs=jobs)
