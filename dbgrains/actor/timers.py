@@ -15,7 +15,6 @@ import itertools
 from datetime import timedelta
 from typing import TYPE_CHECKING, Final, Protocol
 
-from dbgrains.actor import sending
 from dbgrains.actor.cells.status import Phase
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.mailbox import Overflow
@@ -24,6 +23,7 @@ from dbgrains.config.durations import check_seconds, in_seconds
 from dbgrains.errors import ConfigError, FencedError, MessageError, StoppedError
 from dbgrains.model.headers import TIMER_HEADER
 from dbgrains.serialization.message_copy import copied
+lazy from dbgrains.actor import sending  # it imports the cells, which import this module
 
 if TYPE_CHECKING:
     from dbgrains.actor.cells.actor_cell import ActorCell
