@@ -11,8 +11,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, cast, final
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
+from dbgrains.core.cluster.extensions import Slot
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.class_errors import reject
 from dbgrains.core.grains.context import GrainBase, StateSeen, StatesSeen
@@ -60,6 +61,8 @@ if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
 
 
+_FINDER: Final[Slot[Finder]] = Slot("finder")
+
 _NAME: Final = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 
 _NO_DATABASE: Final = "to persist it, pass a URL in redis= or postgres="
@@ -80,7 +83,6 @@ class DeclaredStateLoader:
     def __init__(self) -> None:
         self._warned_of_memory: WeakSet[CoreCluster] = WeakSet()
         """Clusters that have logged that their state is in memory."""
-        self._finders: WeakKeyDictionary[CoreCluster, Finder] = WeakKeyDictionary()
 
     def check_class(self, cls: type) -> None:
         """Check the declarations of a class that was just defined. Raises ConfigError."""
@@ -231,9 +233,9 @@ class DeclaredStateLoader:
         return self._finder(cluster).add_all(indexes_of(cls), kind, begins=begins)
 
     def _finder(self, cluster: CoreCluster) -> Finder:
-        finder = self._finders.get(cluster)
+        finder = _FINDER.get(cluster)
         if finder is None:
-            finder = self._finders[cluster] = Finder(cluster, declared_state_store(cluster))
+            _FINDER.fill(cluster, finder := Finder(cluster, declared_state_store(cluster)))
         return finder
 
     async def note_topic(self, grain: GrainBase, topic: str, *, is_subscribed: bool) -> None:
