@@ -8,6 +8,7 @@ The rules of `dbgrains state put`, beyond docs/operations/repairing-state.md:
 * The file may be JSON lines, indented JSON or one array. A line that equals what is stored counts as unchanged.
 * An omitted field gets its default, unless that is a generated one, such as an id. Unknown fields, jobs and idempotency
   keys stay.
+* `get` shows a value with over 2,000 levels as `{"$msgpack": ...}`, its bytes in base64.
 * A line's `"digests"` show what `get` has read. By them, `put` also skips a grain whose edited state has gained an
   `upgrade`, or that was deleted and recreated. `--merge` takes a recreated grain with a higher version for the
   original. It names the other states that have changed.

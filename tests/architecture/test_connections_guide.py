@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import pytest
+from fastapi.testclient import TestClient
 
 from dbgrains import Context, JoinedAgain, NotHereError, Props, UnreachableError
 from dbgrains.testing import cluster_of
+from tests.architecture.pages import definitions
+from tests.architecture.source import ROOT
 from tests.support.waiting import until
 
 
@@ -39,3 +43,29 @@ async def test_only_members_reach_the_actors_of_a_client():
         assert await cluster.members[0].system.root.request_async(pid, "hello") == "hello"
         with pytest.raises(UnreachableError):
             await other.system.root.request_async(pid, "hello")
+
+
+@pytest.mark.slow
+async def test_each_status_of_a_command(redis_url, monkeypatch):
+    monkeypatch.setenv("DBGRAINS_REDIS", redis_url)
+    page = definitions(ROOT / "docs/guides/connections.md")
+
+    def operate_door(member):
+        def send(text):
+            return asyncio.run_coroutine_threadsafe(page.send_command(member, "door", text), member.loop)
+
+        with TestClient(page.app) as web:
+            with web.websocket_connect("/devices/door") as door:
+                door.send_text("hello")
+                assert door.receive_json() == {"ready": True}
+                unlock = send("unlock")
+                door.send_json({"id": door.receive_json()["id"], "reply": "unlocked"})
+                replied = unlock.result()
+                lock = send("lock")
+                door.receive_json()
+            return replied, lock.result(), send("status").result()
+
+    async with page.new_cluster() as member:
+        results = await asyncio.to_thread(operate_door, member)
+
+    assert results == (page.Result("replied", "unlocked"), page.Result("unknown"), page.Result("not sent"))

@@ -11,6 +11,7 @@ import pytest
 from fastapi.testclient import TestClient
 
 from dbgrains import (
+    ActorFailedError,
     ActorSystem,
     Cluster,
     Grain,
@@ -226,3 +227,54 @@ async def test_readme_payment_changes_both_accounts_or_neither():
             await ada.pay(bob, 101)
 
         assert await ada.pay(bob, 100) == (0, 200)
+
+
+async def test_each_vote_of_a_group_sees_the_earlier_ones():
+    page = definitions(ROOT / "docs/guides/recipes.md")
+
+    async with Cluster("polls", kinds=[page.Poll]) as cluster:
+        poll = cluster.grain(page.Poll, "lunch")
+        assert await asyncio.gather(*(poll.vote() for _ in range(5))) == [1, 2, 3, 4, 5]
+
+
+async def test_call_filter_audits_and_rejects(capsys):
+    page = definitions(ROOT / "docs/guides/recipes.md")
+
+    async with page.audited as cluster:
+        await cluster.grain(page.RateLimit, "ada").take()
+        with pytest.raises(GrainError, match="confidential"):
+            await cluster.grain(page.RateLimit, "payroll").take()
+
+    assert capsys.readouterr().out == "calling rate_limit\nfinished rate_limit.take\ncalling rate_limit\n"
+
+
+async def test_importer_continues_after_invalid_input():
+    page = definitions(ROOT / "docs/guides/actors.md")
+
+    async with ActorSystem("demo") as system:
+        importer = system.root.spawn(page.props)
+        with pytest.raises(ActorFailedError, match="ValueError"):
+            await system.root.request_async(importer, "seven")
+
+        assert await system.root.request_async(importer, "7") == 7
+
+
+async def test_long_lived_producer_publishes_when_it_closes():
+    page = definitions(ROOT / "docs/guides/pubsub.md")
+
+    async with Cluster("editor") as cluster:
+        producer = cluster.batching_producer("presence", page.config)
+        sent = producer.produce("ada is typing")
+        await producer.aclose()
+
+        assert await sent == 1
+
+
+async def test_welcome_job_can_be_cancelled():
+    page = definitions(ROOT / "docs/guides/jobs.md")
+
+    async with Cluster("shop", kinds=[page.Mailer]) as cluster:
+        job = await page.welcome(cluster, "ada")
+
+        assert await cluster.outbox.status(job) == "pending"
+        assert await cluster.outbox.cancel(job)

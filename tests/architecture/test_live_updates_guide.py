@@ -106,3 +106,16 @@ def test_outage_closes_the_socket(guide, monkeypatch):
         closed = socket.receive()
 
     assert closed["code"] == 1013
+
+
+def test_resent_line_is_said_once_and_users_share_no_keys(guide):
+    with TestClient(guide.app) as client:
+        for user, text in [("ada", "Hello"), ("ada", "Hello"), ("bob", "Hi, Ada")]:
+            with client.websocket_connect(f"/rooms/tea?user={user}") as socket:
+                socket.send_json({"key": "1", "text": text})
+                while "saved" not in socket.receive_json():
+                    pass
+
+        with client.websocket_connect("/rooms/tea?user=carol&after=0") as socket:
+            assert socket.receive_json() == {"number": 1, "text": "Hello"}
+            assert socket.receive_json() == {"number": 2, "text": "Hi, Ada"}
