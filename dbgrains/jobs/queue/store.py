@@ -205,7 +205,7 @@ class FullReminderStore(_Required):
 
     @default
     async def _get_many(self, grain: str, names: Sequence[str]) -> Sequence[StoredReminder]:
-        """Those of the named entries that exist."""
+        """Return the named entries that exist."""
         found = await asyncio.gather(*(self.get(grain, name) for name in names))
         return [stored for stored in found if stored is not None]
 
