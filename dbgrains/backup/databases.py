@@ -22,7 +22,7 @@ from dbgrains.backends.postgres.tables import REMINDER_TABLES, STATE_TABLES, TOP
 from dbgrains.backends.postgres.topics import PostgresTopics
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.topic_database import TopicDatabase
-from dbgrains.concurrency.tasks import new_task
+from dbgrains.concurrency.tasks import cancel_and_wait, new_task
 from dbgrains.config import LeaseConfig
 from dbgrains.errors import ConfigError, DbgrainsError, StorageUnavailableError
 from dbgrains.interfaces.schema_store import SchemaStore, schema_store_of
@@ -146,9 +146,7 @@ class RedisExportBackend:
         await self.reminders.start(self._cluster)
 
     async def close(self) -> None:
-        if self._renewing is not None:
-            self._renewing.cancel()
-            await asyncio.wait((self._renewing,))
+        await cancel_and_wait(self._renewing)
         with suppress(DbgrainsError):  # the leases expire anyway
             await asyncio.gather(*(self._storage.leave(shard, self._member, "import") for shard in self._leases))
         await self.reminders.stop()

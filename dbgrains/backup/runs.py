@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
-from itertools import groupby
+from itertools import batched, groupby
 from pathlib import Path
 from typing import Final
 
@@ -19,7 +19,6 @@ from dbgrains.backup.file_format import check_export, read_export
 from dbgrains.backup.throttle import throttled
 from dbgrains.errors import StorageCorruptError
 from dbgrains.interfaces.full_state_store import FullStateStore
-from dbgrains.interfaces.state_store import SCAN_MAX, KeyRange, is_last_page
 from dbgrains.model.identity import ClusterIdentity, from_key_form
 from dbgrains.serialization.stored import decode_stored
 from dbgrains.state.reader import StateReader
@@ -38,9 +37,7 @@ async def runs_in_database(backend: ExportBackend, workflow: str) -> AsyncIterat
     async for grains in backend.grains_with_state(workflow):
         new = _possible_runs(set(grains) - seen)
         seen.update(new)
-        names = sorted(new.values())
-        for first in range(0, len(names), BATCH_SIZE):
-            batch = names[first : first + BATCH_SIZE]
+        for batch in batched(sorted(new.values()), BATCH_SIZE):
             flags = await throttled(asyncio.gather(*(_may_be_unfinished(backend.states, name) for name in batch)))
             for name, may_be_unfinished in zip(batch, flags, strict=True):
                 if may_be_unfinished and (run := await read_run(backend.states, name)) is not None:
@@ -103,14 +100,7 @@ async def _read_record(states: FullStateStore, name: RunName) -> Record | None:
 
 
 async def _read_journal(states: FullStateStore, name: RunName) -> list[bytes]:
-    journal: list[bytes] = []
-    first = b""
-    while True:
-        page = await states.scan(_reader(states, name), StoredRun.journal.name, KeyRange(first), SCAN_MAX)
-        journal += (payload for _, payload in page)
-        if is_last_page(page, SCAN_MAX):
-            return journal
-        first = page[-1][0] + b"\x00"  # the smallest key after this page
+    return [payload async for page in _reader(states, name).pages(StoredRun.journal.name) for _, payload in page]
 
 
 def _reader(states: FullStateStore, name: RunName) -> StateReader:

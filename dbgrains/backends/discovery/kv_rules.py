@@ -151,16 +151,30 @@ def read_members(described: Mapping[str, msgspec.Raw]) -> tuple[dict[str, Member
     unreadable: dict[str, str] = {}
     for id, raw in sorted(described.items()):
         try:
-            data = msgspec.json.decode(raw, type=MemberData)
-        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            members[id] = read_member(id, raw)
+        except (msgspec.MsgspecError, ValueError) as error:
             unreadable[id] = str(error)
-            continue
-        host, _, port = data.address.rpartition(":")
-        if host and port.isdigit():
-            members[id] = Member(id, data.address, frozenset(data.kinds), MappingProxyType(data.labels))
-        else:
-            unreadable[id] = f"address {data.address!r:.80} is not host:port"
     return members, unreadable
+
+
+def read_member(id: str, data: bytes | msgspec.Raw) -> Member:
+    """Decode a `MemberData`. Raises MsgspecError or ValueError if it is invalid."""
+    row = msgspec.json.decode(data, type=MemberData)
+    host, _, port = row.address.rpartition(":")
+    if not host or not port.isdigit():
+        raise ValueError(f"address {row.address!r:.80} is not host:port")
+    return Member(id, row.address, frozenset(row.kinds), MappingProxyType(row.labels))
+
+
+def with_members_yet_to_register(listed: Mapping[str, Member], reported: Mapping[str, Member]) -> dict[str, Member]:
+    """Add the previously `reported` members that a newly recreated list lacks.
+
+    After data loss, members register again one by one. Without this, the slower ones would seem to have left. A member
+    whose address now belongs to another one has really gone.
+    """
+    taken_addresses = {member.address for member in listed.values()}
+    expected = {id: member for id, member in reported.items() if member.address not in taken_addresses}
+    return dict(sorted({**expected, **listed}.items()))
 
 
 class EntryAges:

@@ -64,8 +64,7 @@ class ClusterRecords:
 
     async def renew(self, record: ClusterRecord) -> bool:
         """Return False if the record has been replaced."""
-        async with self._pool.connection() as connection:
-            return bool(await connection.fetchval(_RENEW, self._cluster, record.id, record.epoch))
+        return bool(await self._pool.fetchval(_RENEW, self._cluster, record.id, record.epoch))
 
     async def has_rows(self, table: str) -> bool:
         async with self._pool.connection() as connection:
@@ -76,5 +75,4 @@ class ClusterRecords:
     async def sample_token(self) -> int:
         """The largest fencing token in a sample of the grains, or 0."""
         query = "SELECT max(token) FROM (SELECT token FROM dbgrains_grains WHERE cluster = $1 LIMIT 10000) AS sample"
-        async with self._pool.connection() as connection:
-            return await connection.fetchval(query, self._cluster) or 0
+        return await self._pool.fetchval(query, self._cluster) or 0

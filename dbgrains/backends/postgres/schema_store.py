@@ -32,8 +32,7 @@ class PostgresSchemaStore:
         self._key = cluster, f"{SCHEMA_KIND}/record"
 
     async def read(self) -> Mapping[str, bytes]:
-        async with self._pool.connection() as connection:
-            return {row["name"]: row["value"] for row in await connection.fetch(_READ, *self._key)}
+        return {row["name"]: row["value"] for row in await self._pool.fetch(_READ, *self._key)}
 
     async def write(self, changes: Mapping[str, bytes | None]) -> None:
         kept = {name: value for name, value in changes.items() if value is not None}
@@ -43,5 +42,4 @@ class PostgresSchemaStore:
                 await connection.execute(_REMOVE, *self._key, removed)
 
     async def has_grains(self, kind: str) -> bool:
-        async with self._pool.connection() as connection:
-            return bool(await connection.fetchval(_HAS_GRAINS, self._cluster, f"{encoded(kind)}/"))
+        return bool(await self._pool.fetchval(_HAS_GRAINS, self._cluster, f"{encoded(kind)}/"))

@@ -288,12 +288,11 @@ class PostgresSubscriberStore:
             await connection.execute(_ADD, *row_key, list(last), list(last.values()))
 
     async def find_missing(self, topic: str, subscriptions: Sequence[TopicSubscription]) -> Sequence[int]:
-        async with self.pool.connection() as connection:
-            rows = await connection.fetch(
-                f"SELECT subscriber, guarantee FROM dbgrains_subscribers WHERE {_OF_TOPIC} AND subscriber = ANY($3)",
-                *self.row_key(topic),
-                [one.key for one in subscriptions],
-            )
+        rows = await self.pool.fetch(
+            f"SELECT subscriber, guarantee FROM dbgrains_subscribers WHERE {_OF_TOPIC} AND subscriber = ANY($3)",
+            *self.row_key(topic),
+            [one.key for one in subscriptions],
+        )
         known = {row[0]: row[1] for row in rows}
         return [index for index, one in enumerate(subscriptions) if known.get(one.key) != one.guarantee]
 
@@ -381,8 +380,7 @@ class PostgresMessageLog:
         cluster = self._store._cluster
         after = ""
         while True:
-            async with self._store.pool.connection() as connection:
-                rows = await connection.fetch(_UNUSED, cluster, after)
+            rows = await self._store.pool.fetch(_UNUSED, cluster, after)
             for topic, epoch, oldest_ms in rows:
                 if oldest_ms is not None and (among is None or topic in among):
                     yield UnusedLog(topic, epoch, oldest_ms)
@@ -459,10 +457,8 @@ class PostgresMessageLog:
         await self._rows(f"UPDATE dbgrains_topics SET is_active = $3 WHERE {_OF_TOPIC}", topic, is_active)
 
     async def active(self) -> Sequence[str]:
-        async with self._store.pool.connection() as connection:
-            cluster = self._store._cluster
-            rows = await connection.fetch("SELECT topic FROM dbgrains_topics WHERE cluster = $1 AND is_active", cluster)
-        return [topic for (topic,) in rows]
+        query = "SELECT topic FROM dbgrains_topics WHERE cluster = $1 AND is_active"
+        return [topic for (topic,) in await self._store.pool.fetch(query, self._store._cluster)]
 
     async def positions(self, topic: str) -> Mapping[str, Position]:
         rows = await self._rows(f"SELECT subscriber, epoch, sequence FROM dbgrains_positions WHERE {_OF_TOPIC}", topic)

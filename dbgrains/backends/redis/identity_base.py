@@ -6,13 +6,12 @@ from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from typing import Any, Final
 
 from dbgrains.backends.redis.client.client import ScriptClient, as_text
-from dbgrains.backends.redis.client.opening import RedisAccess
+from dbgrains.backends.redis.client.opening import RedisStore
 from dbgrains.backends.redis.client.operations import OperationCounts
 from dbgrains.backends.redis.client.script import packaged_scripts
 from dbgrains.backends.redis.client.url import Deployment
 from dbgrains.backends.redis.identity_keys import ShardKeys
 from dbgrains.backends.redis.reminders import scan_keys
-from dbgrains.config.durability import Durability
 from dbgrains.errors import StorageCorruptError, StorageUnavailableError
 
 PAGE: Final = 256
@@ -20,20 +19,15 @@ PAGE: Final = 256
 SCRIPTS: Final = packaged_scripts("identity")
 
 
-class RedisStorageBase:
+class RedisStorageBase(RedisStore):
     """Runs the scripts of `lua/identity/`. `RedisIdentityStorage` sets the attributes of this class and its parts."""
 
     operations: OperationCounts
     """Metrics by script name: `renew`, `claim`, `write`, ..."""
     _deployment: Deployment
-    _redis: RedisAccess
     _cluster: str
     _shards: int
     _keys: list[ShardKeys]
-
-    @property
-    def durability(self) -> Durability:
-        return self._redis.durability
 
     @property
     def shards(self) -> int:

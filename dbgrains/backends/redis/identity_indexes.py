@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from itertools import batched
 from typing import Any
 
 from dbgrains.backends.redis.client.client import as_text
@@ -47,20 +48,17 @@ class RedisStateIndexes(RedisStorageBase):
 
     async def not_indexed(self, kind: str, versions: str) -> AsyncIterator[tuple[int, Sequence[str]]]:
         """For each page of a kind's states, yield its size and the identities that lack these index versions."""
+        wanted = sorted(versions_in(versions))
         async for keys in self.keys("S", f"{kind}/*"):  # nothing else lists the states
             shards = defaultdict(list)
             for key in keys:
                 shards[shard_of(key, self._shards)].append(key)
             lacking: list[str] = []
-            batches = [
-                (shard, in_shard[at : at + PAGE])
-                for shard, in_shard in shards.items()
-                for at in range(0, len(in_shard), PAGE)
-            ]
-            for shard, batch in batches:
-                states = [self._keys[shard].state(key) for key in batch]
-                positions = await self._run("not_indexed", states, sorted(versions_in(versions)), weight=len(states))
-                lacking += (batch[position - 1].partition("/")[2] for position in positions)  # Lua counts from 1
+            for shard, in_shard in shards.items():
+                for batch in batched(in_shard, PAGE):
+                    states = [self._keys[shard].state(key) for key in batch]
+                    positions = await self._run("not_indexed", states, wanted, weight=len(states))
+                    lacking += (batch[position - 1].partition("/")[2] for position in positions)  # Lua counts from 1
             yield len(keys), lacking
 
     async def add_to_indexes(self, shard: int, key: str, version: int, index: IndexWrite) -> bool:

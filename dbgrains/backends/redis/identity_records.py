@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Sequence
+from itertools import batched
 from typing import Any, Final
 
 from dbgrains.backends.redis.client.client import as_text, microseconds
@@ -147,8 +148,7 @@ class RedisActivationRecords(RedisStorageBase):
         # The index can list records that the member no longer owns, so check each one.
         next_cursor, ids = await self.keys_of(shard, member, cursor)
         owned = []
-        for begin in range(0, len(ids), self.batch_max):
-            part = ids[begin : begin + self.batch_max]
+        for part in batched(ids, self.batch_max):
             for key, found in zip(part, await self.lookup(shard, part), strict=True):
                 if isinstance(found, Record) and found.member_id == member:
                     owned.append((key, found.token))

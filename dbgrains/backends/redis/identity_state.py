@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from dbgrains.backends.group_commit import Batch, GroupCommit, can_batch
-from dbgrains.backends.redis.client.client import as_text
+from dbgrains.backends.redis.client.client import as_text, hash_fields
 from dbgrains.backends.redis.client.errors import slot_moves
 from dbgrains.backends.redis.client.packing import as_bytes
 from dbgrains.backends.redis.client.url import ClusterNodes
@@ -60,8 +60,7 @@ class RedisStateRecords(RedisStorageBase):
         the last write's ID and index versions, and `V` for the version.
         """
         state_key = self._keys[shard].state(key)
-        reply = await self._command("HGETALL", state_key)
-        fields = reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
+        fields = hash_fields(await self._command("HGETALL", state_key))
         values = {as_text(name)[1:]: value for name, value in fields.items() if name.startswith(b"=")}
         if (unnamed := fields.get(b"d")) is not None:
             values[UNNAMED] = unnamed

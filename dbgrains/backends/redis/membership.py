@@ -29,12 +29,19 @@ import asyncio
 import math
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from types import MappingProxyType
 from typing import Any, Final
 
 import msgspec
 
-from dbgrains.backends.discovery.kv_rules import UNREAD_TTLS, MemberData, Standing, describe, standing, used_twice
+from dbgrains.backends.discovery.kv_rules import (
+    UNREAD_TTLS,
+    Standing,
+    describe,
+    read_member,
+    standing,
+    used_twice,
+    with_members_yet_to_register,
+)
 from dbgrains.backends.discovery.refresh_loop import RefreshLoop, log_fields
 from dbgrains.backends.redis.client.client import ScriptClient, microseconds
 from dbgrains.backends.redis.client.command_queue import ClientFactory
@@ -60,6 +67,8 @@ _UNNUMBERED: Final = 0
 """Reported instead of a list's number if other processes may not see the same members under that number."""
 
 _SCRIPTS: Final = packaged_scripts("membership")
+
+_member: Final = lru_cache(maxsize=1024)(read_member)  # every renewal reads all rows, and they rarely change
 
 log = get_logger(__name__)
 
@@ -335,10 +344,8 @@ class RedisProvider:
         self._generation = generation
 
         members = self._readable(services, rows)
-        # After data loss, members register again one by one. Keep reporting the slower ones for a while, or they would
-        # seem to have left.
         if view == _UNNUMBERED and now < self._keep_until:
-            members |= self._yet_to_register_again(members)
+            members = with_members_yet_to_register(members, self._reported or {})
         members = dict(sorted(members.items()))
 
         has_unreadable_row = len(members) < len(rows) // 2  # as from a newer release; `rows` alternates IDs and data
@@ -350,18 +357,6 @@ class RedisProvider:
             self._reported = members
             self._view = max(self._view, view)
             services.members_seen(tuple(members.values()), view)
-
-    def _yet_to_register_again(self, listed: dict[str, Member]) -> dict[str, Member]:
-        """The previously reported members that `listed` lacks, except those whose address another member has taken.
-
-        After data loss, members register again one by one. The slower ones must not seem to have left.
-        """
-        taken_addresses = {member.address for member in listed.values()}
-        return {
-            id: member
-            for id, member in (self._reported or {}).items()
-            if id not in listed and member.address not in taken_addresses
-        }
 
     def _readable(self, services: ClusterServices, rows: list[Any]) -> dict[str, Member]:
         members: dict[str, Member] = {}
@@ -380,15 +375,6 @@ class RedisProvider:
     def __repr__(self) -> str:
         seen = "not started" if self._services is None else f"{len(self._reported or ())} members"
         return f"RedisProvider({self._redis.deployment}, {seen})"
-
-
-@lru_cache(maxsize=1024)  # every renewal reads all rows, and they rarely change
-def _member(id: str, data: bytes) -> Member:
-    row = msgspec.json.decode(data, type=MemberData)
-    host, _, port = row.address.rpartition(":")
-    if not host or not port.isdigit():
-        raise ValueError(f"address {row.address!r:.80} is not host:port")
-    return Member(id, row.address, frozenset(row.kinds), MappingProxyType(row.labels))
 
 
 def _invalid_reply(reply: object) -> StorageConfigError:

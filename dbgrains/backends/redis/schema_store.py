@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from dbgrains.backends.redis.client.client import ScriptClient, as_text
+from dbgrains.backends.redis.client.client import ScriptClient, as_text, hash_fields
 from dbgrains.backends.redis.reminders import scan_keys
 from dbgrains.interfaces.schema_store import SCHEMA_KIND
 from dbgrains.model.identity import encoded
@@ -17,8 +17,7 @@ class RedisSchemaStore:
 
     async def read(self) -> Mapping[str, bytes]:
         reply = await self._client.command("HGETALL", self._key)
-        pairs = reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)
-        return {as_text(name): value for name, value in pairs}
+        return {as_text(name): value for name, value in hash_fields(reply).items()}
 
     async def write(self, changes: Mapping[str, bytes | None]) -> None:
         if kept := [word for name, value in changes.items() if value is not None for word in (name.encode(), value)]:

@@ -70,7 +70,7 @@ async def test_blocked_run_resumes_only_with_fix(cluster):
 
 
 async def test_journal_is_read_in_pages(cluster, monkeypatch):
-    monkeypatch.setattr("dbgrains.backup.runs.SCAN_MAX", 2)
+    monkeypatch.setattr("dbgrains.state.reader.SCAN_MAX", 2)
     run = await start(cluster, lambda _: workflow.wait("go"))
     for name in "abc":
         await run.signal(name)

@@ -60,6 +60,8 @@ _TRANSIENT_HINTS: Final = (
     (redis_errors.TryAgainError, "a slot is being moved to another node (TRYAGAIN): "),
 )
 
+_RETRY_AFTER_S: Final = 0.25
+
 NO_CONNECTION: Final = (redis_errors.ConnectionError, redis_errors.TimeoutError)
 
 NOTHING_RESPONDS: Final = "nothing answers at"
@@ -98,9 +100,7 @@ _CLUSTER_KINDS: Final[dict[str, type[redis_errors.ResponseError]]] = {
 """The error classes that redis-py 5 uses only in its own cluster client. Other connections get a `ResponseError`."""
 
 
-def translated(
-    error: BaseException, target: RedisTarget, *, needed: str = "", retry_after_s: float = 0.25
-) -> StorageError:
+def translated(error: BaseException, target: RedisTarget, *, needed: str = "") -> StorageError:
     """The StorageError for `error`, which came from the server at `target`.
 
     `needed` names what to grant when a permission is missing.
@@ -118,14 +118,14 @@ def translated(
     if isinstance(error, NO_CONNECTION) and " connecting to " in text:
         reason = _CONNECTING.sub(r"\1", text).rstrip(".")
         unavailable = StorageUnavailableError(
-            f"redis: {NOTHING_RESPONDS} {where}: {reason}", retry_after_s=retry_after_s
+            f"redis: {NOTHING_RESPONDS} {where}: {reason}", retry_after_s=_RETRY_AFTER_S
         )
         unavailable.was_sent = False
         return unavailable
     if isinstance(error, _TRANSIENT) or _first_word(text) in _TRANSIENT_CODES or text.startswith(_TRANSIENT_PREFIXES):
         reason = next((hint for kind, hint in _TRANSIENT_HINTS if isinstance(error, kind)), "")
         unavailable = StorageUnavailableError(
-            f"redis: {where} is not usable now: {reason}{text}", retry_after_s=retry_after_s
+            f"redis: {where} is not usable now: {reason}{text}", retry_after_s=_RETRY_AFTER_S
         )
         # The server rejects these before anything is written.
         unavailable.was_sent = not isinstance(error, redis_errors.TryAgainError | redis_errors.OutOfMemoryError)
