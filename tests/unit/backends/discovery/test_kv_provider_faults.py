@@ -200,7 +200,7 @@ async def storm(seed: int, *, loses: str) -> Judge:
         if loses == "everything":
             server.entries = {}
             continue
-        # A member that starts or resumes now cannot detect the stale data: see docs/reference/limitations.md.
+        # A member that starts or resumes now cannot detect the stale data: see docs/design/leases.md.
         server.may_be_joined.clear()
         while server.joining or not all(one.registration and one.registration.is_open for one in judge.alive.values()):
             await asyncio.sleep(0.1)
