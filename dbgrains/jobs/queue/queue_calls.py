@@ -420,23 +420,23 @@ class QueueCalls:
         }  # fmt: skip
         warn = partial(self._cell.system.summary.warning, kind=receiver.kind)
         about = {"identity": receiver.identity}
-        what = "reminder" if call.plan.call is None else "job"
+        is_job = call.plan.call is not None
         if is_last:
             log.error(
-                f"{what} failed for good",
+                "job failed for good" if is_job else "reminder failed for good",
                 **fields,
                 attempts=progress.failures,
                 help="it has no attempts left, and is not called again. `dbgrains reminders --failed` lists it",
             )
         elif isinstance(error, MethodMissingError) and not call.progress.pauses:
             log.warning(
-                f"{what} without a method",
+                "job without a method" if is_job else "reminder without a method",
                 **fields,
-                help=f"the grain's class lacks this method. Add it again, or cancel the {what}",
+                help="the grain's class lacks this method. Add it again, or cancel the reminder or job",
             )
         elif isinstance(error, NoMemberForKindError):
             warn("job waits for a member that hosts its kind", about)
-        elif call.plan.call is None:
+        elif not is_job:
             return
         elif isinstance(error, SerializationError) and error.outcome is Outcome.NOT_STARTED:
             advice = "deploy code that accepts the stored arguments, as with a default for a new field, or cancel it"
