@@ -101,6 +101,7 @@ class Service:
 def service(monkeypatch):
     tickets = empty_module("tickets")
     monkeypatch.setitem(sys.modules, "tickets", tickets)
+    monkeypatch.setenv("DBGRAINS_REDIS", "redis://unused.invalid")  # the tutorial requires it, and `member` replaces it
     exec("\n".join(block.text for block in examples(TUTORIAL)[:-1]), vars(tickets))
     return Service(tickets)
 

@@ -8,6 +8,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import Grain, NonRetryableError, OverloadedError
 from dbgrains.jobs.queue import capacity
+from dbgrains.jobs.queue.store import FullReminderStore
 from tests.simulation.jobs.cluster import simulate
 
 
@@ -59,7 +60,8 @@ def test_failed_jobs_are_counted_once_and_only_at_the_limit():
         await send(cluster, 1)
         assert counts.call_count == 1
 
-    with patch.object(capacity, "count_failed", wraps=capacity.count_failed) as counts:
+    count_failed = FullReminderStore._count_failed
+    with patch.object(FullReminderStore, "_count_failed", autospec=True, side_effect=count_failed) as counts:
         run(main)
 
 
