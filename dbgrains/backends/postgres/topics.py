@@ -3,7 +3,8 @@
     Topics(PostgresSubscriberStore("postgresql://localhost/shop"), keep={"orders": timedelta(days=7)})
 
 Fencing: a topic's row in `dbgrains_topics` holds the epoch of its current activation. Each write checks it under a
-shared lock, and `open` needs an exclusive lock to raise it. So no write commits under an outdated epoch.
+shared lock, and `open` needs an exclusive lock to raise it. So no write commits under an outdated epoch. The
+sweep deletes the row of an empty topic. Without a row, each write fails as `Changed.LOST`.
 """
 
 from __future__ import annotations
@@ -162,6 +163,27 @@ SELECT topic, epoch, least((
 )) FROM dbgrains_topics AS known WHERE cluster = $1 AND topic > $2 ORDER BY topic LIMIT {READ_BATCH}
 """
 """A page of topics. Those that are inactive and have messages or keys come with the time of the oldest."""
+
+_IS_EMPTY: Final = """
+cluster = $1 AND topic = ANY($2) AND NOT is_active AND epoch < (extract(epoch FROM now()) - 3600) * 1000
+    AND NOT EXISTS (SELECT FROM dbgrains_subscribers WHERE cluster = $1 AND topic = known.topic OFFSET 0)
+    AND NOT EXISTS (SELECT FROM dbgrains_messages WHERE cluster = $1 AND topic = known.topic AND count > 0 OFFSET 0)
+    AND NOT EXISTS (SELECT FROM dbgrains_publish_keys WHERE cluster = $1 AND topic = known.topic OFFSET 0)
+"""
+"""The epoch must be an hour old, so that the next one is larger even if the clock steps back a little.
+
+`OFFSET 0` keeps each subquery an index lookup. A join could scan its whole table for each page of topics.
+"""
+
+_LOCK_EMPTY: Final = f"SELECT topic FROM dbgrains_topics AS known WHERE {_IS_EMPTY} FOR UPDATE SKIP LOCKED"
+
+_DELETE_EMPTY: Final = f"""
+WITH empty AS (DELETE FROM dbgrains_topics AS known WHERE {_IS_EMPTY} RETURNING topic), positions AS (
+    DELETE FROM dbgrains_positions WHERE cluster = $1 AND topic = ANY(ARRAY(SELECT topic FROM empty))
+)
+DELETE FROM dbgrains_messages WHERE cluster = $1 AND topic = ANY(ARRAY(SELECT topic FROM empty))
+"""
+"""It checks again, because a write may have committed between the snapshot of `_LOCK_EMPTY` and its locks."""
 
 _READ: Final = f"""
 SELECT epoch, sequence, count, at_ms, data FROM (
@@ -377,10 +399,14 @@ class PostgresMessageLog:
         return TRIM_BATCH in (deleted_rows, deleted_keys) or (summary is not None and measured.last < summary.last)
 
     async def unused(self, among: Collection[str] | None) -> AsyncIterator[UnusedLog]:
+        """This also deletes the rows of all topics that have no subscribers, messages or keys."""
         cluster = self._store._cluster
         after = ""
         while True:
-            rows = await self._store.pool.fetch(_UNUSED, cluster, after)
+            async with self._store.pool.transaction() as connection:
+                rows = await connection.fetch(_UNUSED, cluster, after)
+                if empty := await connection.fetch(_LOCK_EMPTY, cluster, [row["topic"] for row in rows]):
+                    await connection.execute(_DELETE_EMPTY, cluster, [row["topic"] for row in empty])
             for topic, epoch, oldest_ms in rows:
                 if oldest_ms is not None and (among is None or topic in among):
                     yield UnusedLog(topic, epoch, oldest_ms)
@@ -529,8 +555,9 @@ class PostgresTopics:
     async def subscribers(self, topic: str) -> SubscriberList:
         where, key = f"WHERE {_OF_TOPIC}", self.store.row_key(topic)
         async with self.store.pool.connection() as connection:
-            epoch, sequence = await fetch_one(connection, f"SELECT epoch, sequence FROM dbgrains_topics {where}", *key)
+            known = await connection.fetchrow(f"SELECT epoch, sequence FROM dbgrains_topics {where}", *key)
             rows = await connection.fetch(f"SELECT subscriber, guarantee FROM dbgrains_subscribers {where}", *key)
+        epoch, sequence = known or (0, 0)  # a sweep may have deleted the row since `names`
         return SubscriberList(epoch, sequence, {row[0]: row[1] for row in rows})
 
 

@@ -15,7 +15,7 @@ import pytest
 from dbgrains import Cluster, ClusterIdentity, RemoteConfig, Topics
 from dbgrains.backends.postgres.topics import MEASURE_BATCH, READ_BATCH, TRIM_BATCH, PostgresSubscriberStore
 from dbgrains.errors import StorageUnavailableError
-from dbgrains.pubsub.message_log import StoredBatch
+from dbgrains.pubsub.message_log import Changed, StoredBatch
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, TopicSubscription
 from dbgrains.testing.conformance.message_log import MessageLogSuite
@@ -210,3 +210,63 @@ async def test_sweep_skips_reactivated_topic(store):
     await store.log.expire("room/1", epoch, int(time.time() * 1000))
 
     assert await retained(store, "room/1") == [1, 2]
+
+
+async def two_hours_later(store):
+    async with store.pool.connection() as connection:
+        await connection.execute(
+            "UPDATE dbgrains_topics SET epoch = epoch - 7200000 WHERE cluster = $1", store.row_key("any")[0]
+        )
+
+
+async def stored_topics(store):
+    async with store.pool.connection() as connection:
+        rows = await connection.fetch(
+            "SELECT topic FROM dbgrains_topics WHERE cluster = $1 UNION SELECT topic FROM dbgrains_positions "
+            "WHERE cluster = $1 UNION SELECT topic FROM dbgrains_messages WHERE cluster = $1",
+            store.row_key("any")[0],
+        )
+    return {topic for (topic,) in rows}
+
+
+async def test_empty_topics_leave_no_rows(postgres, store):
+    ada = TopicSubscription(ClusterIdentity("user", "ada"), AT_LEAST_ONCE)
+    old = await leave_unused(store, "closed", ages_h=[])
+    await store.open("crashed")
+    await store.change("subscribed", await leave_unused(store, "subscribed", ages_h=[]), [ada], [])
+    await leave_unused(store, "room/retained", ages_h=[0])
+    left = await leave_unused(store, "room/left", ages_h=[2])
+    await store.log.move("room/left", left, {ada.key: Position(left, 1)}, 3600)
+    await store.log.expire("room/left", left, int(time.time() * 1000))
+    await two_hours_later(store)
+    await leave_unused(store, "recent", ages_h=[])
+
+    async def is_swept():
+        return await stored_topics(store) == {"subscribed", "room/retained", "recent"}
+
+    async with chat_on(postgres, store):
+        await until(is_swept, 5)
+
+    assert await store.change("closed", old, [ada], []) is not Changed.DONE
+    assert (await store.open("closed")).epoch > old
+
+
+async def test_active_topic_survives_deletion_of_its_row(postgres, store, caplog):
+    received = []
+
+    async def is_swept():
+        return not await stored_topics(store)
+
+    async def collect(context):
+        received.append(context.message)
+
+    async with chat_on(postgres, store) as cluster:
+        await cluster.publisher().publish("news", "unheard")
+        await two_hours_later(store)
+        async with chat_on(postgres, store):
+            await until(is_swept, 5)
+        await cluster.subscribe("news", collect)
+        await cluster.publisher().publish("news", "heard", wait_for="delivered")
+
+    assert received == ["heard"]
+    assert "lost subscriptions" not in caplog.text
