@@ -47,7 +47,9 @@ async def free_key(store: ReminderStore, failed: StoredReminder) -> None:
         job.grain, job.moved_name, without_key, failed.progress, due_us=NEVER_US, delay_us=0, keep=False
     )
     await apply_changes(store, ReminderChange(copy, replace(copy, due_us=failed.due_us)), ReminderChange(failed, None))
-    if await find_job(store, job) is not None:  # an operator has just retried it
+    # If the job is still there and failed, another caller may be about to move it, and relies on the same copy.
+    unmoved = await find_job(store, job)
+    if unmoved is not None and not must_give_way(unmoved):  # an operator has just retried it
         await store.cancel(job.grain, job.moved_name)
 
 
