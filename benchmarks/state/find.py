@@ -29,7 +29,7 @@ from dbgrains.interfaces.state_index import IndexedStore, entry_of
 from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
 from dbgrains.state.declaration import indexes_of
-from dbgrains.state.search.find import AddToIndexes, add_to_indexes
+from dbgrains.state.search.find import AddToIndexes, Searches
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.testing.postgres_server import PostgresServer, binaries
 from dbgrains.testing.redis_server import EmbeddedRedis
@@ -142,7 +142,7 @@ async def _add_to_indexes(cluster: Cluster) -> float:
     """Make the indexes of orders complete. Returns the grains that were added per second."""
     await asyncio.gather(cluster.grain(Order, "a").be(1), cluster.grain(Note, "a").be(1))
     began = time.perf_counter()
-    progress = await add_to_indexes(cluster, AddToIndexes("order"))
+    progress = await Searches(cluster).add_to_indexes(AddToIndexes("order"))
     while progress.is_running:
         await asyncio.sleep(0.1)
     assert not progress.problem, progress.problem

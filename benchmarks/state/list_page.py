@@ -24,7 +24,7 @@ from dbgrains.interfaces.state_index import IndexWrite, entry_of
 from dbgrains.interfaces.state_store import Write
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
 from dbgrains.state.declaration import indexes_of
-from dbgrains.state.search.find import AddToIndexes, add_to_indexes
+from dbgrains.state.search.find import AddToIndexes, Searches
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_server import EmbeddedRedis
 
@@ -119,7 +119,7 @@ async def _bare_page(connection: Any, tenant: int) -> list[TicketData]:
 
 
 async def _complete_index(cluster: Cluster) -> None:
-    progress = await add_to_indexes(cluster, AddToIndexes("ticket"))
+    progress = await Searches(cluster).add_to_indexes(AddToIndexes("ticket"))
     while progress.is_running:
         await asyncio.sleep(0.1)
     assert not progress.problem, progress.problem

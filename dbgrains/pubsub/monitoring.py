@@ -58,7 +58,7 @@ class SubscriberRow(msgspec.Struct, frozen=True):
     name: str
     guarantee: str
     behind: int
-    """Its *lag*: the messages that the topic has accepted and it has not finished."""
+    """The *lag*: the messages that the topic has accepted, and the subscriber has not finished."""
 
     attempts: int
     """Failed attempts at the next message."""

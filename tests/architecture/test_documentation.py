@@ -152,6 +152,8 @@ def test_documented_log_events_exist():
         match node:
             case ast.Call(args=[ast.Constant(event), *_]) | ast.Assign([ast.Name("event")], ast.Constant(event)):
                 logged.add(event)
+            case ast.Call(args=[ast.IfExp(_, ast.Constant(event), ast.Constant(other)), *_]):
+                logged |= {event, other}
 
     assert events
     assert [event for event in events if event not in logged] == []

@@ -29,7 +29,10 @@ OWN_IMPORT = re.compile(r"^ *from ((?:benchmarks|dbgrains|tests)(?:\.\w+)+) impo
 OLD_IMPORTS = {  # released packages run these modules too, so they use their paths
     ("tests/simulation/workflows/offline_run.py", f"dbgrains.workflows.{module}")
     for module in ("context", "execution", "matching", "step")
-} | {("tests/simulation/workflows/cancellation.py", "dbgrains.jobs.step_failure")}
+} | {
+    ("tests/simulation/workflows/cancellation.py", "dbgrains.jobs.step_failure"),
+    ("tests/multiprocess/jobs/stored_jobs.py", "dbgrains.reminders.queue_calls"),
+}
 
 
 @pytest.mark.gate

@@ -14,7 +14,7 @@ import typing
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import lru_cache
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 from dbgrains.actor.cells.actor_cell import ActorCell
 from dbgrains.actor.context import Context
@@ -262,8 +262,9 @@ def _checked(kind: str, grain: object, base: type[GrainBase]) -> GrainBase:
         raise TypeError(
             f"kind {kind!r}: its factory returned {type(grain).__qualname__}; expected a {base.__qualname__}"
         )
-    if type(grain) is not base:
-        _check_workflows(kind, type(grain), base)
+    made: type = type(grain)
+    if made is not base:
+        _check_workflows(kind, made, cast("type", base))
     return grain
 
 

@@ -436,7 +436,7 @@ class QueueCalls:
             )
         elif isinstance(error, NoMemberForKindError):
             warn("job waits for a member that hosts its kind", about)
-        elif not is_job:
+        elif call.plan.call is None:
             return
         elif isinstance(error, SerializationError) and error.outcome is Outcome.NOT_STARTED:
             advice = "deploy code that accepts the stored arguments, as with a default for a new field, or cancel it"
