@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Literal, get_args
+from urllib.parse import unquote
 
 import msgspec
 
-from dbgrains.errors import AccessDeniedError, DbgrainsError
+from dbgrains.errors import AccessDeniedError, DbgrainsError, InvalidIdentityError
 from dbgrains.management.member.messages import ReportStored, StoredReport
 from dbgrains.management.member.operator import FindIdentity, IdentityFound
-from dbgrains.model.identity import check_name
+from dbgrains.model.identity import check_name, is_system_kind
+from dbgrains.workflows.listing.search import workflow_names
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.operations.client import RunInspector
 from dbgrains.workflows.operations.messages import ListRuns, RunRow
@@ -26,16 +29,33 @@ RUNS_SHOWN: Final = 5
 
 class GrainRuns(msgspec.Struct, frozen=True):
     rows: list[RunRow]
-    has_more: bool
+    with_more: list[str]
+    """The workflows of which the grain has more runs."""
 
 
 class Match(msgspec.Struct, frozen=True):
     kind: str
+    identity: str
     presence: Presence
     runs: GrainRuns | None
 
 
-async def search_grains(inspector: Inspector, kinds: Iterable[str], identity: str) -> list[Match]:
+async def search(inspector: Inspector, text: str) -> dict[str, object]:
+    """An identity may contain slashes. So `user/7` is both an identity, and the name of a grain if `user` is a kind."""
+    hosted = {kind for member in inspector.members for kind in member.kinds}
+    workflows = workflow_names(inspector.cluster)
+    kinds = [kind for kind in hosted.difference(workflows) if not is_system_kind(kind)]
+    prefix, slash, identity = text.partition("/")
+    if not slash or (kind := unquote(prefix)) not in hosted:
+        return {"matches": await _matches(inspector, kinds, text)}
+    page = "run" if kind in workflows else "grain"
+    with suppress(InvalidIdentityError):  # too long for an identity
+        if others := [one for one in await _matches(inspector, kinds, text) if one.presence != "absent"]:
+            return {"matches": [await _match(inspector, kind, identity), *others], "first_page": page}
+    return {"redirect": page}
+
+
+async def _matches(inspector: Inspector, kinds: Iterable[str], identity: str) -> list[Match]:
     """One match per kind, starting with the grains that exist."""
     check_name("identity", identity)
     matches = await asyncio.gather(*(_match(inspector, kind, identity) for kind in kinds))
@@ -51,7 +71,8 @@ async def runs_of_grain(inspector: Inspector, kind: str, identity: str) -> Grain
             pages = [await runs.page(ListRuns(name, identity=identity, count=RUNS_SHOWN)) for name in workflows]
     except DbgrainsError, TimeoutError:
         return None
-    return GrainRuns([row for page in pages for row in page.runs], has_more=any(page.next for page in pages))
+    with_more = [name for name, page in zip(workflows, pages, strict=True) if page.next]
+    return GrainRuns([row for page in pages for row in page.runs], with_more)
 
 
 async def _match(inspector: Inspector, kind: str, identity: str) -> Match:
@@ -59,10 +80,10 @@ async def _match(inspector: Inspector, kind: str, identity: str) -> Match:
         _presence(inspector, kind, identity), runs_of_grain(inspector, kind, identity)
     )
     if presence in ("active", "stored"):
-        return Match(kind, presence, runs)
+        return Match(kind, identity, presence, runs)
     if runs is None:
-        return Match(kind, "unknown", runs)
-    return Match(kind, "runs" if runs.rows else presence, runs)
+        return Match(kind, identity, "unknown", runs)
+    return Match(kind, identity, "runs" if runs.rows else presence, runs)
 
 
 async def _presence(inspector: Inspector, kind: str, identity: str) -> Presence:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 from urllib.parse import unquote
 
 import msgspec
@@ -12,7 +12,7 @@ from dbgrains.errors import ClusterStateError, ConfigError
 from dbgrains.management.client.shared_response import SharedResponse
 from dbgrains.workflows.listing.search import state_named
 from dbgrains.workflows.names import RunName
-from dbgrains.workflows.operations.client import PROBLEM_STATES, RunInspector
+from dbgrains.workflows.operations.client import PROBLEM_STATES, RunInspector, signal_value
 from dbgrains.workflows.operations.messages import Command, ListRuns
 
 if TYPE_CHECKING:
@@ -23,7 +23,12 @@ COUNTS_FRESH_S: Final = 5.0
 
 class RunAction(msgspec.Struct):
     id: str
-    command: Command
+    command: Command | Literal["signal"]
+    name: str = ""
+    """This and the following fields describe a signal."""
+    value: str = "null"
+    """JSON as the user typed it, so that the browser rounds no number."""
+    key: str | None = None
 
 
 class WorkflowViews:
@@ -32,12 +37,12 @@ class WorkflowViews:
         self._counts = SharedResponse(self._runs.counts, COUNTS_FRESH_S)
         self.problems = SharedResponse(partial(self._runs.counts, PROBLEM_STATES), COUNTS_FRESH_S)
 
-    async def overview(self, selection: str) -> dict[str, object]:
-        """The counts, and the runs that `WORKFLOW/STATE/CURSOR` selects. Each part may be empty."""
+    async def overview(self, selection: str, identity: str) -> dict[str, object]:
+        """The counts, and the runs that `WORKFLOW/STATE/CURSOR` and `identity` select. Each part may be empty."""
         workflow, _, rest = selection.partition("/")
         state, _, cursor = rest.partition("/")
         try:
-            request = ListRuns(unquote(workflow), state_named(state), after=cursor, latest_first=True)
+            request = ListRuns(unquote(workflow), state_named(state), identity or None, after=cursor, latest_first=True)
             page = await self._runs.page(request) if workflow else None
         except ConfigError as error:  # the user has edited the URL
             if error.retryable:  # or the database has refused a login
@@ -57,10 +62,21 @@ class WorkflowViews:
         return {**msgspec.structs.asdict(timeline), **owner, "has_values": with_values}
 
     async def change(self, action: RunAction, asked_by: str) -> dict[str, object]:
-        changed = await self._runs.change(_parse_id(action.id).id, action.command, asked_by=asked_by)
+        run_id, changed = _parse_id(action.id).id, True
+        if action.command == "signal":
+            await self._runs.signal(run_id, action.name, _parse_value(action.value), key=action.key, asked_by=asked_by)
+        else:
+            changed = await self._runs.change(run_id, action.command, asked_by=asked_by)
         self._counts.forget()
         self.problems.forget()
         return {"changed": changed}
+
+
+def _parse_value(text: str) -> object:
+    try:
+        return signal_value(text)
+    except ConfigError as error:
+        raise msgspec.ValidationError(f"value: {error}") from None
 
 
 def _parse_id(run_id: str) -> RunName:

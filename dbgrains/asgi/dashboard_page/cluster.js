@@ -4,9 +4,12 @@ import { runAction } from "./actions.js";
 import { h } from "./elements.js";
 import { plots } from "./plots.js";
 import { healthRank, isHealthy, limitUsage, problemList } from "./problems.js";
+import { cutNotice } from "./selection.js";
 import { expandableList, sortRows, table } from "./tables.js";
 import { duration, grain, heading, member as memberLabel, nameOf, number, rate, time } from "./texts.js";
 import { isWorkflow, runLink } from "./workflows.js";
+
+const EVENTS_MAX = 300; // as in management/client/survey.py
 
 export function clusterPage(view) {
   return [
@@ -16,6 +19,7 @@ export function clusterPage(view) {
     plots(view),
     h("h2", {}, "Turns in progress"),
     runningTable(view),
+    runningNotice(view),
     h("h2", {}, "Members"),
     membersTable(view),
     h("h2", {}, "Recent events"),
@@ -23,7 +27,11 @@ export function clusterPage(view) {
   ];
 }
 
+const answering = (view) => view.members.filter((member) => !member.error).length;
+
 function totals(view) {
+  const sum = (count) => (answering(view) ? number(count) : "?");
+  const scope = answering(view) < view.members.length ? ` on ${answering(view)} of ${view.members.length} members` : "";
   const grains = Object.values(view.application.grains).reduce((total, count) => total + count, 0);
   const failed = view.lost.filter((member) => !member.is_replaced).length;
   const rows = [
@@ -32,8 +40,8 @@ function totals(view) {
       `${view.members.length === 1 ? "member" : "members"}${failed ? `, ${failed} failed` : ""}`,
       failed,
     ],
-    [number(grains), "active grains"],
-    [number(view.application.running_count), "turns in progress"],
+    [sum(grains), `active grains${scope}`],
+    [sum(view.application.running_count), `turns in progress${scope}`],
   ];
   return h(
     "ul",
@@ -44,9 +52,15 @@ function totals(view) {
   );
 }
 
+function runningNotice({ application: { running, running_count: count } }) {
+  if (running.length >= count) return null;
+  return cutNotice(`Showing ${running.length} of ${number(count)} turns. Search for a grain to see its turn.`);
+}
+
 function runningTable(view) {
   const rows = view.application.running;
-  if (!rows.length) return h("p", { class: "quiet" }, "No turn is in progress.");
+  const none = answering(view) < view.members.length ? "None on the members that answered." : "No turn is in progress.";
+  if (!rows.length) return h("p", { class: "quiet" }, answering(view) ? none : "No member has answered.");
   return table(
     [
       [
@@ -106,19 +120,23 @@ function membersTable(view) {
 
 function eventsTable(events) {
   if (!events.length) return h("p", { class: "quiet" }, "No events.");
-  return expandableList("events", events, (visible) =>
-    table(
-      [
+  return expandableList(
+    "events",
+    events,
+    (visible) =>
+      table(
         [
-          "time",
-          (event) => h("time", { title: new Date(event.at * 1000).toISOString() }, time(event.at)),
-          { number: true },
+          [
+            "time",
+            (event) => h("time", { title: new Date(event.at * 1000).toISOString() }, time(event.at)),
+            { number: true },
+          ],
+          ["event", (event) => [event.what, event.times > 1 ? ` ${event.times} times` : ""]],
+          ["member", (event) => memberLabel(event.about)],
+          ["details", (event) => event.text, { extra: true }],
         ],
-        ["event", (event) => [event.what, event.times > 1 ? ` ${event.times} times` : ""]],
-        ["member", (event) => memberLabel(event.about)],
-        ["details", (event) => event.text, { extra: true }],
-      ],
-      visible,
-    ),
+        visible,
+      ),
+    events.length >= EVENTS_MAX ? cutNotice("Earlier events are in the members' logs.") : null,
   );
 }

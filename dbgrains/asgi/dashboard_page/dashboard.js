@@ -5,25 +5,43 @@
 import { actionResult } from "./actions.js";
 import { loadToken, request } from "./api.js";
 import { main, patchMain } from "./dom.js";
-import { apiPath, currentRoute, pageContent } from "./routes.js";
+import { apiPath, currentRoute, filterLabel, pageContent } from "./routes.js";
+import { findText, select } from "./selection.js";
 import { time } from "./texts.js";
 
 const POLL_INTERVAL_MS = 2000;
+const TYPING_PAUSE_MS = 250;
 
 const status = document.getElementById("status");
 const pauseButton = document.getElementById("pause");
+const filter = document.getElementById("narrow");
 
 let lastView = null;
 let lastRequestId = 0;
 let lastResponseMs = Date.now();
 let clusterName = "";
 let hasNavigated = false; // the user has just navigated to this page
+let typingTimer = 0;
+
+// The browser would restore the scroll position before the page has its data.
+const scrollPositions = new Map(); // by the id of a history entry
+let entryId = 0;
+history.scrollRestoration = "manual";
+
+function enterHistoryEntry() {
+  scrollPositions.set(entryId, window.scrollY);
+  entryId = history.state?.entryId ?? Math.random();
+  history.replaceState({ entryId }, "");
+}
 
 function render(view) {
   if (!view) return;
   lastView = view;
   patchMain(pageContent(currentRoute(), view));
-  if (hasNavigated) document.getElementById("heading")?.focus({ preventScroll: true });
+  if (hasNavigated) {
+    if (document.activeElement !== filter) document.getElementById("heading")?.focus({ preventScroll: true });
+    window.scrollTo(0, scrollPositions.get(entryId) ?? 0);
+  }
   hasNavigated = false;
 }
 
@@ -51,7 +69,7 @@ async function refresh() {
     showStatus(
       hasSelection
         ? "Updates are paused while text is selected"
-        : `Cluster ${clusterName}, as of ${time(lastResponseMs / 1000)}`,
+        : `Cluster ${clusterName}, as of ${time(view.at ?? lastResponseMs / 1000)}`,
     );
     if (!hasSelection) render(view);
   } catch (error) {
@@ -95,14 +113,26 @@ function updateHeader() {
       : link.removeAttribute("aria-current");
   }
   document.getElementById("name").value = ["search", "grain"].includes(page) ? decodeURIComponent(name) : "";
+  const label = filterLabel([page, name]);
+  filter.hidden = !label;
+  filter.placeholder = filter.ariaLabel = label ?? "";
+  filter.value = findText();
   updateTitle();
 }
 
 document.addEventListener("tablechange", () => render(lastView));
 document.addEventListener("actiondone", refresh);
+document.addEventListener("listselection", refresh);
+
+filter.addEventListener("input", () => {
+  clearTimeout(typingTimer);
+  typingTimer = setTimeout(() => select("find", filter.value.trim()), TYPING_PAUSE_MS);
+});
 
 window.addEventListener("hashchange", () => {
+  clearTimeout(typingTimer);
   loadToken();
+  enterHistoryEntry();
   updateHeader();
   lastView = null;
   hasNavigated = true;
@@ -128,12 +158,13 @@ pauseButton.addEventListener("click", () => {
 });
 
 document.addEventListener("keydown", (event) => {
-  if (event.key === "/" && !event.ctrlKey && !event.metaKey && document.activeElement.tagName !== "INPUT") {
+  if (event.key === "/" && !event.ctrlKey && !event.metaKey && !document.activeElement.matches("input, textarea")) {
     event.preventDefault();
     document.getElementById("name").focus();
   }
 });
 
 loadToken();
+enterHistoryEntry();
 updateHeader();
 poll();

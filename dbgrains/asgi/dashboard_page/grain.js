@@ -2,9 +2,12 @@
 
 import { runAction } from "./actions.js";
 import { h } from "./elements.js";
+import { toJson } from "./json.js";
+import { grainJobs } from "./reminders.js";
+import { cutNotice } from "./selection.js";
 import { table } from "./tables.js";
 import { block, duration, grain, heading, member as memberLabel, nameOf, number } from "./texts.js";
-import { badge, runLink } from "./workflows.js";
+import { badge, runLink, runsOfGrainLink } from "./workflows.js";
 
 export function grainPage(diagnosis) {
   const [first, ...others] = diagnosis.grains;
@@ -15,12 +18,16 @@ export function grainPage(diagnosis) {
     }),
     h(
       "ul",
-      { class: diagnosis.is_stuck ? "news" : "news good", "aria-label": "Diagnosis" },
+      {
+        class: diagnosis.is_stuck ? "news" : diagnosis.jobs.rows?.length === 0 ? "news good" : "news unknown",
+        "aria-label": "Diagnosis",
+      },
       diagnosis.findings.map((text) => h("li", {}, text)),
     ),
     grainCard(first, diagnosis.has_actions),
+    grainJobs(diagnosis.jobs, diagnosis.has_actions),
     diagnosis.state ? stateSection(diagnosis.state) : null,
-    runsSection([diagnosis.runs]),
+    runsSection([{ identity: first.identity, runs: diagnosis.runs }]),
     others.length ? h("h2", {}, "Waiting for") : null,
     others.map((view) => grainCard(view, diagnosis.has_actions, h("h3", {}, grain(view.kind, view.identity)))),
   ];
@@ -34,27 +41,30 @@ const PRESENCE = {
   absent: ["quiet", "not active, no stored state"],
 };
 
-// The user typed an identity without a kind.
-export function chooseKindPage(identity, { matches }) {
+// The user typed an identity without a kind, or a name that is also an identity.
+export function chooseKindPage(text, { matches, first_page: firstPage }) {
+  const link = (match) =>
+    match === matches[0] && firstPage === "run" ? runLink(text) : grain(match.kind, match.identity);
   const status = ({ presence }) => {
     const [style, text] = PRESENCE[presence];
     return h("span", { class: style }, text);
   };
   const columns = [
-    ["grain", ({ kind }) => grain(kind, identity)],
+    ["grain", link],
     ["status", status],
   ];
   return [
-    heading(`Which ${identity.slice(0, 100)}?`),
+    heading(`Which ${text.slice(0, 100)}?`),
     matches.length ? table(columns, matches) : h("p", {}, "No member hosts a kind."),
-    runsSection(matches.map((match) => match.runs)),
+    runsSection(matches),
   ];
 }
 
-// An entry is null if that grain's runs could not be read.
-function runsSection(runsByGrain) {
-  const rows = runsByGrain.flatMap((runs) => runs?.rows ?? []);
-  if (!rows.length) return null;
+// A grain's `runs` are null if they could not be read.
+function runsSection(grains) {
+  const rows = grains.flatMap(({ runs }) => runs?.rows ?? []);
+  const failure = grains.some(({ runs }) => !runs) ? h("p", { class: "bad" }, "Cannot read the workflow runs.") : null;
+  if (!rows.length) return failure;
   const columns = [
     ["run", (run) => runLink(run.id)],
     ["state", (run) => badge(run.cause || run.state)],
@@ -62,9 +72,10 @@ function runsSection(runsByGrain) {
   return [
     h("h2", {}, "Workflow runs"),
     table(columns, rows),
-    runsByGrain.some((runs) => runs?.has_more)
-      ? h("p", { class: "quiet" }, "There are more runs. List them with dbgrains workflows NAME --identity ID.")
-      : null,
+    grains.map(({ identity, runs }) =>
+      runs?.with_more.map((workflow) => cutNotice(["There are more runs of ", runsOfGrainLink(workflow, identity)])),
+    ),
+    failure,
   ];
 }
 
@@ -111,6 +122,9 @@ function grainCard(view, hasActions, title = null) {
             ],
             report.waiting,
           ),
+          report.waiting.length < report.waiting_count
+            ? cutNotice(`Showing the oldest ${report.waiting.length}.`)
+            : null,
         ]
       : null,
     hasActions && report?.token
@@ -164,7 +178,7 @@ function stateSection(state) {
     state.states.map((field) => [
       h("h3", {}, field.name),
       field.note ? h("p", { class: "quiet" }, field.note) : null,
-      block(`State ${field.name}`, JSON.stringify(field.value, null, 2)),
+      block(`State ${field.name}`, toJson(field.value, 2)),
     ]),
   ];
 }

@@ -1,11 +1,19 @@
 // The pages of kinds: their call statistics, and the stored grains of one kind.
 
 import { h } from "./elements.js";
+import { fromReports } from "./problems.js";
+import { cutNotice, findText } from "./selection.js";
 import { expandableList, folded, table } from "./tables.js";
 import { duration, grain, grains, heading, member as memberLabel, number, rate } from "./texts.js";
 import { workflowRates } from "./workflows.js";
 
-export function kindsPage(view) {
+export const kindsPage = (view) => [heading("Kinds"), fromReports(view, () => kindsContent(view))];
+
+const plainName = (name) => h("span", { class: "name" }, name);
+
+function kindsContent(view) {
+  const kinds = view.kinds.filter((kind) => kind.name.includes(findText()));
+  const methods = view.methods.filter((row) => `${row.kind}.${row.method}`.includes(findText()));
   const internal = new Set(view.application.internal_kinds);
   const callsTable = (rows, title, cell) =>
     rows.length
@@ -17,13 +25,13 @@ export function kindsPage(view) {
           ],
           rows,
         )
-      : h("p", { class: "quiet" }, "No calls.");
+      : h("p", { class: "quiet" }, view.measured_s ? "No calls." : "Collecting data.");
   return [
-    heading("Kinds"),
     kindsTable(
       "kinds",
-      view.kinds.filter((kind) => !internal.has(kind.name)),
-      (name) => grains(name, "", name),
+      kinds.filter((kind) => !internal.has(kind.name)),
+      (name) => (view.listed.includes(name) ? grains(name, "", name) : plainName(name)),
+      view.partial.includes("kinds") ? cutNotice("Kinds with fewer active grains may be missing.", true) : null,
     ),
     workflowRates(view),
     h("h2", {}, "Methods"),
@@ -38,7 +46,13 @@ export function kindsPage(view) {
     ),
     methodsTable(
       "methods",
-      view.methods.filter((row) => !internal.has(row.kind)),
+      methods.filter((row) => !internal.has(row.kind)),
+      view.partial.includes("methods")
+        ? cutNotice(
+            "Methods with fewer calls may be missing, also from the rates of their kinds. Filter to find one.",
+            true,
+          )
+        : null,
     ),
     h(
       "div",
@@ -64,50 +78,58 @@ export function kindsPage(view) {
       ),
       kindsTable(
         "internal kinds",
-        view.kinds.filter((kind) => internal.has(kind.name)),
-        (name) => h("span", { class: "name" }, name),
+        kinds.filter((kind) => internal.has(kind.name)),
+        plainName,
       ),
       h("h2", {}, "Internal methods"),
       methodsTable(
         "internal methods",
-        view.methods.filter((row) => internal.has(row.kind)),
+        methods.filter((row) => internal.has(row.kind)),
       ),
     ]),
   ];
 }
 
-const kindsTable = (key, kinds, label) =>
-  expandableList(key, kinds, (visible) =>
-    table(
-      [
-        ["kind", (kind) => label(kind.name)],
-        ["active", (kind) => number(kind.active), { number: true }],
-        ["starting, stopping", (kind) => number(kind.changing), { number: true, extra: true }],
-        ["calls/s", (kind) => rate(kind.calls_per_s), { number: true }],
-        ["errors/s", (kind) => rate(kind.errors_per_s), { number: true }],
-        ["members", (kind) => number(kind.members), { number: true, extra: true }],
-      ],
-      visible,
-    ),
+const kindsTable = (key, kinds, label, notice) =>
+  expandableList(
+    key,
+    kinds,
+    (visible) =>
+      table(
+        [
+          ["kind", (kind) => label(kind.name)],
+          ["active", (kind) => number(kind.active), { number: true }],
+          ["starting, stopping", (kind) => number(kind.changing), { number: true, extra: true }],
+          ["calls/s", (kind) => rate(kind.calls_per_s), { number: true }],
+          ["errors/s", (kind) => rate(kind.errors_per_s), { number: true }],
+          ["members", (kind) => number(kind.members), { number: true, extra: true }],
+        ],
+        visible,
+      ),
+    notice,
   );
 
-const methodsTable = (key, methods) =>
-  expandableList(key, methods, (visible) =>
-    table(
-      [
-        ["method", (row) => h("span", { class: "name" }, `${row.kind}.${row.method}`)],
-        ["calls/s", (row) => rate(row.calls_per_s), { number: true }],
+const methodsTable = (key, methods, notice) =>
+  expandableList(
+    key,
+    methods,
+    (visible) =>
+      table(
         [
-          "errors/s",
-          (row) => h("span", { class: row.errors_per_s ? "bad" : undefined }, rate(row.errors_per_s)),
-          { number: true },
+          ["method", (row) => h("span", { class: "name" }, `${row.kind}.${row.method}`)],
+          ["calls/s", (row) => rate(row.calls_per_s), { number: true }],
+          [
+            "errors/s",
+            (row) => h("span", { class: row.errors_per_s ? "bad" : undefined }, rate(row.errors_per_s)),
+            { number: true },
+          ],
+          ["rejected/s", (row) => rate(row.refusals_per_s), { number: true, extra: true }],
+          ["p50", (row) => duration(row.p50_s), { number: true, extra: true }],
+          ["p99", (row) => duration(row.p99_s), { number: true }],
         ],
-        ["rejected/s", (row) => rate(row.refusals_per_s), { number: true, extra: true }],
-        ["p50", (row) => duration(row.p50_s), { number: true, extra: true }],
-        ["p99", (row) => duration(row.p99_s), { number: true }],
-      ],
-      visible,
-    ),
+        visible,
+      ),
+    notice,
   );
 
 // A page of the names of all stored grains of a kind.

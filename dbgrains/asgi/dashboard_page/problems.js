@@ -1,7 +1,7 @@
 // The list of problems at the top of the Cluster page.
 
 import { h } from "./elements.js";
-import { JOB_PROBLEMS } from "./reminders.js";
+import { JOB_PROBLEMS, problemCount } from "./reminders.js";
 import { duration, grain, member as memberLabel, number } from "./texts.js";
 import { isWorkflow, runProblems } from "./workflows.js";
 
@@ -162,12 +162,13 @@ function failingCalls(view) {
   const methods = view.methods
     .filter((row) => !isWorkflow(view, row.kind))
     .map((row) => ({ ...row, name: `${row.kind}.${row.method}` }));
-  return [...methods, ...view.kinds.filter((kind) => isWorkflow(view, kind.name))]
+  const lines = [...methods, ...view.kinds.filter((kind) => isWorkflow(view, kind.name))]
     .filter((row) => row.errors_per_s > 0.05 * row.calls_per_s)
-    .slice(0, 5)
     .map((row) =>
       h("li", {}, `${row.name} fails in ${number((100 * row.errors_per_s) / row.calls_per_s)}\u00a0% of its calls`),
     );
+  if (lines.length <= 5) return lines;
+  return [...lines.slice(0, 5), h("li", {}, h("a", { href: "#/kinds" }, `${lines.length - 5} more methods fail`))];
 }
 
 // The counter includes dead letters that were redelivered long ago, so only a recent rise is a problem.
@@ -183,6 +184,7 @@ export function problemList(view) {
     ...failedMembers(view),
     ...memberProblems(view.members),
     ...view.bottlenecks.map(bottleneck),
+    ...(view.partial.includes("bottlenecks") ? [h("li", {}, "More grains are stuck, for a shorter time")] : []),
     ...failingCalls(view),
     ...failingSubscribers(view),
   ];
@@ -194,6 +196,7 @@ export function problemList(view) {
         h(
           "a",
           { href: "#/reminders" },
+          view.has_more_failed ? "At least " : "",
           view.failed_reminders === 1
             ? "1 job or reminder has"
             : `${number(view.failed_reminders)} jobs or reminders have`,
@@ -202,12 +205,30 @@ export function problemList(view) {
       ),
     );
   for (const [problem, title] of Object.entries(JOB_PROBLEMS)) {
-    if (view.job_problems?.[problem])
-      problems.push(h("li", {}, h("a", { href: "#/reminders" }, `${title}: ${number(view.job_problems[problem])}`)));
+    const count = problemCount(view.job_problems, problem);
+    if (count) problems.push(h("li", {}, h("a", { href: "#/reminders" }, `${title}: ${count}`)));
   }
   problems.push(...runProblems(view.run_problems));
-  if (!view.members.length) problems.push(h("li", {}, "The cluster has no members."));
-  return problems.length
-    ? h("ul", { class: "news", "aria-label": "Problems" }, problems)
-    : h("ul", { class: "news good" }, h("li", {}, "All members are healthy: no recent failures and no stuck grains."));
+  if (!view.members.length)
+    return h("ul", { class: "news", "aria-label": "Problems" }, h("li", {}, "The cluster has no members."));
+  const unchecked = Object.entries(view.unchecked);
+  for (const [name, error] of unchecked) if (error) problems.push(h("li", {}, `Cannot check ${name}: ${error}`));
+  const pending = unchecked.filter(([, error]) => !error).map(([name]) => name);
+  if (!view.measured_s && view.members.some((member) => !member.error)) pending.unshift("calls");
+  const checking = pending.length ? h("li", {}, `Checking ${pending.join(", ")} …`) : null;
+  if (problems.length) return h("ul", { class: "news", "aria-label": "Problems" }, problems, checking);
+  if (checking) return h("ul", { class: "news unknown" }, checking);
+  return h(
+    "ul",
+    { class: "news good" },
+    h("li", {}, "All members are healthy: no recent failures and no stuck grains."),
+  );
+}
+
+// For a page that sums the members' reports. `content` is called only if there is one.
+export function fromReports({ members }, content) {
+  const silent = members.filter((member) => member.error).length;
+  const notice = (text) => h("ul", { class: "news" }, h("li", {}, text));
+  if (silent === members.length) return notice("No member has answered, so there is nothing to show.");
+  return [silent ? notice(`Partial: ${silent} of ${members.length} members have not answered.`) : null, content()];
 }

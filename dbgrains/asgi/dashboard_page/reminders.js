@@ -2,46 +2,84 @@
 
 import { runAction } from "./actions.js";
 import { h } from "./elements.js";
+import { cutNotice, findText } from "./selection.js";
 import { expandableList, table } from "./tables.js";
-import { block, duration, grain, heading, nameOf, number, when } from "./texts.js";
+import { block, decoded, duration, grain, heading, nameOf, number, when } from "./texts.js";
 
 export const JOB_PROBLEMS = { no_method: "Jobs whose method no member has", overdue: "Overdue jobs" };
 
+export const problemCount = ({ counts, is_partial: isPartial }, problem) =>
+  counts[problem] ? `${isPartial ? "at least " : ""}${number(counts[problem])}` : "";
+
+const UNREAD =
+  "The dashboard reads only the first pages of each queue. dbgrains reminders --limit 0 lists all entries.";
+
 export function remindersPage(view) {
+  const list = (key, order, isPartial, noneText) => {
+    const [rows, total] = [view[key], view.totals[key]];
+    const none = findText() || isPartial ? "None found." : noneText;
+    const totalText = `${isPartial ? "at least " : ""}${number(total)}`;
+    const notice = [
+      rows.length < total ? cutNotice(`Showing the ${order} ${number(rows.length)} of ${totalText}.`, true) : null,
+      isPartial ? cutNotice(UNREAD) : null,
+    ];
+    if (!rows.length) return [h("p", { class: "quiet" }, none), notice];
+    return reminderTable(key, rows, view.has_actions && key !== "next", notice.some(Boolean) ? notice : null);
+  };
+  const failedCount = `${view.has_more_failed ? "at least " : ""}${number(view.totals.failed)}`;
   return [
-    heading("Failed jobs and reminders"),
+    heading(
+      `Failed jobs and reminders${view.totals.failed ? `: ${failedCount}` : ""}${findText() ? " (filtered)" : ""}`,
+    ),
     view.failed.length
       ? [
           h(
             "p",
             { class: "quiet" },
-            "They have no attempts left. This command retries those without on_failure. Add your --redis or --postgres option:",
+            "They have no attempts left. This command retries all without on_failure. Add your --redis or --postgres option:",
           ),
           block("Command", retryCommand(view)),
-          reminderTable("failed", view.failed, view.has_actions),
         ]
-      : h("p", { class: "quiet" }, "None."),
+      : null,
+    list("failed", "newest", view.has_more_failed, "None."),
+    view.silent.length
+      ? h("p", { class: "bad" }, `No answer about overdue jobs from ${view.silent.join(", ")}.`)
+      : null,
     Object.entries(JOB_PROBLEMS)
       .filter(([problem]) => view.problems.counts[problem])
       .map(([problem, title]) => [
-        h("h2", {}, `${title}: ${number(view.problems.counts[problem])}`),
-        reminderTable(problem, view.problems.examples[problem], view.has_actions),
+        h("h2", {}, `${title}: ${problemCount(view.problems, problem)}`),
+        list(problem, "oldest", false, "None."),
+        view.problems.examples[problem].length < view.problems.counts[problem]
+          ? cutNotice("These are examples. The others are in the next list.")
+          : null,
       ]),
     h("h2", {}, "Upcoming"),
-    view.is_partial
-      ? h("p", { class: "quiet" }, "Later entries may be missing. The command dbgrains reminders searches them all.")
-      : null,
-    view.next.length
-      ? reminderTable("next", view.next, false)
-      : h("p", { class: "quiet" }, view.is_partial ? "None found." : "Nothing is scheduled."),
+    list("next", "first", view.is_partial, "Nothing else is scheduled."),
+  ];
+}
+
+// The section for a grain's page.
+export function grainJobs({ rows, error, is_partial: isPartial }, canRetry) {
+  if (!rows)
+    return h(
+      "p",
+      { class: error ? "bad" : "quiet" },
+      error ? `Cannot check its jobs: ${error}` : "Checking its jobs …",
+    );
+  return [
+    rows.length ? [h("h2", {}, "Failed and late jobs"), reminderTable("grain jobs", rows, canRetry)] : null,
+    isPartial ? cutNotice("Not all jobs were searched. dbgrains reminders --limit 0 lists all entries.") : null,
   ];
 }
 
 // `dbgrains jobs` skips reminders, so it is enough only if all failures are jobs, whose methods include a receiver.
-const retryCommand = ({ failed, retry_command: command }) =>
-  failed.every((row) => row.method.includes("/")) ? command.replace("dbgrains reminders", "dbgrains jobs") : command;
+const retryCommand = ({ failed, totals, has_more_failed: hasMore, retry_command: command }) =>
+  !hasMore && !findText() && failed.length === totals.failed && failed.every((row) => row.method.includes("/"))
+    ? command.replace("dbgrains reminders", "dbgrains jobs")
+    : command;
 
-const methodText = (row) => row.method.replace(/^dbgrains\.topic\/(.+)\.dbgrains\.publish$/, "publish to $1");
+const methodText = (row) => decoded(row.method).replace(/^dbgrains\.topic\/(.+)\.dbgrains\.publish$/, "publish to $1");
 
 // The method of a job includes its receiver, and its name is an id. A reminder's name is chosen by the application.
 const methodLabel = (row) => [
@@ -49,7 +87,12 @@ const methodLabel = (row) => [
   row.name === row.method ? null : h("div", { class: "name quiet" }, row.name),
 ];
 
-const schedule = (row) => row.cron || (row.every_us ? `every ${duration(row.every_us / 1e6)}` : "once");
+const schedule = (row) => row.cron || (row.every_us ? `every ${duration(Number(row.every_us) / 1e6)}` : "once");
+
+const dueCell = (row) => [
+  when(row.due_us),
+  row.retry_us ? [h("div", { class: "quiet" }, "next try"), when(row.retry_us, "2-digit")] : null,
+];
 
 const retryButton = (row) =>
   h(
@@ -67,22 +110,27 @@ const retryButton = (row) =>
     "Retry",
   );
 
-const reminderTable = (key, rows, canRetry) =>
-  expandableList(key, rows, (visible) =>
-    table(
-      [
-        ["grain", (row) => grain(row.kind, row.identity)],
-        ["method", methodLabel],
-        ["schedule", schedule, { extra: true }],
-        ["due", (row) => when(row.due_us), { number: true }],
-      ],
-      visible,
-      (row) =>
-        row.error
-          ? [
-              row.is_handled ? "Passed to on_failure: " : canRetry ? retryButton(row) : null,
-              h("span", { class: "bad" }, row.error),
-            ]
-          : null,
-    ),
+const reminderTable = (key, rows, canRetry, notice) =>
+  expandableList(
+    key,
+    rows,
+    (visible) =>
+      table(
+        [
+          ["grain", (row) => grain(row.kind, row.identity)],
+          ["method", methodLabel],
+          ["schedule", schedule, { extra: true }],
+          ["attempts", (row) => number(row.failures), { number: true, extra: true }],
+          ["due", dueCell, { number: true }],
+        ],
+        visible,
+        (row) =>
+          row.error
+            ? [
+                row.is_handled ? "Passed to on_failure: " : canRetry ? retryButton(row) : null,
+                h("span", { class: "bad" }, row.error),
+              ]
+            : null,
+      ),
+    notice,
   );

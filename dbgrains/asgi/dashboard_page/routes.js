@@ -4,6 +4,8 @@ import { clusterPage } from "./cluster.js";
 import { chooseKindPage, grainPage } from "./grain.js";
 import { grainsPage, kindsPage } from "./kinds.js";
 import { remindersPage } from "./reminders.js";
+import { pageUrl, selection } from "./selection.js";
+import { decoded } from "./texts.js";
 import { extensionsPage, topicPage } from "./topics.js";
 import { runPage, workflowsPage } from "./workflows.js";
 
@@ -20,21 +22,34 @@ const PAGES = {
   run: runPage,
 };
 
+const FILTERS = {
+  __proto__: null,
+  kinds: "Filter kinds and methods",
+  extensions: "Filter topics",
+  topic: "Filter subscribers",
+  reminders: "Filter by grain, method or error",
+  workflows: "Runs of one identity",
+};
+
 // The current page and its URL-encoded grain name. The user may have edited the URL.
 export function currentRoute() {
-  const [page, ...rest] = location.hash.replace(/^#\/?/, "").split("/");
-  try {
-    return [page, encodeURIComponent(decodeURIComponent(rest.join("/")))];
-  } catch {
-    return [page, encodeURIComponent(rest.join("/"))];
-  }
+  const [page, ...rest] = pageUrl().replace(/^#\/?/, "").split("/");
+  return [page, encodeURIComponent(decoded(rest.join("/")))];
 }
 
-export function apiPath([page, name]) {
-  if (page === "grain") return `${name.includes("%2F") ? "grain" : "search"}?name=${name}`;
-  if (["search", "grains", "topic", "workflows", "run"].includes(page)) return `${page}?name=${name}`;
-  return page === "reminders" ? page : "cluster";
+function apiName([page, name]) {
+  if (page === "grain") return name.includes("%2F") ? "grain" : "search";
+  if (["search", "grains", "topic", "workflows", "run", "reminders"].includes(page)) return page;
+  return ["kinds", "extensions"].includes(page) ? "activity" : "cluster";
 }
+
+export const apiPath = (route) =>
+  [apiName(route), [route[1] && `name=${route[1]}`, String(selection())].filter(Boolean).join("&")]
+    .filter(Boolean)
+    .join("?");
+
+// The label of the page's filter, if it has one.
+export const filterLabel = ([page, name]) => (page === "workflows" && !name ? undefined : FILTERS[page]);
 
 export function pageContent([page, name], view) {
   if (view.matches) return chooseKindPage(decodeURIComponent(name), view);

@@ -48,18 +48,12 @@ function sortButton(title, field) {
   );
 }
 
-// The first rows of a long list, with a button for the others.
-export function expandableList(key, rows, renderRows) {
-  if (rows.length <= COLLAPSED_ROWS) return renderRows(rows);
-  const isExpanded = expanded.has(key);
-  return [
-    renderRows(isExpanded ? rows : rows.slice(0, COLLAPSED_ROWS)),
-    h(
-      "p",
-      {},
-      h("button", { onclick: () => toggleExpanded(key) }, isExpanded ? "Show less" : `Show all ${rows.length}`),
-    ),
-  ];
+// The first rows of a long list, with a button for the others. A list that the server has cut ends with its `notice`.
+export function expandableList(key, rows, renderRows, notice = null) {
+  if (rows.length <= COLLAPSED_ROWS) return [renderRows(rows), notice];
+  const button = (text) => h("p", {}, h("button", { onclick: () => toggleExpanded(key) }, text));
+  if (expanded.has(key)) return [renderRows(rows), notice, button("Show less")];
+  return [renderRows(rows.slice(0, COLLAPSED_ROWS)), button(notice ? "Show more" : `Show all ${rows.length}`)];
 }
 
 // A button that shows or hides `content`.

@@ -43,14 +43,29 @@ export function member(id) {
   return h("span", { title: id }, dot < 0 ? id : [id.slice(0, dot), h("span", { class: "quiet" }, ` ${id.slice(-4)}`)]);
 }
 
+// Identities are percent-encoded in the names of jobs and subscribers.
+export function decoded(text) {
+  try {
+    return decodeURIComponent(text);
+  } catch {
+    return text;
+  }
+}
+
 // Preformatted text that can be scrolled with the keyboard.
 export const block = (label, text) => h("pre", { tabindex: "0", role: "group", "aria-label": label }, text);
 
 // The page heading. It gets the focus after navigation, so that keyboard navigation continues from there.
 export const heading = (text, attributes) => h("h2", { id: "heading", tabindex: "-1", ...attributes }, text);
 
-export function when(us) {
-  const at = new Date(us / 1000);
-  const text = at.toLocaleString("en-GB", { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
+export function when(us, second = undefined) {
+  const at = new Date(Number(us) / 1000);
+  const text = at.toLocaleString("en-GB", {
+    day: "numeric",
+    month: "short",
+    hour: "2-digit",
+    minute: "2-digit",
+    second,
+  });
   return h("time", { datetime: at.toISOString(), title: at.toISOString() }, text);
 }

@@ -1,8 +1,10 @@
 // The pages of topics: all topics with the metrics of extensions, and the subscribers of one topic.
 
 import { h } from "./elements.js";
+import { fromReports } from "./problems.js";
+import { cutNotice, findText } from "./selection.js";
 import { expandableList, table } from "./tables.js";
-import { block, grain, heading, member as memberLabel, number } from "./texts.js";
+import { block, decoded, grain, heading, member as memberLabel, number } from "./texts.js";
 
 // Descriptions of the topic statistics. Other extensions' statistics show only their names.
 const TOPIC_METRICS = {
@@ -16,33 +18,49 @@ const TOPIC_METRICS = {
   removed: "subscribers that stopped without unsubscribing",
   topics: "active topics",
   in_flight: "messages not yet handled by all subscribers",
-  lag: "messages queued for the slowest subscriber of each member",
+  lag: "the most messages that one subscriber has not finished",
 };
 
-export function extensionsPage(view) {
+export const extensionsPage = (view) => [heading("Topics"), fromReports(view, () => topicsContent(view))];
+
+function topicsContent(view) {
+  const active = view.figures.Topics?.topics ?? 0;
+  const notice = view.partial.includes("topics")
+    ? cutNotice(
+        `Showing ${number(view.topics.length)} of ${number(active)} active topics, by lag. Filter to find others.`,
+        true,
+      )
+    : null;
   const metrics = Object.entries(view.figures);
   return [
-    heading("Topics"),
     view.topics.length
-      ? expandableList("topics", view.topics, (visible) =>
-          table(
-            [
+      ? expandableList(
+          "topics",
+          view.topics,
+          (visible) =>
+            table(
               [
-                "topic",
-                ({ row }) => h("a", { class: "name", href: `#/topic/${encodeURIComponent(row.name)}` }, row.name),
+                [
+                  "topic",
+                  ({ row }) => h("a", { class: "name", href: `#/topic/${encodeURIComponent(row.name)}` }, row.name),
+                ],
+                ["subscribers", ({ row }) => number(row.subscribers), { number: true }],
+                ["lag", ({ row }) => number(row.unfinished), { number: true }],
+                ["retained", ({ row }) => number(row.kept), { number: true, extra: true }],
+                ["member", (entry) => memberLabel(entry.member_id), { extra: true }],
               ],
-              ["subscribers", ({ row }) => number(row.subscribers), { number: true }],
-              ["in flight", ({ row }) => number(row.unfinished), { number: true }],
-              ["retained", ({ row }) => number(row.kept), { number: true, extra: true }],
-              ["member", (entry) => memberLabel(entry.member_id), { extra: true }],
-            ],
-            visible,
-          ),
+              visible,
+            ),
+          notice,
         )
-      : h("p", { class: "quiet" }, "No topic is active."),
+      : h("p", { class: "quiet" }, findText() ? "No active topic matches." : "No topic is active."),
     metrics.map(([name, values]) => [
       h("h2", {}, name === "Topics" ? "All topics" : name),
-      h("p", { class: "quiet" }, "Summed over all members. Counters reset when a member restarts."),
+      h(
+        "p",
+        { class: "quiet" },
+        `Summed over all members${name === "Topics" ? ", except for the lag" : ""}. Counters reset when a member restarts.`,
+      ),
       table(
         [
           ["metric", ([key]) => h("span", { class: "name" }, key.replaceAll("_", " "))],
@@ -56,6 +74,13 @@ export function extensionsPage(view) {
 }
 
 export function topicPage(view) {
+  const subscribers = view.subscribers.filter((row) => decoded(row.name).includes(findText()));
+  const notice =
+    subscribers.length < view.subscribers_count
+      ? cutNotice(
+          `Showing ${number(subscribers.length)} of ${number(view.subscribers_count)} subscribers, by lag. Filter to find others.`,
+        )
+      : null;
   const retained = Number(view.last.split("-")[1]) - view.first + 1;
   return [
     heading(`Topic ${view.topic}`),
@@ -65,17 +90,26 @@ export function topicPage(view) {
       `Subscribers: ${number(view.subscribers_count)}. Retained messages: ${view.first ? `${number(retained)}, with ${number(view.size_bytes)} bytes` : "none"}. Last position: ${view.last}. `,
       grain("dbgrains.topic", view.topic, "Topic grain"),
     ),
-    view.subscribers.length
-      ? expandableList("subscribers", view.subscribers, (visible) =>
-          table(
-            [
-              ["subscriber", (row) => row.name],
-              ["lag", (row) => number(row.behind), { number: true }],
-              ["consecutive failures", (row) => number(row.attempts), { number: true }],
-              ["guarantee", (row) => row.guarantee, { extra: true }],
-            ],
-            visible,
-          ),
+    subscribers.length
+      ? expandableList(
+          "subscribers",
+          subscribers,
+          (visible) =>
+            table(
+              [
+                ["subscriber", (row) => decoded(row.name)],
+                ["lag", (row) => `${number(row.behind)}${row.has_timed_out ? "+" : ""}`, { number: true }],
+                ["consecutive failures", (row) => number(row.attempts), { number: true }],
+                ["guarantee", (row) => row.guarantee, { extra: true }],
+              ],
+              visible,
+            ),
+          notice,
+        )
+      : notice,
+    subscribers.some((row) => row.has_timed_out)
+      ? cutNotice(
+          "+ The subscriber has timed out. Its process may still hold messages that the topic no longer counts.",
         )
       : null,
     view.first ? [h("p", {}, "To read its messages:"), block("Command", `${view.command} --from first`)] : null,

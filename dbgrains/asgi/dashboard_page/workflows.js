@@ -2,6 +2,9 @@
 
 import { runAction } from "./actions.js";
 import { h } from "./elements.js";
+import { toJson } from "./json.js";
+import { findText } from "./selection.js";
+import { askForSignal } from "./signal.js";
 import { table } from "./tables.js";
 import { block, duration, grain, heading, nameOf, number, rate, when } from "./texts.js";
 import { axisOf, seconds, track } from "./timeline.js";
@@ -30,6 +33,14 @@ const COMMANDS = [
     reply: "Retrying",
   },
   {
+    title: "Retry",
+    command: "retry_failed",
+    states: ["failed"],
+    effect:
+      "The step that ended it gets all its attempts again. Check first that no other code has compensated for it.",
+    reply: "Retrying",
+  },
+  {
     title: "Cancel",
     states: UNFINISHED,
     effect: "Its cleanup steps still run.",
@@ -49,8 +60,10 @@ const COMMANDS = [
   },
 ];
 
-const listUrl = (workflow, state = "", cursor = "") =>
-  `#/workflows/${encodeURIComponent(nameOf(workflow, `${state === "unhosted" ? "" : state}/${cursor}`))}`;
+const listUrl = (workflow, state = "", cursor = "", identity = "") =>
+  `#/workflows/${encodeURIComponent(nameOf(workflow, `${state === "unhosted" ? "" : state}/${cursor}`))}${identity ? `?find=${encodeURIComponent(identity)}` : ""}`;
+export const runsOfGrainLink = (workflow, identity) =>
+  h("a", { class: "name", href: listUrl(workflow, "", "", identity) }, workflow);
 export const runLink = (id) => h("a", { class: "name", href: `#/run/${encodeURIComponent(id)}`, title: id }, id);
 export const badge = (state) => (state ? h("span", { class: `badge is-${state}` }, state) : null);
 const date = (timestamp) => (timestamp ? when(seconds(timestamp) * 1e6) : "");
@@ -60,7 +73,8 @@ export const isWorkflow = (view, kind) => view.application.workflows.some(({ nam
 
 // The section for the Kinds page. The counts arrive later than the rates.
 export function workflowRates({ application, run_problems: counts }) {
-  if (!application.workflows.length) return null;
+  const workflows = application.workflows.filter(({ name }) => name.includes(findText()));
+  if (!workflows.length) return null;
   const runs = (state) => [
     `${state} runs`,
     ({ name }) => (counts?.[name] ? h("a", { href: listUrl(name, state) }, number(counts[name][state])) : "…"),
@@ -72,7 +86,7 @@ export function workflowRates({ application, run_problems: counts }) {
     runs("declined"),
     runs("failed"),
   ];
-  return [h("h2", {}, "Workflows"), table(columns, application.workflows)];
+  return [h("h2", {}, "Workflows"), table(columns, workflows)];
 }
 
 // The lines for the Cluster page.
@@ -102,7 +116,7 @@ export function workflowsPage(view) {
         href: listUrl(name, state),
         "aria-current": name === view.workflow && state === view.state && "true",
       },
-      `${number(view.counts[name][state])} ${state}`,
+      `${state === "failing" ? "of which " : ""}${number(view.counts[name][state])} ${state}`,
     );
   return [
     heading("Workflows"),
@@ -128,7 +142,11 @@ export function workflowsPage(view) {
 }
 
 function runList({ workflow, state, page }) {
-  const title = h("h2", {}, `Runs of ${workflow}${state ? `: ${state}` : ""}`);
+  const title = h(
+    "h2",
+    {},
+    `Runs of ${workflow}${state ? `: ${state}` : ""}${findText() ? `, for ${findText()}` : ""}`,
+  );
   if (page.is_sorting) return [title, h("p", { class: "quiet" }, "Sorting the runs of an earlier release, once…")];
   return [
     title,
@@ -147,14 +165,14 @@ function runList({ workflow, state, page }) {
               : null,
         )
       : h("p", { class: "quiet" }, "None."),
-    page.next ? h("p", {}, h("a", { href: listUrl(workflow, state, page.next) }, "Next page")) : null,
+    page.next ? h("p", {}, h("a", { href: listUrl(workflow, state, page.next, findText()) }, "Next page")) : null,
   ];
 }
 
 export function runPage(view) {
   const { run } = view;
   const [problem, ...traceback] = run.problem.split("\n");
-  const button = ({ title, effect, reply }) =>
+  const button = ({ title, command = title.toLowerCase(), effect, reply }) =>
     h(
       "button",
       {
@@ -162,7 +180,7 @@ export function runPage(view) {
         onclick: () =>
           runAction(
             "change-run",
-            { id: run.id, command: title.toLowerCase() },
+            { id: run.id, command },
             `${title} ${run.id}? ${effect}`,
             `${reply} ${run.id}.`,
             title === "Delete" ? listUrl(view.workflow) : null,
@@ -170,14 +188,19 @@ export function runPage(view) {
       },
       title,
     );
+  const awaited = view.rows.findLast((row) => row.type === "wait" && !row.periods.at(-1).ended_at)?.name ?? "";
+  const signalButton = h(
+    "button",
+    { "aria-label": `Signal ${run.id}`, onclick: () => askForSignal(run.id, awaited) },
+    "Signal",
+  );
   const figures = [
     [run.cause || run.state, "state", `is-${run.cause || run.state}`],
     [date(run.started_at), "started"],
     [between(run.started_at, view.until), "duration"],
   ];
   if (view.due_at) figures.push([date(view.due_at), DUE[run.state] ?? "kept until"]);
-  const value = (title, data) =>
-    data === null ? null : [h("h2", {}, title), block(title, JSON.stringify(data, null, 2))];
+  const value = (title, data) => (data === null ? null : [h("h2", {}, title), block(title, toJson(data, 2))]);
   return [
     heading(run.id, { class: "name" }),
     h(
@@ -192,6 +215,7 @@ export function runPage(view) {
         grain(view.kind, view.identity),
         view.parent ? [", started by ", runLink(view.parent)] : null,
       ),
+      view.has_actions && UNFINISHED.includes(run.state) ? signalButton : null,
       view.has_actions
         ? COMMANDS.filter((one) => one.states.includes(run.state) || one.states.includes(run.cause)).map(button)
         : null,
@@ -270,6 +294,6 @@ function details(row) {
   const lines = row.periods.flatMap((one, index) =>
     one.error ? [h("div", { class: "bad" }, attempt(index), one.error)] : [],
   );
-  if (row.value !== null) lines.push(h("code", { class: "quiet" }, JSON.stringify(row.value)));
+  if (row.value !== null) lines.push(h("code", { class: "quiet" }, toJson(row.value)));
   return lines.length ? h("div", { class: "details" }, lines) : null;
 }

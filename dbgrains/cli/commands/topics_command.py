@@ -23,7 +23,7 @@ from dbgrains.cli.output import (
     table,
 )
 from dbgrains.errors import ConfigError
-from dbgrains.management.client.survey import Placed, Survey
+from dbgrains.management.client.survey import ClusterView, Survey
 from dbgrains.management.client.topics import (
     DeadLetterRow,
     inspect_topic,
@@ -31,6 +31,7 @@ from dbgrains.management.client.topics import (
     read_topic,
     redeliver_dead_letter,
 )
+from dbgrains.management.member.messages import ASKED_ROWS_MAX, ReportActivity
 from dbgrains.pubsub.messages import FIRST
 from dbgrains.pubsub.monitoring import TopicView
 from dbgrains.pubsub.persistence.replay import start_text
@@ -90,19 +91,24 @@ def topics(
         else:
             _show(view)
     else:
-        rows = carry_out(lambda: _topics(address), as_json=as_json, if_denied=EXIT_PROBLEM_FOUND)
+        found = carry_out(lambda: _topics(address), as_json=as_json, if_denied=EXIT_PROBLEM_FOUND)
+        rows = found.topics
         if as_json:
             show_json([msgspec.to_builtins(one.row) | {"member_id": one.member_id} for one in rows])
         else:
             shown = table(
                 f"{counted(len(rows), 'active topic')} of {address.cluster}",
-                "topic", ">subscribers", ">in flight", ">retained", "?member",
+                "topic", ">subscribers", ">lag", ">retained", "?member",
             )  # fmt: skip
             for one in rows:
                 row = msgspec.to_builtins(one.row)
                 numbers = (f"{row[name]:,}" for name in ("subscribers", "unfinished", "kept"))
                 shown.add_row(row["name"], *numbers, short_id(one.member_id))
             console().print(shown)
+        if "topics" in found.partial:
+            typer.echo("Only the topics with the most lag are listed. Name another one to inspect it.", err=as_json)
+        if silent := [one.id for one in found.members if one.error]:
+            typer.echo(f"The topics of members that did not answer are missing: {', '.join(silent)}", err=as_json)
         sys.exit(EXIT_GOOD if rows else EXIT_PROBLEM_FOUND)
 
 
@@ -130,8 +136,12 @@ def _show(view: TopicView) -> None:
         "subscriber", ">lag", ">failures", "?guarantee",
     )  # fmt: skip
     for row in view.subscribers:
-        shown.add_row(row.name, f"{row.behind:,}", f"{row.attempts:,}", row.guarantee)
+        shown.add_row(row.name, f"{row.behind:,}{'+' * row.has_timed_out}", f"{row.attempts:,}", row.guarantee)
     console().print(shown)
+    if len(view.subscribers) < view.subscribers_count:
+        say("Only the subscribers with the most lag are listed.")
+    if any(row.has_timed_out for row in view.subscribers):
+        say("+ The subscriber has timed out. Its process may still hold messages that the topic no longer counts.")
 
 
 def _show_dead_letters(letters: list[DeadLetterRow], *, as_json: bool) -> None:
@@ -175,9 +185,9 @@ async def _redeliver(address: Address, topic: str, start: str, limit: int, which
     return not failed
 
 
-async def _topics(address: Address) -> list[Placed]:
+async def _topics(address: Address) -> ClusterView:
     async with observing(address) as observer:
-        return (await Survey(observer).look_or_raise()).topics
+        return await Survey(observer, asked=ReportActivity(rows_max=ASKED_ROWS_MAX)).look_or_raise()
 
 
 async def _look(address: Address, topic: str) -> TopicView:

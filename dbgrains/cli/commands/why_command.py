@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
-from typing import Annotated
+from typing import Annotated, Final
+from urllib.parse import unquote
 
 import msgspec
 import typer
@@ -11,8 +13,13 @@ import typer
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, GrainName, grain_named, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, json_lines, say, show_json
+from dbgrains.errors import DbgrainsError
 from dbgrains.management.client.explanation import Explanation, GrainView, explain
 from dbgrains.management.client.grain_state import DeniedState, StateView, inspect_state
+from dbgrains.management.client.inspector import Inspector
+from dbgrains.management.client.reminders import inspect_reminders
+
+JOBS_SHOWN: Final = 10
 
 
 @inspects_cluster()
@@ -26,7 +33,8 @@ def why(
 ) -> None:
     """Diagnose a stuck grain: show its running method, the line where it waits, and its queued calls.
 
-    Follows calls to other grains and detects deadlocks. Does not activate any grain.
+    Follows calls to other grains and detects deadlocks. Does not activate any grain. Also lists the grain's
+    failed and overdue jobs.
 
     Exits with 1 if the grain cannot respond now, or if you lack permission.
     """
@@ -48,8 +56,26 @@ async def _explained(
     address: Address, kind: str, identity: str, *, with_state: bool
 ) -> tuple[Explanation, StateView | None]:
     async with observing(address) as observer:
-        found = await explain(observer, kind, identity)
+        found, jobs = await asyncio.gather(explain(observer, kind, identity), _describe_jobs(observer, kind, identity))
+        found.findings.extend(jobs)
         return found, await inspect_state(observer, found.grains[0]) if with_state else None
+
+
+async def _describe_jobs(inspector: Inspector, kind: str, identity: str) -> list[str]:
+    try:
+        async with asyncio.timeout(inspector.timeout_s):
+            view = await inspect_reminders(inspector.cluster)
+    except (DbgrainsError, TimeoutError) as error:
+        return [f"Its jobs could not be checked: {str(error) or 'no answer'}"]
+    rows = view.troubling(kind, identity)
+    sentences = [
+        f"{unquote(row.method)} {'has failed' if row.failed else 'is being retried' if row.error else 'is overdue'}"
+        + (f": {row.error}" if row.error else ".")
+        for row in rows[:JOBS_SHOWN]
+    ]
+    if len(rows) > JOBS_SHOWN or view.has_more_failed or view.is_partial:
+        sentences.append("`dbgrains reminders --limit 0` may list more of its jobs.")
+    return sentences
 
 
 def _show_state(state: StateView) -> None:

@@ -33,7 +33,7 @@ from dbgrains.cli.output import (
 from dbgrains.cli.past_time import parse_past_time
 from dbgrains.errors import ActivationFailedError, ClusterStateError, ConfigError, DbgrainsError, GrainError
 from dbgrains.workflows.listing.search import CAUSES, FILTERS, STATES, Filter, state_named
-from dbgrains.workflows.operations.client import ALARMS, RunInspector
+from dbgrains.workflows.operations.client import ALARMS, RunInspector, signal_value
 from dbgrains.workflows.operations.messages import PAGE_RUNS, Command, RunRow, Timeline
 from dbgrains.workflows.operations.selection import Selection
 
@@ -210,10 +210,9 @@ def _selection(
 
 def _parse_data(data: str) -> object:
     try:
-        # The round trip rejects JSON that a message cannot carry, such as a huge integer.
-        return msgspec.msgpack.decode(msgspec.msgpack.encode(msgspec.json.decode(data or "null")))
-    except (ValueError, OverflowError, RecursionError, msgspec.DecodeError) as error:
-        raise typer.BadParameter(f"""--data: {error}; expected JSON, such as true or '"text"'""") from None
+        return signal_value(data)
+    except ConfigError as error:
+        raise typer.BadParameter(f"--data: {error}") from None
 
 
 async def _connected[T](address: Address, work: Callable[[RunInspector], Awaitable[T]]) -> T:

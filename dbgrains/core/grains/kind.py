@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AbstractContextManager
 from datetime import timedelta
 from types import MethodType
 from typing import (
@@ -282,6 +283,8 @@ class GrainKind(ClusterKind):
         self.make = maker(contract.kind, factory, base, provider)
         self.classes: list[type[GrainBase]] = [factory] if isinstance(factory, type) else []
         """The grain classes seen so far. A factory function reveals its classes only when it returns instances."""
+        self.around_receive: dict[object, Callable[..., AbstractContextManager[object] | None]] = {}
+        """Temporary wrappers of `on_receive`, by their owners. See `begin_around`, which wraps a method."""
         for cls in self.classes:  # not when the class is defined, because a subclass may add the state
             _check_transactions(cls)
 

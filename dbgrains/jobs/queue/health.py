@@ -88,7 +88,7 @@ class JobHealth:
         report = JobProblems({one.value: 0 for one in JobProblem}, {one.value: [] for one in JobProblem}, 0.0)
         for longest_wait_s in self._reminders.intake.longest_waits.values():  # workflow steps that wait for a slot
             report.include_backlog(int(longest_wait_s()))
-        async for row in self._not_running():
+        async for row in self._not_running(report):
             problem = self._problem_of(row)
             # An entry that has failed is late because of its error, which says nothing about the member's capacity.
             awaits_first_attempt = problem in (None, JobProblem.OVERDUE) and not row.failures
@@ -100,7 +100,7 @@ class JobHealth:
                     report.examples[problem].append(row)
         return report
 
-    async def _not_running(self) -> AsyncIterator[ReminderRow]:
+    async def _not_running(self, report: JobProblems) -> AsyncIterator[ReminderRow]:
         """The entries of this member's queues, except for running jobs: a job is not overdue just because it is slow.
 
         A queue only knows that it has sent a job. The job may still wait at its receiver, because a member runs at most
@@ -113,7 +113,7 @@ class JobHealth:
             if not await self._owns(queue):
                 continue
             actor = self._actor_of(queue)
-            async for stored, row in self._entries(queue):
+            async for stored, row in self._entries(queue, report):
                 # A job whose last error was a missing method or kind is always reported, even during a retry.
                 if actor is not None and actor.is_running(stored) and not _NO_METHOD.match(row.error):
                     in_flight[receiver_of(stored, stored.read()[0]).kind].append(row)
@@ -133,7 +133,7 @@ class JobHealth:
         preferred = await cluster.lookup.locate(identity, frozenset())
         return preferred is not None and preferred.id == cluster.member_id and not await cluster.lookup.find(identity)
 
-    async def _entries(self, queue: int) -> AsyncIterator[tuple[StoredReminder, ReminderRow]]:
+    async def _entries(self, queue: int, report: JobProblems) -> AsyncIterator[tuple[StoredReminder, ReminderRow]]:
         """The first failed and the first pending entries of a queue. Reading only a few pages keeps a report cheap."""
         store, begin = self._reminders.store, 0
         for stored in (await store.page(queue, 0, failed=True)).reminders:
@@ -151,6 +151,7 @@ class JobHealth:
                 yield stored, row
             if not (begin := page.next):
                 return
+        report.is_partial = True
 
     def _problem_of(self, row: ReminderRow) -> JobProblem | None:
         if row.failed:

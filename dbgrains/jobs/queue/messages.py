@@ -143,6 +143,8 @@ class ReminderRow(msgspec.Struct, frozen=True):
     failed: bool
     is_handled: bool = False
     """True for a failed job with an `on_failure` handler, which may have compensated for it."""
+    retry_us: int = 0
+    """The time of the next attempt after an error. 0 if there is none, or if it is unknown."""
 
 
 class ReminderRows(msgspec.Struct, frozen=True):
@@ -173,6 +175,8 @@ class JobProblems(msgspec.Struct):
     examples: dict[str, list[ReminderRow]] = {}
     backlog_age_s: float | None = None
     """The longest time that a due entry has been waiting to start, not counting retries."""
+    is_partial: bool = False
+    """True if a queue has more due entries than a report reads, so that the pending problems may be undercounted."""
 
     def include_backlog(self, age_s: float) -> None:
         self.backlog_age_s = max(self.backlog_age_s or 0.0, age_s)

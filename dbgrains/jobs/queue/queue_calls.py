@@ -379,6 +379,7 @@ class QueueCalls:
         call.withdraw, reminder = None, call.reminder
         match step:
             case Next(due_us, at_us, progress):
+                progress = replace(progress, retry_us=at_us if progress.error else 0)
                 after = replace(reminder, due_us=due_us, progress=progress.as_text())
                 self._write(ReminderChange(reminder, after, at_us))
             case KeepAsFailed(progress):

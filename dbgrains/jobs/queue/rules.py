@@ -152,6 +152,8 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
     """Consecutive late calls."""
     error: str = ""
     """The reason for the latest backoff."""
+    retry_us: int = 0
+    """The end of that backoff. Only operators read it."""
     failed: bool = False
     """True if no attempt is left."""
     called: bool = False
@@ -174,7 +176,7 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
 
     def restarted(self) -> Progress:
         """This progress with all attempts left."""
-        return replace(self, failures=0, pauses=0, losses=0, error="", failed=False)
+        return replace(self, failures=0, pauses=0, losses=0, error="", retry_us=0, failed=False)
 
     def at_next(self, done: int, *, late: int = 0) -> Progress:
         """The initial progress for the next due time."""

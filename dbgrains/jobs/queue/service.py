@@ -187,6 +187,7 @@ def row_of(stored: StoredReminder) -> ReminderRow:
         error=HAS_STEPS if shows_steps(plan, progress) and not progress.failed else progress.error,
         failed=is_stopped(plan, progress),
         is_handled=progress.failed and plan.on_failure is not None,
+        retry_us=0 if is_stopped(plan, progress) else progress.retry_us,
     )
 
 

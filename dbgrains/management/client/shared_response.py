@@ -6,9 +6,13 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from typing import Final
 
 from dbgrains.concurrency.tasks import new_task
 from dbgrains.errors import DbgrainsError
+
+OUTDATED_S: Final = 20.0
+"""The time for which `latest` still returns a result that is no longer fresh."""
 
 
 class SharedResponse[T]:
@@ -22,15 +26,21 @@ class SharedResponse[T]:
         self._lock = asyncio.Lock()
         self._asked_at = -fresh_s
         self._asking: asyncio.Task[None] | None = None
-        """The background refresh of `latest`."""
+        self.error = ""
+        """The error of the last query, if it has failed."""
 
     @property
     def latest(self) -> T | None:
-        """The cached result, or None before the first one. Starts a background refresh if it is stale."""
+        """The cached result. None if there is none, if it is outdated, or if the last query has failed."""
+        if self._known is None or time.monotonic() - self._known[1] > self._fresh_s + OUTDATED_S:
+            return None
+        return self._known[0]
+
+    def refresh(self) -> None:
+        """Start to renew `latest` in the background, if it is stale."""
         if (self._asking is None or self._asking.done()) and time.monotonic() - self._asked_at > self._fresh_s:
             self._asked_at = time.monotonic()
             self._asking = new_task(self._renew())
-        return None if self._known is None else self._known[0]
 
     async def _renew(self) -> None:
         with suppress(DbgrainsError):
@@ -38,12 +48,16 @@ class SharedResponse[T]:
 
     def forget(self) -> None:
         """Invalidate the cache after a change."""
-        self._known = None
+        self._known, self._asked_at = None, -self._fresh_s
 
     async def get(self) -> T:
         """Return the cached result if it is fresh, or else run the query."""
         async with self._lock:
             if self._known is None or time.monotonic() - self._known[1] > self._fresh_s:
-                response = await self._ask()
-                self._known = response, time.monotonic()
+                try:
+                    response = await self._ask()
+                except DbgrainsError as error:
+                    self._known, self.error = None, str(error)
+                    raise
+                self._known, self.error = (response, time.monotonic()), ""
             return self._known[0]

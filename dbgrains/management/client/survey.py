@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import fsum
 from typing import TYPE_CHECKING, Any, Final
@@ -20,6 +20,7 @@ from dbgrains.errors import AccessDeniedError, DbgrainsError, RequestTimeoutErro
 from dbgrains.management.client.bottlenecks import LONG_S, Bottleneck, by_age, find_bottlenecks
 from dbgrains.management.client.lost_members import LostMember, find_lost_members
 from dbgrains.management.client.shared_response import SharedResponse
+from dbgrains.management.member import messages
 from dbgrains.management.member.messages import (
     ActivityReport,
     EventRow,
@@ -58,6 +59,8 @@ TELLERS_MAX: Final = 3
 
 START_METHODS: Final = ("start", "start_and_wait")
 """The methods of a run's own grain that start the run."""
+
+OVERVIEW: Final = ReportActivity()
 
 type Response = ActivityReport | DbgrainsError
 
@@ -176,7 +179,10 @@ class ClusterView(msgspec.Struct, frozen=True):
 
     figures: dict[str, dict[str, float]]
     topics: list[Placed]
-    """The topics with the most unacknowledged messages."""
+    """The topics with the most lag."""
+
+    partial: list[str]
+    """The names of the lists that may be truncated, among `kinds`, `methods`, `topics` and `bottlenecks`."""
 
     lost: list[LostMember]
     """The members that failed in the last few minutes."""
@@ -190,8 +196,11 @@ class ClusterView(msgspec.Struct, frozen=True):
 class Survey:
     """Polls all members, and accumulates their events. `workflows` returns the names of the cluster's workflows."""
 
-    def __init__(self, inspector: Inspector, workflows: Callable[[], Sequence[str]] = tuple) -> None:
+    def __init__(
+        self, inspector: Inspector, workflows: Callable[[], Sequence[str]] = tuple, asked: ReportActivity = OVERVIEW
+    ) -> None:
         self._inspector = inspector
+        self._asked = asked
         self._workflows = workflows
         self._events: dict[str, list[EventRow]] = {}
         self._shared_events: list[SharedEvent] = []
@@ -237,7 +246,9 @@ class Survey:
         responses = {member: self._take_response(member) for member in members}
         self._record_events(responses)
         self._denial = next((one for one in responses.values() if isinstance(one, AccessDeniedError)), None)
-        return merged(self._inspector.cluster.name, time.time(), responses, self._shared_events, self._workflows())
+        return merged(
+            self._inspector.cluster.name, time.time(), responses, self._shared_events, self._workflows(), self._asked
+        )
 
     def _record_events(self, responses: Mapping[Member, object]) -> None:
         """Add the reported events to each member's history. That of departed members is retained, up to a limit."""
@@ -265,7 +276,7 @@ class Survey:
 
     async def _report_of(self, member: Member) -> Response:
         known = self._events.get(member.id)
-        asked = ReportActivity(events_after=known[-1].number if known else 0)
+        asked = msgspec.structs.replace(self._asked, events_after=known[-1].number if known else 0)
         try:
             return await self._inspector.ask(member, asked, ActivityReport)
         except DbgrainsError as error:
@@ -278,34 +289,58 @@ def merged(
     responses: dict[Member, Response],
     events: list[SharedEvent],
     workflows: Sequence[str] = (),
+    asked: ReportActivity = OVERVIEW,
 ) -> ClusterView:
     """Combine the members' replies into one view."""
     reports = [response for response in responses.values() if isinstance(response, ActivityReport)]
-    figures: dict[str, Counter[str]] = defaultdict(Counter)
+    figures: dict[str, dict[str, float]] = {}
     for report in reports:
         for name, numbers in report.figures.items():
+            totals = figures.setdefault(name, {})
             for figure, value in numbers.items():
-                figures[name][figure] += value  # type: ignore[assignment]  # a Counter of floats
+                combine = max if (name, figure) == ("Topics", "lag") else sum
+                totals[figure] = combine((totals.get(figure, 0), value))
     methods = _methods(reports)
     bottlenecks = find_bottlenecks(
         (row for report in reports for row in report.running), {(row.kind, row.method): row.p50_s for row in methods}
     )
+    blockers = [one for one in bottlenecks if one.longest_s > LONG_S]
+    methods_max, topics_max = max(METHODS_MAX, asked.rows_max), max(GRAINS_MAX, asked.rows_max)
+    topics = [  # a member of 0.10.0 ignores `asked`
+        (report.member_id, row, (row.name == asked.containing, row.unfinished, row.subscribers))
+        for report in reports
+        for row in report.topics
+        if asked.containing in row.name
+    ]
+
+    active_topics = figures.get("Topics", {}).get("topics", 0)
+
+    def is_cut(name: str, usual_max: int) -> bool:
+        return any(len(getattr(report, name)) in (usual_max, max(usual_max, asked.rows_max)) for report in reports)
+
+    cut = {
+        "kinds": is_cut("kinds", messages.KINDS_MAX),
+        "methods": is_cut("methods", messages.METHODS_MAX) or len(methods) > methods_max,
+        "topics": len(topics) > topics_max or (is_cut("topics", messages.ROWS_MAX) and len(topics) < active_topics),
+        "bottlenecks": len(blockers) > GRAINS_MAX,
+    }
     return ClusterView(
         cluster=cluster,
         at=at,
         members=[_member_view(member, response) for member, response in responses.items()],
         measured_s=max((report.measured_s for report in reports), default=0.0),
         kinds=_kinds(reports, methods),
-        methods=sorted(methods, key=lambda row: row.calls_per_s, reverse=True)[:METHODS_MAX],
+        methods=sorted(methods, key=lambda row: row.calls_per_s, reverse=True)[:methods_max],
         busiest=_busiest(reports),
         slowest=_slowest(reports),
         running=_running(reports, bottlenecks),
         running_count=sum(report.running_count for report in reports),
         events=events,
-        figures={name: dict(numbers) for name, numbers in figures.items()},
-        topics=_top_rows((r.member_id, row, (row.unfinished, row.subscribers)) for r in reports for row in r.topics),
+        figures=figures,
+        topics=_top_rows(topics, topics_max),
+        partial=[name for name, is_partial in cut.items() if is_partial],
         lost=find_lost_members(events, {member.id for member in responses}, at),
-        bottlenecks=[one for one in bottlenecks if one.longest_s > LONG_S][:GRAINS_MAX],
+        bottlenecks=blockers[:GRAINS_MAX],
         application=_application(reports, workflows, methods, bottlenecks),
     )
 
@@ -447,7 +482,7 @@ def _slowest(reports: list[ActivityReport]) -> list[Placed]:
     return _top_rows((report.member_id, row, row.longest_s) for report in reports for row in report.slowest)
 
 
-def _top_rows(rows: Iterable[tuple[str, GrainRow | TopicRow, Any]]) -> list[Placed]:
+def _top_rows(rows: Iterable[tuple[str, GrainRow | TopicRow, Any]], count: int = GRAINS_MAX) -> list[Placed]:
     """The rows with the largest values, with their members."""
-    largest = sorted(rows, key=lambda found: found[2], reverse=True)[:GRAINS_MAX]
+    largest = sorted(rows, key=lambda found: found[2], reverse=True)[:count]
     return [Placed(member_id, row) for member_id, row, _ in largest]

@@ -50,8 +50,8 @@ class DeadLetterRow(msgspec.Struct, frozen=True):
     message: Any
 
 
-async def inspect_topic(cluster: CoreCluster, topic: str) -> TopicView:
-    view: TopicView = await _ask(cluster, LookAtTopic(topic), None)
+async def inspect_topic(cluster: CoreCluster, topic: str, containing: str = "") -> TopicView:
+    view: TopicView = await _ask(cluster, LookAtTopic(topic, containing), None)
     return view
 
 

@@ -17,7 +17,16 @@ from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.extensions.versioning.plugin import Versioning
 from dbgrains.interfaces.capabilities import renewal_latency_of, trouble_of
 from dbgrains.management.member.activation import awaited_by, last_awaited, turn_name, waiting_count
-from dbgrains.management.member.messages import KINDS_MAX, ROWS_MAX, ActivityReport, KindRow, TopicRow, TurnRow
+from dbgrains.management.member.messages import (
+    ASKED_ROWS_MAX,
+    KINDS_MAX,
+    METHODS_MAX,
+    ROWS_MAX,
+    ActivityReport,
+    KindRow,
+    TopicRow,
+    TurnRow,
+)
 from dbgrains.process.process_memory import MemoryLimit, resident_bytes, tightest_limit
 from dbgrains.version import __version__
 
@@ -41,7 +50,8 @@ UNREACHABLE_MAX: Final = 20
 def report_activity(
     asked: ReportActivity, cluster: CoreCluster, node: Node, up_s: float, meter: CallMeter, events: EventLog
 ) -> ActivityReport:
-    calls = meter.figures()
+    calls, rows_max = meter.figures(), min(asked.rows_max, ASKED_ROWS_MAX)
+    methods = [row for row in calls.methods if asked.containing in f"{row.kind}.{row.method}"]
     memory = tightest_limit() or MemoryLimit(0, 0)
     kinds = [
         KindRow(name, active=len(hosted.active), changing=len(hosted.pending))
@@ -58,8 +68,8 @@ def report_activity(
         memory_used_bytes=memory.used_bytes,
         evicted=sum(hosted.evicted_count for hosted in node.activator.kinds.values()),
         activations=node.activator.count,
-        kinds=sorted(kinds, key=lambda kind: kind.active, reverse=True)[:KINDS_MAX],
-        **calls._asdict(),
+        kinds=sorted(kinds, key=lambda kind: kind.active, reverse=True)[: max(KINDS_MAX, rows_max)],
+        **calls._replace(methods=methods[: max(METHODS_MAX, rows_max)])._asdict(),
         running=notable_turns(node.system),
         running_count=node.system.workers.waiting_turns,
         events=events.after(asked.events_after),
@@ -68,7 +78,7 @@ def report_activity(
         storage=trouble_of(cluster.lookup),
         storage_latency_s=renewal_latency_of(cluster.lookup, cluster.provider),
         figures=_figures(cluster),
-        topics=_topics(cluster),
+        topics=_topics(cluster, max(ROWS_MAX, rows_max), asked.containing),
         outdated_kinds=node.plugin(Versioning).contracts.outdated_kinds()[:KINDS_MAX],
     )
 
@@ -125,11 +135,11 @@ def _turn_row(running: object, now: float) -> TurnRow | None:
 _age: Final = attrgetter("runs_for_s")
 
 
-def _topics(cluster: CoreCluster) -> list[TopicRow]:
+def _topics(cluster: CoreCluster, count: int, containing: str) -> list[TopicRow]:
     topics: list[Any] = []
     for extension in cluster.extensions:
         if busiest := getattr(extension, "busiest", None):
-            topics = busiest(ROWS_MAX, "")
+            topics = busiest(count, containing)
             break
     return [TopicRow(one.topic, len(one.subscribers), one.lag, one.log.retained_count) for one in topics]
 

@@ -20,7 +20,7 @@ from dbgrains.core.activation.methods.producer import GrainProducer
 from dbgrains.core.grains.internal_kinds import internal_kind_names
 from dbgrains.core.grains.kind import ClusterKind
 from dbgrains.management.member.call_outcome import CallOutcome, outcome_of
-from dbgrains.management.member.messages import METHODS_MAX, ROWS_MAX, GrainRow, MethodRow
+from dbgrains.management.member.messages import ROWS_MAX, GrainRow, MethodRow
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -87,6 +87,7 @@ class CallMeter:
         self._internal_kinds = internal_kind_names(kinds)
         self._around: dict[MethodHandler, Around] = {}
         """The installed timer of each method."""
+        self._receive_timers = {one.kind: self._measure(one.kind.name, "on_receive") for one in self._producers}
         self._seconds: deque[SecondOfCalls] = deque(maxlen=SECONDS_KEPT)
         self._second: SecondOfCalls | None = None
         """The current sample. None while sampling is off."""
@@ -117,6 +118,7 @@ class CallMeter:
         self._second = SecondOfCalls(self._system.stopwatch())
         self._timer = asyncio.get_running_loop().call_later(SECOND_S, self._end_second)
         for producer in self._producers:
+            producer.kind.around_receive[self] = self._receive_timers[producer.kind]
             for handler in producer.handlers():
                 if handler not in self._around:  # a kind may create handlers later
                     around = self._around[handler] = self._measure(producer.kind.name, handler.method.name)
@@ -137,6 +139,8 @@ class CallMeter:
         for handler, around in self._around.items():
             end_around(handler, around)
         self._around.clear()
+        for kind in self._receive_timers:
+            kind.around_receive.pop(self, None)
 
     def _measure(self, kind: str, method: str) -> Around:
         def around(context: TypedCell, _: Headers) -> AbstractContextManager[object]:
@@ -204,7 +208,7 @@ def summarize(seconds: Sequence[SecondOfCalls], internal_kinds: Collection[str] 
         measured_s=lasted_s,
         calls_per_s=sum(row.calls_per_s for row in found),
         errors_per_s=sum(row.errors_per_s for row in found),
-        methods=nlargest(METHODS_MAX, found, key=lambda row: row.calls_per_s),
+        methods=sorted(found, key=lambda row: row.calls_per_s, reverse=True),
         busiest=rows(counts),
         slowest=rows(longest),
     )

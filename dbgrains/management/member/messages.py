@@ -19,12 +19,20 @@ METHODS_MAX: Final = 50
 KINDS_MAX: Final = 200
 """Kinds in an `ActivityReport`: those with the most activations."""
 
+ASKED_ROWS_MAX: Final = 1000
+
 
 class ReportActivity(msgspec.Struct, frozen=True):
     """Request an ActivityReport."""
 
     events_after: int = 0
     """The number of the last event that the caller already has."""
+
+    containing: str = ""
+    """Selects the topics and methods with this text in their names."""
+
+    rows_max: int = 0
+    """Raises the limits on topics, methods and kinds, at most to `ASKED_ROWS_MAX`."""
 
 
 class KindRow(msgspec.Struct, frozen=True):
@@ -87,7 +95,7 @@ class TopicRow(msgspec.Struct, frozen=True):
     name: str
     subscribers: int
     unfinished: int
-    """The number of messages that at least one subscriber has not acknowledged."""
+    """The lag of its slowest subscriber."""
 
     kept: int = 0
     """The number of retained messages."""
@@ -158,7 +166,7 @@ class ActivityReport(msgspec.Struct, frozen=True):
     """Statistics of the extensions, such as topics, by the name of their class."""
 
     topics: list[TopicRow] = []
-    """The topics with the most unacknowledged messages."""
+    """The topics with the most lag."""
 
     outdated_kinds: list[str] = []
     """The kinds of which the newest member has another version."""

@@ -40,7 +40,7 @@ async def served(
         pages = dashboard(started, login=lambda scope: "ops", **options)
 
         async def app(scope: Any, receive: Any, send: Any) -> None:
-            found = answers.get(scope["path"].removeprefix("/api/"))
+            found = answers.get(scope["path"].removeprefix("/api/").replace("activity", "cluster"))
             if "/api/" in scope["path"] and asked_in_vain():
                 for connection in list(server.server_state.connections):
                     connection.transport.abort()

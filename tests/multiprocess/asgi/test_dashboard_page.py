@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import time
 from datetime import timedelta
@@ -12,11 +13,22 @@ import pytest
 from playwright.async_api import expect
 
 from dbgrains import Cluster, Topics
+from dbgrains.errors import RequestTimeoutError
 from dbgrains.jobs.queue.messages import JobProblems, ReminderRow
+from dbgrains.management.client.explanation import GrainView
 from dbgrains.management.client.history import Point
 from dbgrains.management.client.reminders import RemindersView
 from dbgrains.management.client.survey import merged, shared_events
-from dbgrains.management.member.messages import ActivityReport, AwaitedRow, EventRow, KindRow, MethodRow, TurnRow
+from dbgrains.management.member.messages import (
+    ActivationReport,
+    ActivityReport,
+    AwaitedRow,
+    EventRow,
+    KindRow,
+    MethodRow,
+    TurnRow,
+)
+from dbgrains.management.member.operator import IdentityFound
 from dbgrains.model.topology import Member
 from tests.multiprocess.asgi.dashboard_server import Order, served
 from tests.support.browser import PHONE, PHONE_WIDTH, browser_page, needs_chromium
@@ -47,7 +59,8 @@ def view_of(*reports: ActivityReport, workflows=(), **more: Any) -> dict[str, An
     }
     events = shared_events({one.member_id: one.events for one in reports})
     view = merged("shop", time.time(), answers, events, workflows)
-    return {**msgspec.structs.asdict(view), "has_actions": False, "failed_reminders": 0, "history": [], **more}
+    checks = {"failed_reminders": 0, "job_problems": JobProblems(), "unchecked": {}, "listed": []}
+    return {**msgspec.structs.asdict(view), "has_actions": False, "history": [], **checks, **more}
 
 
 async def test_crashes_and_stalls_alarm_but_rejections_do_not():
@@ -164,7 +177,7 @@ async def test_pages_are_distinct_and_keyboard_accessible():
 async def test_focus_follows_row_and_actions_show_result():
     def failed(*identities: str) -> dict[str, Any]:
         rows = [ReminderRow("order", one, "renew", "renew", 0, 0, "", "", 5, "expired", True) for one in identities]
-        view = msgspec.structs.asdict(RemindersView(rows, []))
+        view = RemindersView(rows, []).excerpt("", 100)
         return {**view, "cluster": "shop", "has_actions": True, "retry_command": "dbgrains reminders"}
 
     answers = {"reminders": failed("1", "2", "3"), "retry": {"found": True}}
@@ -188,14 +201,14 @@ async def test_focus_follows_row_and_actions_show_result():
 
 
 async def test_jobs_show_method_and_problem():
-    def job(method: str, error: str = "", waits_for: str | None = None) -> ReminderRow:
-        return ReminderRow("order", "7", "01JG5Z3NDEKTSV4RRFFQ69G5FA", method, 0, 0, "", "", 0, error, False, waits_for)
+    def job(method: str, error: str = "") -> ReminderRow:
+        return ReminderRow("order", "7", f"id of {method}", method, 0, 0, "", "", 0, error, False)
 
     renamed, late = job("order/7.ship", "kind 'order' has no method 'ship'"), job("mail/<b>ada</b>.send", "timeout")
     problems = JobProblems({"no_method": 1, "overdue": 30}, {"no_method": [renamed], "overdue": [late]})
-    view = msgspec.structs.asdict(RemindersView([], [job("order/7.fulfil", waits_for="approval")], problems))
+    view = RemindersView([], [late, job("order/7.fulfil")], problems).excerpt("", 100)
     answers = {
-        "cluster": view_of(report_of("a.1"), job_problems=problems.counts),
+        "cluster": view_of(report_of("a.1"), job_problems=problems),
         "reminders": {**view, "cluster": "shop", "has_actions": False, "retry_command": ""},
     }
     async with served(answers) as url, browser_page() as page:
@@ -203,7 +216,7 @@ async def test_jobs_show_method_and_problem():
 
         await page.get_by_role("listitem").filter(has_text="Overdue jobs: 30").get_by_role("link").click()
 
-        await expect(page.get_by_text("waiting for approval")).to_be_visible()
+        await expect(page.get_by_text("mail/<b>ada</b>.send", exact=True)).to_have_count(1)
         for text in ("Jobs whose method no member has: 1", "order/7.ship", "mail/<b>ada</b>.send", "order/7.fulfil"):
             await expect(page.get_by_role("main")).to_contain_text(text)
 
@@ -211,7 +224,7 @@ async def test_jobs_show_method_and_problem():
 async def test_retry_command_covers_listed_failures():
     def failed(*methods):
         rows = [ReminderRow("order", "7", "1", method, 0, 0, "", "", 5, "expired", True) for method in methods]
-        view = msgspec.structs.asdict(RemindersView(rows, []))
+        view = RemindersView(rows, []).excerpt("", 100)
         return {**view, "cluster": "shop", "retry_command": "dbgrains reminders --retry-failed"}
 
     answers = {"reminders": failed("dbgrains.topic/sales.dbgrains.publish")}
@@ -260,7 +273,7 @@ async def test_pages_fit_phone_width():
     rows = [ReminderRow("order", str(n), "renew", "renew", 0, 0, "", "", 5, error, True) for n in range(12)]
     answers = {
         "cluster": view_of(report_of("vm-a.01JG5ZZZZZZZZZZZZZZZZZAAAA"), has_actions=True),
-        "reminders": {**msgspec.structs.asdict(RemindersView(rows, [])), "cluster": "shop", "has_actions": True,
+        "reminders": {**RemindersView(rows, []).excerpt("", 100), "cluster": "shop", "has_actions": True,
                       "retry_command": "dbgrains reminders --retry-failed --cluster shop"},
     }  # fmt: skip
     async with served(answers) as url, browser_page(**PHONE) as page:
@@ -307,6 +320,40 @@ async def test_members_expand_sort_and_drain_while_paused():
         await drain.first.click()
         await expect(page.get_by_role("status")).to_contain_text("vm-12 is leaving")
         await expect(drain).to_have_count(2)
+
+
+async def test_health_needs_every_answer():
+    member = Member("a.1", "10.0.0.1:80", frozenset())
+    silent = merged("shop", time.time(), {member: RequestTimeoutError("no answer")}, [])
+    answers = {"cluster": view_of(report_of("a.1", measured_s=0.0), unchecked={"jobs": ""})}
+    async with served(answers) as url, browser_page() as page:
+        await page.goto(url)
+        await expect(page.locator(".news li")).to_have_text(["Checking calls, jobs …"])
+
+        answers["cluster"] = view_of(report_of("a.1"), unchecked={"jobs": "the database is down"})
+        await expect(page.locator(".news li")).to_have_text(["Cannot check jobs: the database is down"])
+
+        answers["cluster"] = view_of() | msgspec.structs.asdict(silent)
+        for name in ("Topics", "Kinds", "Cluster"):
+            await page.get_by_role("navigation").get_by_role("link", name=name).click()
+            await expect(page.locator("#heading")).to_contain_text(name)
+            await expect(page.get_by_text("No member has answered")).to_be_visible()
+            await expect(page.get_by_role("main")).not_to_contain_text(re.compile("healthy|No topic|No calls|No turn"))
+
+
+async def test_large_token_is_shown_and_sent_exactly():
+    token = 2**62 + 1
+    grain = GrainView("order", "7", IdentityFound("a.1", token=token), "a.1", ActivationReport("idle", token))
+    page_data = {"grains": [grain], "findings": [], "jobs": {"rows": []}, "has_actions": True}
+    async with served({"grain": page_data, "deactivate": {}}) as url, browser_page() as page:
+        await page.goto(f"{url}#/grain/order/7")
+        await expect(page.get_by_text(f"token {token}")).to_be_visible()
+
+        page.once("dialog", lambda dialog: dialog.accept())
+        async with page.expect_request("**/api/deactivate") as sent:
+            await page.get_by_role("button", name="Deactivate").click()
+
+        assert json.loads((await sent.value).post_data)["token"] == token
 
 
 async def test_token_moves_from_url_to_requests():

@@ -53,6 +53,8 @@ async def test_search_finds_runs_by_identity_and_id():
             await approve.start()
         await expect(page.get_by_text("There are more runs")).to_be_visible()
         await expect(links).to_have_count(RUNS_SHOWN)
+        await page.get_by_role("link", name="order.approve", exact=True).click()
+        await expect(links).to_have_count(RUNS_SHOWN + 1)
 
 
 async def test_search_finds_identities_with_slash():
@@ -65,6 +67,18 @@ async def test_search_finds_identities_with_slash():
             await search(page, identity)
 
             await expect(page.get_by_role("cell")).to_have_text([f"order/{identity}", "active"])
+
+
+async def test_search_offers_both_readings_of_a_name():
+    cluster = Cluster("shop", kinds=[Order])
+    async with served({}, cluster=cluster) as url, browser_page() as page:
+        await cluster.grain(Order, "order/7").touch()
+        await page.goto(url)
+
+        await search(page, "order/7")
+
+        unused = "not active, no stored state"
+        await expect(page.get_by_role("cell")).to_have_text(["order/7", unused, "order/order/7", "active"])
 
 
 async def test_slow_search_shows_loading_hint():

@@ -3,7 +3,7 @@
 import pytest
 from playwright.async_api import expect
 
-from dbgrains import Cluster
+from dbgrains import Cluster, Grain, workflow
 from tests.multiprocess.asgi.dashboard_server import served
 from tests.support.browser import PHONE, PHONE_WIDTH, browser_page, needs_chromium
 from tests.support.invoices_workflow import Invoice, invoice, rates
@@ -27,6 +27,7 @@ async def test_overview_leads_to_step_repair(tmp_path):
         await page.screenshot(path=tmp_path / "front.png")
 
         await page.get_by_role("link", name="1 failing run").click()
+        await expect(page.get_by_role("link", name="of which 1 failing")).to_be_visible()
         await page.get_by_role("link", name=run.id).click()
         await expect(page.get_by_text("return rates[country]")).to_be_visible()
         await page.screenshot(path=tmp_path / "run.png")
@@ -37,6 +38,43 @@ async def test_overview_leads_to_step_repair(tmp_path):
         assert await run.result() == 20
         await page.get_by_role("link", name="Cluster").click()
         await expect(page.get_by_text("All members are healthy")).to_be_visible()
+
+
+class Parcel(Grain):
+    is_broken = True
+
+    async def ship(self) -> None:
+        if Parcel.is_broken:
+            raise ConnectionError("the carrier is down")
+
+    @workflow
+    async def send(self) -> int:
+        await self.ship()
+        return await workflow.wait("<b>code</b>", int)
+
+
+async def test_failed_run_is_retried_and_signalled(monkeypatch):
+    cluster = Cluster("shop", kinds=[Parcel])
+    async with served({}, cluster=cluster, actions=True) as url, browser_page(requests_may_fail=True) as page:
+        run = await cluster.grain(Parcel, "7").send.start()
+        await page.goto(f"{url}#/run/{run.id}")
+        await expect(page.locator(".figures .is-failed")).to_be_visible()
+        await expect(page.get_by_role("button", name="Signal")).to_be_hidden()
+
+        monkeypatch.setattr(Parcel, "is_broken", False)
+        page.once("dialog", lambda dialog: dialog.accept())
+        await page.get_by_role("button", name="Retry").click()
+        await expect(page.locator(".timeline")).to_contain_text("<b>code</b>")
+        await page.get_by_role("button", name="Signal").click()
+        await expect(page.get_by_label("Name")).to_have_value("<b>code</b>")
+        await page.get_by_label("Value").fill("yes/no")
+        await page.get_by_role("button", name="Send", exact=True).click()
+        await expect(page.get_by_role("dialog")).to_contain_text("expected JSON")
+        await page.get_by_label("Value").fill("1234567890123456789")
+        await page.get_by_role("button", name="Send", exact=True).click()
+
+        await expect(page.get_by_role("status")).to_contain_text("Sent the signal <b>code</b>")
+        assert await run.result() == 1234567890123456789
 
 
 async def test_declined_run_is_shown_and_deletable():
@@ -55,6 +93,7 @@ async def test_declined_run_is_shown_and_deletable():
         page.once("dialog", lambda dialog: dialog.accept())
         await page.get_by_role("button", name="Delete").click()
         await expect(page.get_by_text("None.")).to_be_visible()
+        await expect(page.get_by_role("status")).to_contain_text(f"Deleted {run.id}")
         assert await cluster.runs(Order.fulfil).count() == 0
 
 

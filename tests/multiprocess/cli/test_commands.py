@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from dbgrains import Cluster, Grain, GrainError, RequestCancelledError, Topics, TopicsConfig
+from dbgrains import Cluster, Grain, GrainError, NonRetryableError, RequestCancelledError, Topics, TopicsConfig
 from dbgrains.demo.counter import KIND, Counter
 from dbgrains.demo.members import client_cluster
+from dbgrains.management.client.reminders import read_reminders
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.multiprocess.support.commands import run
@@ -152,6 +153,24 @@ async def test_failed_reminders_are_listed_and_retried():
     assert "(UTC)" in output
     assert "0 reminders of shop" in output
     assert (all_of_them[0], json.loads(all_of_them[1])) == (0, [])
+
+
+async def test_why_lists_failed_jobs_of_inactive_grain():
+    class Mailer(Grain):
+        async def send(self) -> None:
+            self.context.deactivate()
+            raise NonRetryableError("no such address")
+
+    async with (
+        EmbeddedRedis(skip_quarantine=True) as redis,
+        Cluster("shop", kinds=[Mailer], redis=redis.url) as cluster,
+    ):
+        await cluster.outbox.call(cluster.grain(Mailer, "ada@example.com").send)
+        await until(lambda: read_reminders(cluster, "", 0, failed=True), timeout=30)
+
+        found = await run("why", "mailer/ada@example.com", "--redis", redis.url, "--cluster", "shop", "--timeout", "30")
+
+    assert re.search(r"ada@example.com.send has failed.*no such address", found[1], re.DOTALL), found
 
 
 async def test_topics_show_subscribers_and_retention():

@@ -10,6 +10,7 @@ classes use the actor in `waiting_invoker.py`.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, ClassVar
 
@@ -147,6 +148,9 @@ class GrainActor:
         receive = grain.on_receive if grain.__dbgrains_states__ is None else checked_on_receive(context, grain)
         if has_key:
             receive = partial(receive_unless_duplicate, grain, receive)
+        if self._kind.around_receive:
+            for around in self._kind.around_receive.values():
+                receive = partial(_receive_within, around(context, context.headers), receive)
         propagation = context._system.propagation
         if propagation is None:
             return receive(message)
@@ -237,6 +241,13 @@ class InlineGrainActor(GrainActor):
         except BaseException as error:  # noqa: BLE001 - the sender gets whatever `on_receive` raises
             self._fail_message(context, error)
             return None
+
+
+async def _receive_within(
+    manager: AbstractContextManager[object] | None, receive: Callable[[object], Awaitable[object]], message: object
+) -> object:
+    with manager or nullcontext():
+        return await receive(message)
 
 
 def oneway_reply(context: TypedCell, method: GrainMethod) -> object:
