@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator
 from datetime import timedelta
 from html.parser import HTMLParser
 from typing import Any
+from unittest.mock import AsyncMock
 
 import httpx
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from dbgrains import AccessPolicy, Cluster, ConfigError, Grain, RemoteConfig, SingleNodeIdentityLookup, State, Topics
 from dbgrains.asgi import DashboardApp, dashboard
 from dbgrains.asgi.protocols import Scope
+from dbgrains.errors import StorageUnavailableError
 
 HOST = "http://127.0.0.1:8642"
 
@@ -140,6 +142,26 @@ async def test_logged_in_user_needs_no_token(cluster: Cluster):
 
     assert app.first_fragment == ""
     assert (nobody.status_code, ada.status_code) == (401, 200)
+
+
+async def test_error_of_login_is_left_to_the_parent_application(cluster: Cluster):
+    def login(scope: Scope) -> str:
+        raise StorageUnavailableError("no response from the sessions at 10.1.2.3")
+
+    async with browser_of(dashboard(cluster, login=login)) as browser:
+        with pytest.raises(StorageUnavailableError):
+            await browser.get("/api/cluster")
+
+
+async def test_disconnect_during_an_action_raises_nothing(cluster: Cluster):
+    headers = [(b"host", b"localhost"), (b"content-type", b"application/json")]
+    scope = {"type": "http", "method": "POST", "path": "/api/drain", "query_string": b"", "headers": headers}
+    receive, send = AsyncMock(return_value={"type": "http.disconnect"}), AsyncMock()
+
+    await dashboard(cluster, login=lambda _: "ops", actions=True)(scope, receive, send)
+
+    receive.assert_awaited_once()
+    send.assert_not_awaited()
 
 
 async def test_access_policy_applies(cluster: Cluster):
