@@ -61,13 +61,13 @@ class ClusterViews:
         for check in checks.values():
             check.refresh()
         view = await self._survey.look()
-        reminders = self.reminders.latest or RemindersView([], [])
-        unchecked = {name: check.error for name, check in checks.items() if check.latest is None}
+        reminders = self.reminders.current or RemindersView([], [])
+        unchecked = {name: check.error for name, check in checks.items() if check.current is None}
         if reminders.silent:
             unchecked["overdue jobs"] = f"no answer from {', '.join(reminders.silent)}"
         return {
             **msgspec.structs.asdict(view),
-            "run_problems": self.workflows.problems.latest,
+            "run_problems": self.workflows.problems.current,
             "failed_reminders": len(reminders.failed),
             "has_more_failed": reminders.has_more_failed,
             "job_problems": reminders.problems,
@@ -84,7 +84,7 @@ class ClusterViews:
             for kind in view.kinds
             if any(not lacks(one.labels.get(INDEX_LABEL + kind.name, ""), _LISTED) for one in view.members)
         ]
-        return {**msgspec.structs.asdict(view), "run_problems": self.workflows.problems.latest, "listed": listed}
+        return {**msgspec.structs.asdict(view), "run_problems": self.workflows.problems.current, "listed": listed}
 
     async def jobs(self, selection: Selection) -> dict[str, object]:
         found = (await self.reminders.get()).excerpt(selection.find, selection.rows)
@@ -92,7 +92,7 @@ class ClusterViews:
 
     def jobs_of(self, kind: str, identity: str) -> dict[str, object]:
         """Uses only the cache, because a grain's page must also respond during a database outage."""
-        if (known := self.reminders.latest) is None:
+        if (known := self.reminders.current) is None:
             return {"rows": None, "error": self.reminders.error}
         rows = known.troubling(kind, identity)
         is_partial = known.has_more_failed or known.is_partial or len(rows) > GRAIN_JOBS_MAX

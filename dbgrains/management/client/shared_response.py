@@ -12,7 +12,7 @@ from dbgrains.concurrency.tasks import new_task
 from dbgrains.errors import DbgrainsError
 
 OUTDATED_S: Final = 20.0
-"""The time for which `latest` still returns a result that is no longer fresh."""
+"""The time for which `current` still returns a result that is no longer fresh."""
 
 
 class SharedResponse[T]:
@@ -31,13 +31,19 @@ class SharedResponse[T]:
 
     @property
     def latest(self) -> T | None:
-        """The cached result. None if there is none, if it is outdated, or if the last query has failed."""
-        if self._known is None or time.monotonic() - self._known[1] > self._fresh_s + OUTDATED_S:
+        """The cached result, or None before the first one. Starts a background refresh if it is stale."""
+        self.refresh()
+        return None if self._known is None else self._known[0]
+
+    @property
+    def current(self) -> T | None:
+        """The cached result, unless it is outdated or a later query has failed."""
+        if self.error or self._known is None or time.monotonic() - self._known[1] > self._fresh_s + OUTDATED_S:
             return None
         return self._known[0]
 
     def refresh(self) -> None:
-        """Start to renew `latest` in the background, if it is stale."""
+        """Start to renew the result in the background, if it is stale."""
         if (self._asking is None or self._asking.done()) and time.monotonic() - self._asked_at > self._fresh_s:
             self._asked_at = time.monotonic()
             self._asking = new_task(self._renew())
@@ -57,7 +63,7 @@ class SharedResponse[T]:
                 try:
                     response = await self._ask()
                 except DbgrainsError as error:
-                    self._known, self.error = None, str(error)
+                    self.error = str(error)
                     raise
                 self._known, self.error = (response, time.monotonic()), ""
             return self._known[0]
