@@ -183,7 +183,7 @@ WITH empty AS (DELETE FROM dbgrains_topics AS known WHERE {_IS_EMPTY} RETURNING 
 )
 DELETE FROM dbgrains_messages WHERE cluster = $1 AND topic = ANY(ARRAY(SELECT topic FROM empty))
 """
-"""The statement checks again, because a write may have committed between the snapshot of `_LOCK_EMPTY` and its locks."""
+"""Checks again, because a write may have committed between the snapshot of `_LOCK_EMPTY` and its locks."""
 
 _READ: Final = f"""
 SELECT epoch, sequence, count, at_ms, data FROM (
