@@ -37,6 +37,7 @@ RELEASED = {
     "SEQUENCE_HEADER": "dbgrains-topic-sequence",
     "EPOCH_HEADER": "dbgrains-topic-epoch",
     "DEAD_LETTER_HEADER": "dbgrains-topic-dead-letter",
+    "FORWARDER_HEADER": "dbgrains-topic-forwarder",
     "FORMER_HEADER": "dbgrains-topic-former-member",
     "ONLY_ASKS_HEADER": "dbgrains-topic-only-asks",
     "CACHE_MISS_HEADER": "dbgrains-topic-cache-miss",

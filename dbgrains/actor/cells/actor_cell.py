@@ -40,6 +40,7 @@ from dbgrains.actor.timers import Timers
 from dbgrains.concurrency.tasks import task_that_cannot_exit
 from dbgrains.config.durations import check_seconds
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StoppedError
+from dbgrains.model.headers import FORWARDER_HEADER, TOPIC_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
@@ -127,7 +128,12 @@ class ActorCell(LifecycleCell):
             )
         if isinstance(self._message, STARTS_AND_ENDS):  # `target` would mistake it for its own lifecycle message
             return
-        headers = self._fenced_headers(target, self._forwarded_headers())
+        headers = self._forwarded_headers()
+        if headers is not None and TOPIC_HEADER in headers and not self._system.registry.is_local(target):
+            # Name the first forwarder, which is the subscriber. A local target finds it in its `PassedOnReply`.
+            first = self._sender._actor if isinstance(self._sender, PassedOnReply) else self.describe()
+            headers = {FORWARDER_HEADER: first, **headers}
+        headers = self._fenced_headers(target, headers)
         kept_by_handler = bool(self._status & KEPT)
         sender = self._keep_sender()  # sets `KEPT`, so that this turn may end without responding
         if self._status & RESPONDED:

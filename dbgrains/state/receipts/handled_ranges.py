@@ -175,6 +175,16 @@ class HandledRanges(msgspec.Struct, frozen=True, gc=False):
     def _is_in_exact_range(self, position: Position) -> bool:
         return any(span.first <= position <= span.last and span.is_exact for span in self.ranges)
 
+    def spans(self, position: Position) -> bool:
+        """True if a range has the epoch and the sequence number of this message.
+
+        It was then handled, unless the topic has restarted its numbers and they have lined up by chance.
+        """
+        return any(
+            span.first <= position <= span.last and span.first.sequence <= position.sequence <= span.last.sequence
+            for span in self.ranges
+        )
+
     def uncertain_until(self, position: Position) -> Position | None:
         """If the record cannot tell whether this message was handled, return where that doubt ends. Otherwise None."""
         if self._calls_of(position) is not None:

@@ -4,6 +4,9 @@ A grain stores one record per topic, under the name `@topic <topic>`, which says
 record is saved in the same write as the grain's state. So either the handler's changes and the record are both stored,
 and a redelivery is skipped, or neither is, and a redelivery runs.
 
+An activation loads its records, so beyond `TOPICS_MAX` the least recently used one is *archived*: it becomes an entry
+among the grain's idempotency keys, which is read on demand and expires.
+
 Start with `MessageReceipt`. `handled_ranges` has the record, and `call_numbers` tells apart several handler calls for
 one message.
 """
@@ -12,17 +15,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote
+
+import msgspec
 
 from dbgrains.actor.reply import PassedOnReply
 from dbgrains.core.activation.methods.invoker import GrainActor
 from dbgrains.core.grains.method import IS_TRANSACTION
-from dbgrains.errors import Outcome, StateError
+from dbgrains.errors import NonRetryableError, Outcome, StateError
 from dbgrains.logs.logger import get_logger
-from dbgrains.model.headers import DEAD_LETTER_HEADER
+from dbgrains.model.headers import DEAD_LETTER_HEADER, FORWARDER_HEADER
 from dbgrains.model.identity import encoded
-from dbgrains.pubsub.messages import TopicMessage
+from dbgrains.pubsub.messages import REDELIVERED_TOPIC, TopicMessage
+from dbgrains.pubsub.persistence.retention import DEAD_LETTERS_KEEP_S
 from dbgrains.pubsub.receiver.acknowledgement import AckSender, MessageAck
+from dbgrains.pubsub.receiver.batch_results import MAY_HAVE_RUN
 from dbgrains.pubsub.rules import Position
+from dbgrains.pubsub.slot import PUBSUB
+from dbgrains.pubsub.topics import Topics
 from dbgrains.state.commit.changes import Changes, HandledCall
 from dbgrains.state.receipts.call_numbers import CallNumbers, MessageCall
 from dbgrains.state.receipts.handled_ranges import HandledRanges
@@ -36,7 +46,7 @@ PREFIX: Final = "@topic "
 """The prefix of the records' names. They cannot collide with the name of a state, which never contains a space."""
 
 TOPICS_MAX: Final = 1_000
-"""Records that are retained per grain. There is a limit because each activation loads them all."""
+"""Records per grain that are not archived."""
 
 _NOTHING_HANDLED: Final = HandledRanges()
 
@@ -73,19 +83,29 @@ def handles_message(block: Transaction) -> bool:
     return any(isinstance(one._receipt, MessageReceipt) for one in block._open_blocks())
 
 
+def _forwarder(session: StateSession) -> str | None:
+    """The subscriber that has forwarded the current message, if one has."""
+    sender = session.context.mailbox_sender()
+    return session.context.headers.get(FORWARDER_HEADER, sender._actor if isinstance(sender, PassedOnReply) else None)
+
+
 class HandledMessages:
     """The deduplication records of one active grain: one per topic, with the positions of the messages it has handled.
     An override of `on_receive` may call the transactional handler several times for one message, and fail in between.
     So a record also lists the numbered *calls* that are done, until the whole handler is known to have succeeded.
     """
 
-    __slots__ = ("_last_acks", "_saved", "_session", "_skip_warnings", "call_numbers")
+    __slots__ = ("_archived", "_forwarded", "_last_acks", "_saved", "_session", "_skip_warnings", "call_numbers")
 
     def __init__(self, session: StateSession, stored: Mapping[str, bytes]) -> None:
         """Pick the records out of `stored`, the values that the grain has loaded."""
         self._session = session
         self._saved = {name: HandledRanges.of(value) for name, value in stored.items() if name.startswith(PREFIX)}
         """The records by name. One changes only after its write has succeeded, and then moves to the end."""
+        self._archived: tuple[str, HandledRanges] | None = None
+        """The name and record that were last read from the archive."""
+        self._forwarded: dict[tuple[str, str], HandledRanges] | None = None
+        """The forwarded messages that this activation has applied, by record name and forwarding subscriber."""
         self._last_acks: dict[str, tuple[Position, MessageAck]] = {}
         """The last delivery for each record, if the handler may make several calls."""
         self._skip_warnings: _SkipWarnings | None = None
@@ -105,19 +125,24 @@ class HandledMessages:
     async def record_delivery(self, message: TopicMessage, call: int) -> Duplicate | None:
         """Record handler call number `call` for `message` in the open block, unless it is a duplicate.
 
-        Returns None if the handler must run. Raises StateError for a dead letter that is too old to decide that.
+        Returns None if the handler must run. Raises if neither running nor skipping it is safe.
 
         A record has a limited size and drops old positions, so a message is a duplicate, new, or too old to tell.
         """
         name = PREFIX + encoded(message.topic)
         position = Position(message.epoch, message.sequence)
-        record = self._saved.get(name, _NOTHING_HANDLED)
+        if name not in self._saved and len(self._saved) >= TOPICS_MAX:
+            entry = await self._session.find_key(name, 0.0)  # empty if the grain has been deleted since
+            self._archived = name, HandledRanges.of(msgspec.msgpack.decode(entry)[0] if entry else b"")
+        record = self._record(name)
         # First shrink the record: once the handler of its latest message has succeeded, that message's calls need no
         # tracking. With one call, the commit proves the success. With several, `_track_delivery` remembers each
         # delivery, and returns the position of the previous one if its handler has succeeded.
         is_latest_finished = self._makes_one_call() or self._track_delivery(name, position) == record.latest
         if is_latest_finished and name in self._saved:
             record = self._saved[name] = record.with_latest_finished()
+        elif is_latest_finished and record.ranges:
+            self._archived = name, (record := record.with_latest_finished())
 
         # A redelivered dead letter has failed before, perhaps halfway. If the record no longer lists which calls were
         # done, running it could repeat some, and skipping it could lose others.
@@ -129,13 +154,29 @@ class HandledMessages:
             )
 
         if record.has(position, call):
+            for other, applied in self._other_forwarders(name).items():
+                if applied.has(position, 1):  # so this is no redelivery
+                    raise NonRetryableError(
+                        f"{self._session.what} applies message {position} of {message.topic!r} only once, and {other} "
+                        "has forwarded it too. Call a method instead of forwarding"
+                    )
             await self._confirm_before_skipping(name)
             self._warnings.skipped_duplicate(message)
             return Duplicate()
 
-        # A message that is too old to tell is skipped, rather than risk applying it twice.
+        # A message that is too old to tell does not run, because that could apply it twice.
         uncertain_until = record.uncertain_until(position)
         if uncertain_until is not None and not self._is_unapplied_dead_letter(message.topic, position):
+            # A forwarder or an override may leave gaps on purpose. Then an ordinary redelivery can be this old too.
+            # But the gaps of one forwarder may be the messages of another, which lags.
+            gets_all = self._makes_one_call() and isinstance(self._session.context.mailbox_sender(), AckSender)
+            if (gets_all or self._other_forwarders(name)) and not record.spans(position):
+                raise NonRetryableError(
+                    f"Cannot tell whether {self._session.what} has applied message {position} of {message.topic!r}: "
+                    "it is older than the grain's deduplication records. Check the grain's state, and publish the "
+                    "message again if it is missing",
+                    details=MAY_HAVE_RUN,
+                )
             await self._confirm_before_skipping(name)
             if call == 1:  # one warning per message is enough
                 self._warnings.skipped_uncertain(message, uncertain_until)
@@ -143,6 +184,23 @@ class HandledMessages:
 
         await self._session.save(self._changes_to_record(name, position, call))
         return None
+
+    def _record(self, name: str) -> HandledRanges:
+        if name in self._saved:
+            return self._saved[name]
+        return self._archived[1] if self._archived is not None and self._archived[0] == name else _NOTHING_HANDLED
+
+    def _other_forwarders(self, name: str) -> dict[str, HandledRanges]:
+        """If the current message was forwarded, what this activation has applied from the topic's other subscribers."""
+        if not self._forwarded or (own := _forwarder(self._session)) is None:
+            return {}
+        return {other: applied for (topic, other), applied in self._forwarded.items() if topic == name and other != own}
+
+    def _remember_forwarded(self, key: tuple[str, str], position: Position) -> None:
+        forwarded = self._forwarded = self._forwarded or {}
+        forwarded[key] = forwarded.pop(key, _NOTHING_HANDLED).with_latest_finished().with_done(position, 1)
+        if len(forwarded) > TOPICS_MAX:
+            del forwarded[next(iter(forwarded))]
 
     def _makes_one_call(self) -> bool:
         """True if the transaction is the whole handler. An override or an outer decorator may call it several times."""
@@ -177,7 +235,8 @@ class HandledMessages:
 
         Skipping acknowledges the message without a write, so no write would notice that its effects are lost too.
         """
-        await self._session.check_stored(name)
+        if name in self._saved:  # an archived record has just been read
+            await self._session.check_stored(name)
 
     def _is_unapplied_dead_letter(self, topic: str, position: Position) -> bool:
         """True if the current message is a redelivered dead letter whose failure shows that it was not applied.
@@ -197,13 +256,12 @@ class HandledMessages:
 
     def _changes_to_record(self, name: str, position: Position, call: int) -> Changes:
         """Build the write that adds a call to the record `name`. Our copy is updated only if that write succeeds."""
-        record = self._saved.get(name, _NOTHING_HANDLED)
+        record, forwarder = self._record(name), _forwarder(self._session)
         values: dict[str, bytes | None] = {name: bytes(record.with_done(position, call))}
         evicted = None
         if name not in self._saved and len(self._saved) >= TOPICS_MAX:
             evicted = next(iter(self._saved))
             values[evicted] = None  # deletes the stored value
-            self._warn_of_eviction()
 
         def on_saved() -> None:
             # Look the record up again, because other calls may have been saved since. Reinserting it moves it to the
@@ -211,19 +269,32 @@ class HandledMessages:
             self._saved[name] = self._saved.pop(name, record).with_done(position, call)
             if evicted is not None:
                 self._saved.pop(evicted, None)
+                self._last_acks.pop(evicted, None)
+            if forwarder is not None and call == 1:
+                self._remember_forwarded((name, forwarder), position)
 
         changes = Changes(values=values, saved=on_saved)
         changes.handled.append(HandledCall(name, position, call))
+        if evicted is not None:
+            changes.add(self._archiving(evicted))
         return changes
 
-    def _warn_of_eviction(self) -> None:
+    def _archiving(self, name: str) -> Changes:
+        """Return the changes that archive a record for as long as its topic's messages or dead letters are retained."""
         context = self._session.context
+        if self._session.supports_keys:
+            topics, keep_s = PUBSUB.get(context.system.cluster), DEAD_LETTERS_KEEP_S
+            if isinstance(topics, Topics):
+                for topic in (unquote(name.removeprefix(PREFIX)), REDELIVERED_TOPIC):
+                    keep_s = max(keep_s, topics._keep_s(topic) or 0.0)
+            return self._session.keys.adding(name, msgspec.msgpack.encode([bytes(self._saved[name])]), keep_s, 0.0)
         context.system.summary.warning_once(
             "a grain handles too many topics, so a redelivered message may be applied twice",
             {"identity": context.identity},
             kind=context.kind,
-            help=f"only {TOPICS_MAX:,} are deduplicated per grain. Use fewer topics, or more subscribers",
+            help=f"only {TOPICS_MAX:,} are deduplicated per grain, unless the state store has `drops_ranges = True`",
         )
+        return Changes()
 
     def complete(self, changes: Changes) -> None:
         """Make the records in `changes` include every handler call of their transaction.
@@ -233,7 +304,7 @@ class HandledMessages:
         combined: dict[str, HandledRanges] = {}
         for name, position, call in changes.handled:
             if name not in combined:
-                combined[name] = self._saved.get(name, _NOTHING_HANDLED)
+                combined[name] = self._record(name)
             combined[name] = combined[name].with_done(position, call)
         for name, record in combined.items():
             if name in changes.values:
@@ -251,10 +322,9 @@ class _SkipWarnings:
     def skipped_duplicate(self, message: TopicMessage) -> None:
         """Warn, once, if the duplicate was forwarded. A plain redelivery is normal.
 
-        When two subscribers forward one message to this grain, the second copy looks like a redelivery.
+        If an earlier activation has applied another subscriber's copy, this one looks like a redelivery.
         """
-        was_forwarded = isinstance(self._session.context.mailbox_sender(), PassedOnReply)
-        if was_forwarded and not self._has_warned_of_forwarding:
+        if _forwarder(self._session) is not None and not self._has_warned_of_forwarding:
             self._has_warned_of_forwarding = True
             log.warning(
                 "topic messages skipped", grain=self._session.what, topic=message.topic, first=message.position,
