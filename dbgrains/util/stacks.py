@@ -53,14 +53,6 @@ def names_around_class() -> dict[str, object]:
     return {} if frame.f_locals is frame.f_globals else dict(frame.f_locals)
 
 
-def class_statement() -> Location:
-    """For a function that `__init_subclass__` calls: the `class` statement, below the hooks of its base classes."""
-    frame = sys._getframe(2)
-    while frame.f_back is not None and frame.f_code.co_name in ("__init_subclass__", "__new__"):
-        frame = frame.f_back
-    return _location_of(frame)
-
-
 # --- other threads ------------------------------------------------------------------------------------------
 
 

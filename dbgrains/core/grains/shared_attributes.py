@@ -1,30 +1,27 @@
-"""Warns about `items: list[int] = []` on a grain class: it looks like a dataclass field, but the grains share it."""
+"""Rejects `items: list[int] = []` on a grain class: it looks like a dataclass field, but the grains share it."""
 
 from __future__ import annotations
 
 import re
-import warnings
 from collections import deque
 from typing import Final
 
+from dbgrains.errors import ConfigError
 from dbgrains.util.introspection import annotations_of
-from dbgrains.util.stacks import class_statement
 
 _MUTABLE: Final = (list, dict, set, bytearray, deque)
 
 
-def warn_of_shared_attributes(cls: type) -> None:
-    """Warn about each mutable collection in the body of `cls`. Call it while the class is being defined."""
+def check_no_shared_attributes(cls: type) -> None:
+    """Raise ConfigError for a mutable collection in the body of `cls`."""
     for name, value in list(vars(cls).items()):
         kind = type(value)  # `isinstance` would evaluate a lazy proxy
         if not issubclass(kind, _MUTABLE) or hasattr(kind, "__get__") or _is_shared_on_purpose(cls, name):
             continue
-        text = (
+        raise ConfigError(
             f"{cls.__qualname__}.{name}: all grains of this class in a process share this {kind.__name__}. To give "
             "each grain its own, declare a `State`, or assign it in `__init__`. To share it, annotate it as `ClassVar`"
         )
-        where = class_statement()
-        warnings.warn_explicit(text, UserWarning, where.file, where.line, cls.__module__)
 
 
 def _is_shared_on_purpose(cls: type, name: str) -> bool:

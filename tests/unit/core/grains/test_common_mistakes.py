@@ -2,7 +2,6 @@
 
 import asyncio
 import copy
-import linecache
 import operator
 import socket
 from abc import ABC
@@ -16,6 +15,7 @@ import pytest
 
 from dbgrains import (
     Cluster,
+    ConfigError,
     DbgrainsError,
     Grain,
     GrainError,
@@ -251,18 +251,14 @@ async def test_task_group_in_workflow():
 
 
 @pytest.mark.parametrize("value", [[], {}, set(), deque(), defaultdict(int), bytearray()])
-def test_mutable_class_attribute_warns_at_its_class(value):
-    with pytest.warns(UserWarning, match=r"Cart\.items: all grains.*ClassVar") as caught:
+def test_mutable_class_attribute_is_refused(value):
+    with pytest.raises(ConfigError, match=r"Cart\.items: all grains.*State.*__init__.*ClassVar"):
 
         class Cart(Grain, ABC):
             items = value
 
-    [warning] = caught
-    assert linecache.getline(warning.filename, warning.lineno).strip() == "class Cart(Grain, ABC):"
 
-
-@pytest.mark.filterwarnings("error")
-def test_deliberate_class_attributes_do_not_warn():
+def test_deliberate_class_attributes_are_accepted():
     shared = []
 
     class Cart(Grain, transactional=False):
