@@ -17,7 +17,7 @@ from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.changes import Cause, changes, warn_of_changes
 from dbgrains.serialization.nodes import Node, Timestamp, Untyped, check_attributes
 from dbgrains.serialization.object_walk import CONTAINERS, PLAIN, objects_in
-from dbgrains.serialization.pydantic_api import VALIDATORS, is_incomplete, is_secret
+from dbgrains.serialization.pydantic_api import VALIDATORS, excluded_field, is_incomplete, is_secret
 from dbgrains.serialization.times import needs_text
 
 type TrialCheck = Callable[[object, bytes], None]
@@ -71,6 +71,11 @@ def check_objects(found: Iterable[tuple[type, list[Any]]]) -> list[Any]:
             raise TypeError(
                 f"a {cls.__name__} in an untyped position would arrive as clear text; annotate it, or the class that "
                 "holds it"
+            )
+        elif (name := excluded_field(cls)) is not None:
+            raise TypeError(
+                f"{cls.__name__}.{name} has `exclude=True`, but in an untyped position it would arrive as clear text "
+                f"in a dict; annotate the {cls.__name__}, or send a dict without that field"
             )
         elif issubclass(cls, (*CONTAINERS, deque)):
             for one in objects:

@@ -209,7 +209,7 @@ def test_web_view_honors_subclass_masking():
 
 class Remark(BaseModel):
     text: str = "fine"
-    note: str = Field("s3", exclude=True)
+    note: str = Field("s3", exclude_if=bool)
 
 
 def test_models_in_extras_round_trip_and_hide_excluded_fields():

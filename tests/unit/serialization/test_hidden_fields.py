@@ -161,8 +161,9 @@ def positions(annotation, value):
     }
 
 
+REFUSED = {"secret", "secret in a union with str", "exclude", "pydantic dataclass, exclude"}
 UNTYPED = list(positions(int, 1))[9:]
-"""The positions in which a secret is refused."""
+"""The positions in which those ways are refused."""
 
 
 def route(value):
@@ -211,7 +212,6 @@ async def test_gateway_shows_no_more_than_fastapi(name):
         app.get(f"/{number}", response_model=annotation)(route(value))
         methods |= {f"get{number}": returning(annotation, value), f"stream{number}": yielding(annotation, value)}
     kind = type("Users", (Grain,), methods)
-    has_secret = "SecretStr" in repr(WAYS[name][1])
 
     leaks, hidden_count = [], 0
     async with (
@@ -222,7 +222,7 @@ async def test_gateway_shows_no_more_than_fastapi(name):
         for number, (position, (annotation, value)) in enumerate(cases.items()):
             expected = (await theirs.get(f"/{number}")).text
             shown = {call: (await ours.post(f"/users/a/{call}{number}", json={})).text for call in ("get", "stream")}
-            if has_secret and position in UNTYPED:
+            if name in REFUSED and position in UNTYPED:
                 assert all("the call failed" in text for text in shown.values()), (position, shown)
                 hidden_count += 1
                 continue
@@ -240,7 +240,7 @@ async def test_gateway_shows_no_more_than_fastapi(name):
 @pytest.mark.parametrize("codec", ["msgpack", "json"])
 @pytest.mark.parametrize("holder", [in_dataclass, in_model])
 def test_grain_receives_hidden_fields(holder, codec):
-    cls, message = holder(Any, WAYS["exclude"][1])
+    cls, message = holder(Any, WAYS["exclude_if"][1])
     serializers = Serializers()
     serializers.register(cls, codec=codec)
 
@@ -291,7 +291,7 @@ def test_revealing_array_message_is_rejected():
     serializers.register(Pair)
 
     with pytest.raises(SerializationError, match="cannot hide secrets"):
-        serializers.encode(Pair(WAYS["exclude"][1]))
+        serializers.encode(Pair(WAYS["exclude_if"][1]))
 
 
 @pytest.mark.parametrize("name", WAYS)
@@ -300,7 +300,7 @@ def test_list_message_hides_what_pydantic_hides(name):
     messages = [] if "subclass" in name else [pydantic.RootModel[list[annotation]].model_construct([value])]
     untyped = [pydantic.RootModel[list[Any]]([value, [value], {"user": value}]), pydantic.RootModel[Any](value)]
     for message in untyped:
-        if "SecretStr" in repr(value):
+        if name in REFUSED:
             with pytest.raises(SerializationError, match="would arrive as clear text"):
                 as_topic_message(message, "json")
         else:
@@ -314,7 +314,7 @@ def test_list_message_hides_what_pydantic_hides(name):
 
 
 def test_list_message_is_plain_json_for_older_members():
-    message = pydantic.RootModel[list[Any]]([1, WAYS["exclude"][1]])
+    message = pydantic.RootModel[list[Any]]([1, WAYS["exclude_if"][1]])
     older_payload = b'[1,{"name":"ada","word":"hunter2"}]'
     serializers = Serializers()
     serializers.register(type(message))
@@ -343,7 +343,7 @@ def test_computed_fields_do_not_enlarge_list_message():
     serializers.register(lines)
 
     _, payload = serializers.encode(lines([Line(cents=50), {"more": [Line(cents=1)]}]))
-    with_secret = as_topic_message(lines([Line(cents=50), WAYS["exclude"][1]]), "json")
+    with_secret = as_topic_message(lines([Line(cents=50), WAYS["exclude_if"][1]]), "json")
 
     assert payload == b'[{"cents":50},{"more":[{"cents":1}]}]'
     assert set(with_secret) == {'[{"cents":50,"euros":0.5},{"name":"ada"}]'}

@@ -29,7 +29,7 @@ class Order(pydantic.BaseModel):
 
 class User(pydantic.BaseModel):
     name: str
-    note: str = pydantic.Field(default="pays late", exclude=True)
+    note: str = pydantic.Field(default="pays late", exclude_if=bool)
     orders: list[Order] = []
 
 
@@ -176,6 +176,28 @@ def test_secret_is_refused(annotation, value, path, options):
     assert "hunter2" not in str(caught.value)
 
 
+class Customer(pydantic.BaseModel):
+    password: str = pydantic.Field(exclude=True)
+
+
+@pydantic.dataclasses.dataclass
+class Session:
+    password: str = pydantic.Field(exclude=True)
+
+
+@pytest.mark.parametrize("options", [{}, {"adds_web_form": True}, {"is_stored": True}])
+@pytest.mark.parametrize("cls", [Customer, Session])
+def test_excluded_field_is_refused_unless_its_class_is_annotated(cls, options):
+    value = cls(password="hunter2")
+    codec = AnnotationCodec(tuple[cls, dict[str, Any]], **options)
+
+    with pytest.raises(ValueError, match=rf"{cls.__name__}\.password.*clear text") as caught:
+        codec.pack((value, {"user": [value]}))
+
+    assert "hunter2" not in str(caught.value)
+    assert codec.decode(codec.pack((value, {}))) == (value, {})
+
+
 def test_annotated_secret_is_sent_beside_an_untyped_value():
     codec = AnnotationCodec(tuple[Key, pydantic.SecretStr, Any])
 
@@ -192,8 +214,8 @@ async def test_large_result_with_hidden_field_is_decoded_for_display():
 
 
 class Login(pydantic.BaseModel):
-    password: str = pydantic.Field(exclude=True)
-    digest: str = pydantic.Field(exclude=True)
+    password: str = pydantic.Field(exclude_if=bool)
+    digest: str = pydantic.Field(exclude_if=bool)
 
 
 class Page(pydantic.BaseModel, Generic[T]):
