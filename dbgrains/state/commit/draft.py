@@ -159,6 +159,7 @@ class Draft[T]:
         if self.memory.draft is self:  # other calls may run before `close`, and must not detach from a committed value
             self.memory.draft = None
         self.memory.invalidate_reads()
+        self.memory.history.commits += 1
         for save in self.memory.waiting_saves():
             if save not in self._included_saves and save is not self._commit_save:
                 save.is_conflicting = True

@@ -14,7 +14,7 @@ from dbgrains.state.commit.outdated_objects import check_not_rolled_back
 from dbgrains.state.commit.value_encoding import Encoded
 from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind, ValidForm, ValueSave
-from dbgrains.state.commit.value_uses import find_holders, record_use, running_turn, user_of
+from dbgrains.state.commit.value_uses import check_read_is_current, find_holders, record_use, running_turn, user_of
 from dbgrains.state.commit.value_watch import UNKNOWN, Use, watch_of
 
 UNCHANGED: Final[Any] = object()
@@ -32,6 +32,8 @@ def start_save[T](memory: ValueInMemory[T], value: T) -> Changes:
     """
     if memory.draft is not None:
         memory.draft.detach()  # or this could store the uncommitted mutations of another call's transaction
+    if memory.history.commits and value is not UNCHANGED:
+        check_read_is_current(memory)
     if value is UNCHANGED:
         check_not_rolled_back(memory)
         save = start_in_place(memory, SaveKind.MUTATION)
@@ -46,6 +48,7 @@ def start_save[T](memory: ValueInMemory[T], value: T) -> Changes:
 
 
 def start_clear[T](memory: ValueInMemory[T]) -> Changes:
+    check_read_is_current(memory)
     save = _start_replacement(memory, memory.make_default())
     return memory.changes(save, memory.encode_default(save.value))
 

@@ -120,6 +120,7 @@ class ValueInMemory[T](ValueEncoding[T]):
         self.replace(self.decode(payload))
         self._has_unknown_fields = None
         self.invalidate_reads()
+        self.history.commits += 1
         if self.watch is not None:
             self.watch.handed_to_task = None
 

@@ -44,6 +44,8 @@ class SaveHistory(msgspec.Struct, gc=False):
     """Counts how often a save, load or rollback has replaced the value's object."""
     invalidations: int = 0
     """Counts the rollbacks and transactions after which an object that was read earlier is outdated."""
+    commits: int = 0
+    """Counts the transactions and repairs that have changed the value."""
 
 
 class ValidForm(msgspec.Struct, gc=False):

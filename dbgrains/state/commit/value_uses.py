@@ -83,11 +83,26 @@ def read(memory: ValueInMemory[Any]) -> Any:
     if is_as_after_read and CURRENT_TURN.get() is None and memory.session.context.is_in_readonly_handler():
         pass  # a shortcut for the most frequent read
     elif memory.spec.may_be_mutable and is_mutable(memory.current):
-        record_use(memory, running_turn(memory))
+        if type(user := record_use(memory, running_turn(memory))) is Use:
+            user.commits_seen = memory.history.commits
     elif (turn := method_turn(memory.session.context)) is not None:  # a write in doubt may make this read stale
         use = use_of(memory, turn)
         use.invalidations, use.last_started = memory.history.invalidations, memory.history.last_started
+        use.commits_seen = memory.history.commits
     return memory.current
+
+
+def check_read_is_current(memory: ValueInMemory[Any]) -> None:
+    """Reject a method's new value if it may have been computed from one that a transaction has changed since."""
+    if (turn := method_turn(memory.session.context)) is None:
+        return
+    use = None if turn.used_values is None else turn.used_values.get(memory)
+    if use is not None and use.commits_seen not in (None, memory.history.commits):
+        raise StateError(
+            f"Cannot replace {memory.name} of {memory.session.what}: a transaction has changed it since {turn.method} "
+            "read it, and that change would be lost. Read `.value` again after the last `await`, or read and change "
+            "it inside `async with transaction(self):`"
+        )
 
 
 def assign(memory: ValueInMemory[Any], value: object) -> None:
@@ -98,13 +113,17 @@ def assign(memory: ValueInMemory[Any], value: object) -> None:
             f"Cannot assign to {memory.name} of {memory.session.what} in a @readonly method. Remove that decorator, or "
             "assign inside `async with transaction(self):`"
         )
+    check_read_is_current(memory)
     user = use_of(memory, turn) if isinstance(turn, Turn) else turn
+    has_read = isinstance(user, Use) and user.commits_seen is not None
     _hand_over(memory, watch, user)
     watch.add_author(user, watch.snapshot, memory.current)
     memory.current, memory.is_assigned = value, True
     watch.snapshot, watch.handed_to_task = UNKNOWN, None
     watch.last = user
     read(memory)
+    if isinstance(user, Use) and not has_read:
+        user.commits_seen = None
 
 
 def record_use(memory: ValueInMemory[Any], turn: Turn | Other, *, is_saving: bool = False) -> Use | Other:
@@ -236,3 +255,4 @@ def end_draft(memory: ValueInMemory[Any], turn: Turn | None, snapshot: bytes | N
     record_object(memory, running)
     if isinstance(user, Use):
         user.is_in_transaction, user.loaded = True, None if copy is None else (snapshot, copy)
+        user.commits_seen = memory.history.commits

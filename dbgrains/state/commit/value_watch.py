@@ -63,6 +63,8 @@ class Use(msgspec.Struct, eq=False):
     """The mutable object that it got last. The next two fields are those of the `SaveHistory` at that time."""
     invalidations: int = -1
     last_started: int = 0
+    commits_seen: int | None = None
+    """The history's `commits` when the turn last read the value. None if it has not read it."""
     before: Before | None = None
     """Set while it is an author."""
     rivals: tuple[Use, ...] = ()
