@@ -75,7 +75,7 @@ class Room(Grain, transactional=True):
     async def say(self, who: str, text: str) -> None:
         if not 0 < len(text) <= TEXT_MAX:
             raise GrainError(f"a line has 1 to {TEXT_MAX} characters", code="bad_line")
-        publisher = self.context.cluster.publisher()  # a line changes no state, so it needs no outbox
+        publisher = self.context.cluster.publisher()  # a line changes no state, so a key is enough
         await publisher.publish(topic_of(self.context.identity), Line(who, text), idempotency_key=str(uuid4()))
 
     async def on_receive(self, message: Any) -> None:

@@ -22,7 +22,7 @@ from dbgrains.config import REQUEST_TIMEOUT_S_MAX
 from dbgrains.config.durations import in_seconds
 from dbgrains.config.timeouts import check_timeout
 from dbgrains.core.activation.delivery import Activate
-from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, OpenTransaction
+from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, OpenTransaction, check_may_call_one_way
 from dbgrains.core.grains.idempotency_key import with_key
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.method import CallMessage
@@ -199,11 +199,7 @@ class MessagingClient(Requests):
                 message.method.name_in(error, identity)
             if block is not None and is_effect and has_changed_nothing(error):
                 block._uncount_effect()
-            block = None  # a failed call is the usual reason for a rollback, and no mistake
             raise
-        finally:
-            if block is not None and isinstance(message, CallMessage) and message.method.oneway:
-                block._record_call(message.method.full_name)
 
     def _cell_here(self, kind: str, identity: str) -> GrainCell | None:
         """The local activation, if the fast path may use it. Activates the grain if that can be done inline."""
@@ -299,9 +295,12 @@ class MessagingClient(Requests):
 def _marked(headers: Headers | None, block: OpenTransaction, message: object) -> Headers | None:
     """The headers for a call that `block` cannot roll back: see `calling_transaction`.
 
-    A one-way call is not marked, because its caller would not learn of the refusal.
+    A one-way call is refused instead, because its caller would not learn of the callee's refusal.
     """
-    if IDEMPOTENCY_HEADER in (headers or ()) or (isinstance(message, CallMessage) and message.method.oneway):
+    if isinstance(message, CallMessage) and message.method.oneway:
+        check_may_call_one_way(message.method, headers)
+        return headers
+    if IDEMPOTENCY_HEADER in (headers or ()):
         return headers
     return with_header(headers, TRANSACTION_HEADER, name) if (name := block._calling_name) else headers
 

@@ -17,7 +17,11 @@ from dbgrains.core.activation.short_outage import require_lease, wait_for_lease
 from dbgrains.core.activation.turns.call_chain import begin_call, end_reading, grace_deadline
 from dbgrains.core.activation.turns.calling_transaction import with_inherited_mark
 from dbgrains.core.activation.turns.effects import Operation
-from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, check_direct_effect, record_direct_call
+from dbgrains.core.activation.turns.open_transaction import (
+    OPEN_TRANSACTION,
+    check_may_call_one_way,
+    count_direct_effect,
+)
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.method import CallMessage
@@ -98,9 +102,10 @@ class GrainRequests(Requests, GrainCalls):
         A one-way call does not wait for an unreachable receiver.
         """
         if isinstance(message, CallMessage) and message.method.oneway:
+            check_may_call_one_way(message.method, headers)
             response = await self._send_oneway(identity, kind, message, timeout, headers)
             if response is None:  # it is buffered
-                record_direct_call(message.method.full_name)
+                count_direct_effect()
             return message.method.accepted if response is None else response
         block = OPEN_TRANSACTION.get() if self._cluster._has_transactions else None
         if block is not None and (kind, identity) in block._held_grains and block._is_of_running_code:
@@ -141,7 +146,6 @@ class GrainRequests(Requests, GrainCalls):
 
         Returns None if the receiver is unreachable or full, and the request was buffered (see `store_and_forward`).
         """
-        check_direct_effect("call a grain directly")
         if self._cell.is_fenced():
             await require_lease(self._cell)
         fenced_headers = FencedHeaders.of(self._cell, headers)

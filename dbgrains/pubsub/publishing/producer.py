@@ -28,7 +28,12 @@ from dbgrains.config import BatchingProducerConfig, described_type
 from dbgrains.config.durations import in_seconds
 from dbgrains.config.topics import BatchAction, PublishingErrorDecision, PubSubBatch
 from dbgrains.core.activation.turns.effects import Operation, record_effect
-from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION
+from dbgrains.core.activation.turns.open_transaction import (
+    OPEN_TRANSACTION,
+    check_direct_effect,
+    check_may_publish,
+    count_direct_effect,
+)
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.core.grains.idempotency_key import TRAVEL_TIME_MAX_S
 from dbgrains.errors import (
@@ -193,12 +198,9 @@ class BatchingProducer:
 
     def _put(self, produced: Produced) -> None:
         """Queue a message, and start a sender unless one runs."""
-        if (block := OPEN_TRANSACTION.get()) is not None:  # `check_direct_effect` and `record_direct_call`, inlined
-            block._check_direct_effect("publish directly")
+        if OPEN_TRANSACTION.get() is not None:
+            _check_outside_transaction()
         self._queue.put(produced)
-        if block is not None:
-            block._record_call("produce")
-            block._count_effect()
         if (cell := self._publisher.grain_context) is not None:
             record_effect(responsible_turns(cell))
         if self._sender is None or self._sender.done():
@@ -237,6 +239,7 @@ class BatchingProducer:
         if produced.done():
             return produced
         if is_full:
+            _check_outside_transaction()
             # Record a side effect of the calling grain's method, which is then no longer safe to retry if it fails.
             with Operation(responsible_turns(self._publisher.grain_context)):
                 await self._queue.put_when_free(produced)
@@ -597,3 +600,9 @@ def check_producer_config(config: object) -> BatchingProducerConfig | None:
     if config is None or isinstance(config, BatchingProducerConfig):
         return config
     raise ConfigError(f"batching_producer: got {config!r:.80}; expected a BatchingProducerConfig")
+
+
+def _check_outside_transaction() -> None:
+    check_direct_effect("publish directly")
+    check_may_publish("use a batching producer")
+    count_direct_effect()  # a task of a block that has ended may still run during its turn

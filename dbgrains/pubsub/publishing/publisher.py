@@ -14,7 +14,7 @@ from weakref import WeakSet
 from dbgrains.actor.fence import with_header
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX
 from dbgrains.config.timeouts import check_timeout
-from dbgrains.core.activation.turns.open_transaction import check_direct_effect, record_direct_call
+from dbgrains.core.activation.turns.open_transaction import check_direct_effect, check_may_publish, count_direct_effect
 from dbgrains.core.grains.idempotency_key import with_key
 from dbgrains.core.messaging.digest import digest_headers
 from dbgrains.errors import (
@@ -217,7 +217,7 @@ class Publisher:
         digests: Headers | None,
     ) -> PublishResult:
         """Publish the messages that can be encoded, and list the others in the result. Raises if there are none."""
-        topic = self._check(topic, wait_for)
+        topic = self._check(topic, wait_for, idempotency_key)
         await self.turn()
         items: list[object] = []
         payloads: list[Payload] = []
@@ -400,13 +400,15 @@ class Publisher:
             failed=reply.failed,
         )
 
-    def _check(self, topic: object, wait_for: object) -> str:
+    def _check(self, topic: object, wait_for: object, idempotency_key: str | None) -> str:
         """Return the name of the topic."""
         name = check_topic(topic)
         if wait_for not in ("accepted", "delivered"):
             raise ConfigError(f"wait_for: got {wait_for!r:.80}; expected 'accepted' or 'delivered'")
         check_direct_effect("publish directly")
-        record_direct_call("publish")
+        if idempotency_key is None:
+            check_may_publish("publish directly")
+        count_direct_effect()
         return name
 
     def __repr__(self) -> str:

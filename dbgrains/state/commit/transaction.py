@@ -36,7 +36,6 @@ from dbgrains.jobs.queue.calls import is_acknowledged, mark_acknowledged
 from dbgrains.model.headers import TRANSACTION_HEADER
 from dbgrains.state.checks.call_check import report_if_left_open
 from dbgrains.state.checks.call_record import record_of
-from dbgrains.state.checks.mistakes import CALL_BEFORE_ROLLBACK, report_in_turn
 from dbgrains.state.commit.changed_keys import StoredFacts
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.draft import Draft
@@ -99,8 +98,6 @@ class Transaction:
     """True if the commit records that the running reminder or job is done."""
     _turn: Turn | None
     """The call or message during which the block was entered."""
-    _direct_call: str
-    """The block's first one-way call or publish, which a rollback cannot undo. Empty if it has made none."""
     _receipt: Receipt | None
     """None unless the block wraps a method whose call may be a duplicate."""
     _nested_receipts: list[Receipt]
@@ -224,11 +221,6 @@ class Transaction:
 
     def _too_many_changes(self) -> ValueError:
         return ValueError(f"Cannot save {self._session.what}: more than {CHANGES_MAX:,} changes in one transaction")
-
-    def _record_call(self, name: str) -> None:
-        if self._is_of_running_code:
-            for block in self._open_blocks():
-                block._direct_call = block._direct_call or name
 
     def _count_effect(self) -> None:
         if self._turn is not None and self._is_of_running_code:
@@ -400,7 +392,7 @@ class Transaction:
             await self._begin()  # this may wait for the write lock and fail, so nothing is registered before it
 
         # The same object may be entered again after it has exited, so each entry resets it.
-        self._receipt, self._nested_receipts, self.acknowledges, self._direct_call = None, [], False, ""
+        self._receipt, self._nested_receipts, self.acknowledges = None, [], False
         self._phase = Phase.OPEN
         self._cluster._has_transactions = True
         # `_close` undoes these registrations, whatever the outcome.
@@ -639,8 +631,6 @@ class Transaction:
             receipt.failed(error)
         if (record := record_of(self._session.context)) is not None:
             record.reads.discard_entries()
-        if self._direct_call:
-            report_in_turn(CALL_BEFORE_ROLLBACK, self._session.context, self._turn, call=self._direct_call)
         # A reminder or job can be acknowledged only once. If an earlier block of the same call has done that, this one
         # was rejected like a duplicate. One block around the whole method avoids that.
         if self._outer is None and is_acknowledged(self._turn) and isinstance(error, ReminderOutdatedError):

@@ -107,6 +107,8 @@ STEPS = KEYED_STEPS | {
     "forget": lambda grain: grain.forget(),
     "decline": decline,
 }
+IMPOSSIBLE = {("stateless", "reminder"), ("keyed", "one-way call"), ("keyed", "publish")}
+"""Callers, and the steps that they cannot take."""
 
 
 class Meter(Grain, transactional=False):
@@ -389,7 +391,7 @@ CALLERS = ["idempotent", "reentrant", "keyed", "stateless"]
 @pytest.mark.parametrize("outage", [stall, refuse])
 @pytest.mark.parametrize(
     ("caller", "step"),
-    [(caller, step) for caller in CALLERS for step in STEPS if (caller, step) != ("stateless", "reminder")],
+    [(caller, step) for caller in CALLERS for step in STEPS if (caller, step) not in IMPOSSIBLE],
 )
 def test_step_after_the_lease_has_expired_waits_for_its_renewal(outage, caller, step):
     async def scenario(sim, cluster):
@@ -673,15 +675,10 @@ async def call_that_may_have_run(cluster):
         await cluster.grain(Mailer, "slow", timeout=0.2).refuse()
 
 
-async def produce(_):
-    APP["producer"].produce("sold")
-
-
 HELPERS = {
     "call": (lambda cluster: cluster.grain(Mailer, "one").send("sold"), False),
     "call that may have run": (call_that_may_have_run, False),
-    "publish": (lambda cluster: cluster.publisher().publish("sales", "sold"), False),
-    "shared producer": (produce, False),
+    "publish": (lambda cluster: cluster.publisher().publish("sales", "sold", idempotency_key="sold"), False),
     "job": (lambda cluster: cluster.outbox.call(cluster.grain(Mailer, "one").send, "sold"), False),
     "idempotent call": (lambda cluster: cluster.grain(Mailer, "one").prepare(), True),
     "readonly call": (lambda cluster: cluster.grain(Meter, "one").read(), True),
@@ -692,7 +689,6 @@ HELPERS = {
 def test_keyed_call_does_not_wait_after_an_effect_through_the_applications_cluster(helper, waits):
     async def scenario(sim, cluster):
         APP.update(helper=lambda: helper(cluster), outage=lambda: refuse(sim, 2))
-        APP["producer"] = cluster.batching_producer("sales")
 
         shop = cluster.grain(Shop, "a", idempotency_key="1")
         (result,) = await asyncio.gather(shop.buy_with_helper("book"), return_exceptions=True)

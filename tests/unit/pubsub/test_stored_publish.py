@@ -1,12 +1,10 @@
 """`outbox.publish`: messages that commit with a transaction."""
 
 import asyncio
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
-from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ConfigError, Grain, GrainError, MessageError, PoisonPill, State, Topics, transaction
 from dbgrains.testing.cluster_fixture import cluster_of
@@ -30,15 +28,7 @@ class Hall(Grain, transactional=False):
         if number < 0:
             raise GrainError("declined")
 
-    async def announce(self) -> None:
-        await self.context.cluster.publisher().publish("bookings", 0)
-
     @transaction
-    async def announce_early(self, rolls_back: bool) -> None:
-        await self.announce()
-        if rolls_back:
-            raise GrainError("sold out")
-
     async def numbers(self) -> list[int]:
         return self.sold.value
 
@@ -85,14 +75,3 @@ async def test_unpublishable_message_is_rejected(topic, message, error, text):
     async with Cluster("shop") as cluster:
         with pytest.raises(error, match=text):
             await cluster.outbox.publish(topic, message)
-
-
-@pytest.mark.parametrize("rolls_back", [False, True])
-async def test_direct_publish_before_a_rollback_warns_once(rolls_back):
-    async with Cluster("shop", kinds=[Hall]) as cluster:
-        with capture_logs() as logs:
-            for name in "ab":
-                with suppress(GrainError):
-                    await cluster.grain(Hall, name).announce_early(rolls_back)
-
-    assert sum("outbox.publish" in line.get("help", "") for line in logs) == rolls_back

@@ -20,7 +20,6 @@ from dbgrains import (
     StateList,
     StateMap,
     idempotent,
-    oneway,
     readonly,
     reentrant,
     transaction,
@@ -64,9 +63,6 @@ class Wallet(Grain, transactional=False):
     @readonly
     async def read(self) -> int:
         return self.balance.value
-
-    @oneway
-    async def notify(self) -> None: ...
 
 
 def body(function):
@@ -161,11 +157,6 @@ def bob(self):
         (mutate_entry, mistakes.MAP_ENTRY),
         (mutate_item, mistakes.LIST_ITEM),
         (mutate_cached, mistakes.CACHED_OBJECT),
-        (then_roll_back(lambda self: bob(self).notify()), mistakes.CALL_BEFORE_ROLLBACK),
-        (
-            then_roll_back(lambda self: self.context.cluster.publisher().publish("news", "a")),
-            mistakes.CALL_BEFORE_ROLLBACK,
-        ),
         (then_roll_back(lambda self: bob(self).read()), None),
         (then_roll_back(lambda self: bob(self).run(body(fail))), None),
         (then_roll_back(lambda self: self.outbox.call(bob(self).top_up, 1)), None),
@@ -362,45 +353,6 @@ async def test_a_deliberate_use_is_silenced_by_its_logger(caplog):
         await cluster.grain(Wallet, "ada").run(body(mutate_item))
 
     assert [record.name for record in caplog.records] == ["dbgrains.checks.Wallet.run"]
-
-
-@pytest.mark.parametrize(
-    ("action", "is_mistake"),
-    [
-        (lambda cluster: cluster.grain(Wallet, "bob").run(body(save)), False),  # it is refused
-        (lambda cluster: cluster.grain(Wallet, "bob").notify(), True),
-        (lambda cluster: cluster.publisher().publish("news", "a"), True),
-        (lambda cluster: cluster.grain(Wallet, "bob").read(), False),
-        (lambda cluster: cluster.grain(Wallet, "bob").run(body(fail)), False),
-    ],
-)
-@pytest.mark.parametrize("is_global", [False, True])
-async def test_a_late_rollback_is_reported_once(cluster, reported, action, is_mistake, is_global):
-    wallet = cluster.grain(Wallet, "ada")
-    for _ in range(25):
-        await wallet.run(body(commit))
-
-    for _ in range(2):
-        await wallet.run(body(then_roll_back(lambda self: action(cluster if is_global else self.context.cluster))))
-
-    assert reported() == [("Wallet.run", mistakes.CALL_BEFORE_ROLLBACK.event)] * is_mistake
-
-
-async def test_a_rollback_in_a_hook_or_handler_names_it(reported):
-    class Listener(Grain, transactional=False):
-        count = State(int, default=0)
-
-        async def on_started(self) -> None:
-            await then_roll_back(lambda self: bob(self).notify())(self)
-
-        async def on_receive(self, message: str) -> None:
-            await self.on_started()
-
-    async with Cluster("bank", kinds=[Wallet, Listener]) as cluster:
-        await cluster.subscribe("news", cluster.grain(Listener, "a"), guarantee="at_most_once")
-        await cluster.publisher().publish("news", "a", wait_for="delivered")
-
-    assert [method for method, _ in reported()] == ["Listener.on_started", "Listener.on_receive"]
 
 
 @pytest.mark.parametrize("key", [None, "monthly"])

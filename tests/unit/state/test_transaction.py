@@ -565,7 +565,7 @@ async def test_self_deadlock_fails_immediately(bank):
 @in_virtual_time
 async def test_oneway_self_call_runs_afterwards(bank):
     async def tell(self):
-        await self.context.grain(Wallet, "ada").add_later(1)
+        await self.context.grain(Wallet, "ada", idempotency_key="once").add_later(1)
         await asyncio.sleep(1)
         self.count.value = 10
 

@@ -8,9 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextvars import ContextVar
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import ReminderWrite, StateTransaction
+from dbgrains.model.headers import IDEMPOTENCY_HEADER
+
+if TYPE_CHECKING:
+    from dbgrains.actor.process import Headers
+    from dbgrains.core.grains.method import GrainMethod
 
 
 class OpenTransaction(Protocol):
@@ -66,9 +72,6 @@ class OpenTransaction(Protocol):
     ) -> Any:
         """Run a call of one of `_held_grains` in that grain's part of the transaction."""
 
-    def _record_call(self, name: str) -> None:
-        """Record a one-way call or a publish that has taken effect, for the warning after a rollback."""
-
     def _count_effect(self) -> None:
         """Add one to the `direct_effects` of the block's turn."""
 
@@ -97,11 +100,27 @@ def reminder_changes_of_group(context: object) -> Mapping[str, ReminderWrite]:
     return block.reminders if block is not None and block._is_in_group_commit else {}
 
 
-def record_direct_call(name: str) -> None:
-    """Record a one-way call or publish in the running code's block, if any, because a rollback cannot undo it."""
-    if (block := OPEN_TRANSACTION.get()) is not None:
-        block._record_call(name)
-        block._count_effect()
+def check_may_publish(how: str) -> None:
+    """Refuse a publish without an idempotency key in the running code's block, because a rollback cannot undo it."""
+    if (block := OPEN_TRANSACTION.get()) is not None and (caller := block._calling_name):
+        raise ConfigError(
+            f"The transaction of {caller} cannot {how}, because a rollback would not undo that. Nothing was sent. Use "
+            "`self.outbox.publish`, which sends after the commit. If the message is right even after a rollback, "
+            "`publish` it with an idempotency key, or from a method that is not a transaction"
+        )
+
+
+def check_may_call_one_way(method: GrainMethod, headers: Headers | None) -> None:
+    """Refuse a one-way call in the running code's block, unless it is safe to repeat. A rollback cannot undo it."""
+    if (block := OPEN_TRANSACTION.get()) is None:
+        return
+    block._check_direct_effect("call a grain directly")
+    if not (method.repeatable or IDEMPOTENCY_HEADER in (headers or ())) and (caller := block._calling_name):
+        raise ConfigError(
+            f"The transaction of {caller} cannot call the @oneway method {method.full_name}, because a rollback would "
+            "not undo that. Nothing was sent. Use `self.outbox.call`, which calls after the commit. If it is safe to "
+            "repeat and to keep after a rollback, mark the method @idempotent, or give the call an idempotency key"
+        )
 
 
 def count_direct_effect() -> None:
