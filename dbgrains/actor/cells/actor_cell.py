@@ -40,7 +40,7 @@ from dbgrains.actor.timers import Timers
 from dbgrains.concurrency.tasks import task_that_cannot_exit
 from dbgrains.config.durations import check_seconds
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StoppedError
-from dbgrains.model.headers import FORWARDER_HEADER, TOPIC_HEADER
+from dbgrains.model.headers import FORWARDER_HEADER, TIMER_HEADER, TOPIC_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
@@ -148,7 +148,11 @@ class ActorCell(LifecycleCell):
         sending.send(self, self.props.sender_middleware, target, self._message, sender, headers, deadline)
 
     def _forwarded_headers(self) -> Headers | None:
-        return self._headers
+        # The receiver would take a tick for one of its own, and drop it when it is deactivated.
+        headers = self._headers
+        if headers is None or TIMER_HEADER not in headers:
+            return headers
+        return {name: text for name, text in headers.items() if name != TIMER_HEADER}
 
     def capture(self) -> CapturedContext:
         request = None if self._sender is None else share_request(self)

@@ -450,7 +450,7 @@ class GrainCell(ActorCell):
 
     def _forwarded_headers(self) -> Headers | None:
         # An idempotency key is scoped to this grain. The next receiver may get unrelated requests with the same key.
-        headers = self._headers
+        headers = super()._forwarded_headers()
         if headers is None or IDEMPOTENCY_HEADER not in headers:
             return headers
         return {name: text for name, text in headers.items() if name != IDEMPOTENCY_HEADER}

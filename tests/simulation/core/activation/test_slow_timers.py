@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from dbgrains import ClusterKind, Grain, Props, Started
+from dbgrains import PID, ClusterKind, Grain, Props, Started
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.mailbox.batching import MessageBatch, batching
 from tests.support.simulation import plain_stage, run_on_member
@@ -36,6 +36,9 @@ class Meter(Grain):
             self.context.deactivate()
         elif then == "forget":
             await self.forget()
+
+    async def pid(self) -> PID:
+        return self.context.self
 
     async def read(self) -> str:
         return "".join(self.seen)
@@ -102,6 +105,27 @@ def test_queued_tick_does_not_reactivate_its_grain(then):
         return await meter.read()
 
     assert run_on_member(work, plain_stage(Meter)) == ""
+
+
+class Relay(Grain):
+    async def start(self, target: PID) -> None:
+        self.target = target
+        self.timer = self.context.timers.send_repeatedly(1, self.context.self, "a")
+
+    async def on_receive(self, message: str) -> None:
+        self.timer.cancel()
+        self.context.forward(self.target)
+
+
+def test_forwarded_tick_reaches_the_next_activation_of_its_receiver():
+    async def work(cluster):
+        meter = cluster.grain(Meter, "m", timeout=100)
+        await cluster.grain(Relay, "r").start(await meter.pid())
+        await meter.block(5.2, then="deactivate")
+        await asyncio.sleep(10)
+        return await meter.read()
+
+    assert run_on_member(work, plain_stage(Meter, Relay)) == "a"
 
 
 class Auction(Grain):
