@@ -26,12 +26,12 @@ _TEXTS: Final = {
 
 async def examine_jobs(cluster: Cluster) -> list[Finding]:
     problems, silent = await read_job_problems(cluster)
-    findings = []
+    findings, at_least = [], "at least " if problems.is_partial else ""
     for problem, (state, advice) in _TEXTS.items():
         if count := problems.counts.get(problem):
             named = ", ".join(map(_name_of, problems.examples[problem][:NAMED_MAX]))
             more = ", ..." if count > NAMED_MAX else ""
-            findings.append(Finding("jobs", "warning", f"{count:,} {state}: {named}{more}", advice))
+            findings.append(Finding("jobs", "warning", f"{at_least}{count:,} {state}: {named}{more}", advice))
     if held := [row for row in problems.examples.get(JobProblem.FAILED, ()) if row.error == HAS_STEPS]:
         findings.append(Finding("jobs", "warning", f"{_name_of(held[0])} is held half-way through its steps", REMEDY))
     if problems.counts and not findings:
