@@ -15,7 +15,7 @@ from corrupting the new state:
 A transaction settles before it starts. Plain saves have these limits:
 
 * Until a write is settled, values and lists show the state before it, while a map may already show it.
-* A turn with a stale read gets StorageUnavailableError, then StateConflictError. `on_stopping` may still save other
+* A turn with a stale read gets StorageUnavailableError, then a StateError. `on_stopping` may still save other
   values. An interleaved method is not rejected if the write is settled while it awaits something else.
 * Equal appends of concurrent calls look like a retry of one write. Items with an id avoid that.
 """

@@ -15,7 +15,7 @@ from dbgrains import (
     StorageUnavailableError,
     transaction,
 )
-from dbgrains.errors import StateConflictError
+from dbgrains.errors import StateConflictError, StateError
 from dbgrains.state.session import session_of
 from tests.simulation.state.ledger import Ledger, lose_a_write, store_is_back, stored_after
 
@@ -65,7 +65,7 @@ def test_stale_resave_preserves_uncertain_write(at_once):
     assert stored_after(work, Stubborn) == ("ac", 2)
     assert list(map(type, errors)) == [
         StorageUnavailableError,
-        StorageUnavailableError if at_once else StateConflictError,
+        StorageUnavailableError if at_once else StateError,
     ]
 
 
