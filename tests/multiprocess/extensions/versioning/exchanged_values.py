@@ -63,7 +63,7 @@ VALUES: list[tuple[Any, Any]] = [
 @pydantic.dataclasses.dataclass
 class Login:
     name: str
-    password: str = pydantic.Field(exclude=True)
+    password: str = pydantic.Field(exclude_if=bool)
 
 
 class Joined(pydantic.BaseModel, extra="forbid"):
