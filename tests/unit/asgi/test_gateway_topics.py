@@ -68,7 +68,7 @@ async def events(url: str, count: int, last: str | None = None) -> list[tuple[st
 async def test_remote_message_hides_excluded_field_in_untyped_field():
     class User(pydantic.BaseModel):
         name: str = "ada"
-        note: str = pydantic.Field("pays late", exclude=True)
+        note: str = pydantic.Field("pays late", exclude_if=bool)
 
     class Joined(pydantic.BaseModel, extra="forbid"):
         text: dict[str, Any]
