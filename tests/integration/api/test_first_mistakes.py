@@ -86,15 +86,16 @@ async def test_change_in_readonly_method_names_decorator():
 
 
 async def test_bug_in_step_explains_the_wait(caplog):
-    async def ship(order: str) -> None: ...
+    async def ship(order: str) -> None:
+        print(order + 1)
 
     class Order(Grain):
         @workflow
         async def fulfil(self) -> None:
-            await workflow.step("ship", ship)
+            await workflow.step("ship", ship, "17")
 
     async with Cluster("shop", kinds=[Order]) as cluster:
         await cluster.grain(Order, "17").fulfil.start()
 
         await until(lambda: "workflow.options(attempts=" in caplog.text)
-        assert "missing 1 required positional argument: 'order'" in caplog.text
+        assert "can only concatenate str" in caplog.text

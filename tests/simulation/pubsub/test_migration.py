@@ -280,7 +280,7 @@ def test_late_subscribe_preserves_later_changes(
         return await change(*arguments)
 
     def note_guarantees(cluster: Any) -> None:
-        seen.append([one.subscription.guarantee for one in cluster.pubsub.busiest(1)[0].subscribers.values()])
+        seen.append([one.subscription.guarantee for one in cluster.pubsub.busiest(1, "")[0].subscribers.values()])
 
     class User(Grain):
         async def on_started(self) -> None:
