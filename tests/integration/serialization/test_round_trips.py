@@ -90,7 +90,7 @@ def keeper(number: int, value: Any, got: list[Any]) -> Any:
     return type(f"Keeper{number}", (Grain,), methods | {"kept": State(type(value), default=None)}, transactional=False)
 
 
-@pytest.mark.thorough
+@pytest.mark.gate
 async def test_no_value_changes_silently(monkeypatch: pytest.MonkeyPatch):
     got: list[Any] = []
     values = [(expected, value) for expected, some in CASES.items() for value in some]
