@@ -86,8 +86,8 @@ async def test_change_in_readonly_method_names_decorator():
 
 
 async def test_bug_in_step_explains_the_wait(caplog):
-    async def ship(order: str) -> None:
-        print(order + 1)
+    async def ship(order: str) -> str:
+        return order + 1
 
     class Order(Grain):
         @workflow
