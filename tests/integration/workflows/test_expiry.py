@@ -117,7 +117,7 @@ class Site:
     async def leftovers(self):
         """What the database has of any run."""
         if self.database == "redis":
-            async with Redis.from_url(self.url) as redis:
+            async with Redis.from_url(self.url.partition("?")[0]) as redis:
                 found = await redis.keys("*parcel.*/17*")
                 for key in await redis.keys("*"):
                     if await redis.type(key) == b"zset":

@@ -142,7 +142,7 @@ def cluster_of(
         lookup=LOOKUPS[lookup](redis_url),
         kinds=[
             ClusterKind(PROBE, Props.from_producer(Probe)),
-            Keeper,
+            *([Keeper] if lookup == "db" else []),  # the other lookups store no state
             *([] if version is None else [cart(version, versioned=versioned).kind(idle_timeout_s=IDLE_TIMEOUT_S)]),
         ],
         remote=RemoteConfig(port=port, keepalive_timeout_s=20.0 if patient else 1.5),

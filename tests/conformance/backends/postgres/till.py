@@ -58,7 +58,7 @@ class Till(Grain, transactional=False):
     async def forward(self, to: str) -> int:
         async with transaction(self) as tx:
             await (await tx.connection()).execute("INSERT INTO outbox VALUES ($1)", to)
-            return await self.context.grain(Till, to).pay(1)
+            return await self.context.grain(Till, to, idempotency_key=self.context.identity).pay(1)
 
     async def close(self) -> None: ...
 
