@@ -68,6 +68,8 @@ class FunctionStep:
         self._context, self._call, self._policy = context, call, policy
         self._what = f"step {name!r}"
         self._function = StepFunction(call, self._what)
+        if require_execution(self._what).is_live:  # a recorded step does not run, so its arguments may be outdated
+            self._function.check_arguments(self._what)
         if self._function.needs_thread and timeout_s is not None:
             raise ConfigError(f"{self._what} has a timeout, but a thread cannot be interrupted. Pass an async function")
         self._timeout_s = timeout_s or TIMEOUT_S

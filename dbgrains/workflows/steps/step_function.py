@@ -67,12 +67,16 @@ class StepFunction:
             )
         else:
             traits = _traits_of(function, what)
-        self.name, self.result_type, self.needs_thread, parameters = traits
-        if parameters is not None and call.func is function:
-            owner = () if plain is function else (self._owner,)
+        self.name, self.result_type, self.needs_thread, self._parameters = traits
+
+    def check_arguments(self, what: str) -> None:
+        """Raise ConfigError if the function cannot take them. In an attempt, that would look like a transient error."""
+        call = self._call
+        if self._parameters is not None and call.func is self._function:
+            owner = (self._owner,) if type(self._function) is MethodType else ()
             try:
-                parameters.bind(*owner, *call.args, **call.keywords)
-            except TypeError as error:  # in an attempt, it would look like a failure that a retry may fix
+                self._parameters.bind(*owner, *call.args, **call.keywords)
+            except TypeError as error:
                 raise ConfigError(f"{what} cannot call {self.name}: {error}. Fix its arguments") from None
 
     async def run(self) -> Any:

@@ -332,3 +332,26 @@ async def test_factory_must_not_return_a_class_that_overrides_a_workflow():
         assert await cluster.grain(Report, "titled").title() == "titled"
         with pytest.raises(ActivationFailedError, match="whose workflow build would never run"):
             await cluster.grain(Report, "fancy").title()
+
+
+async def test_recorded_step_replays_although_its_function_has_gained_a_parameter(cluster):
+    async def pack(order: str) -> str:
+        return order
+
+    async def pack_in_box(order: str, box: str) -> str:
+        return box
+
+    functions = [pack]
+
+    async def script(_):
+        packed = await workflow.step("pack", functions[-1], "tea")
+        await asyncio.sleep(3600)
+        return packed
+
+    run = await start(cluster, script)
+    await reaches(run, "waiting")
+    await evict(cluster)
+    functions.append(pack_in_box)
+    await cluster.reminders.pass_time(DAY)
+
+    assert await run.result() == "tea"
