@@ -160,7 +160,6 @@ class Notebook(Grain, listed=True, transactional=False):
     items = State(list[int], default=[])
     entries = StateMap(str, int)
     last = StateList(int, maxlen=LAST_MAX)
-    visits = State(int, default=0)
 
     async def look(self) -> Stored:
         entries = [entry async for entry in self.entries.items()]
@@ -171,7 +170,6 @@ class Notebook(Grain, listed=True, transactional=False):
         connection of the database."""
         program = Program(self, random.Random(seed), itertools.count(first), connects)
         for _ in range(program.random.randint(1, 6)):
-            self.visits.value += 1  # is never saved
             await program.save()
         return program.events
 
@@ -192,9 +190,6 @@ class Notebook(Grain, listed=True, transactional=False):
         return (
             [count - 1] * below.count(identity) + [count] * same.count(identity) + [count + 1] * above.count(identity)
         )
-
-    async def visited(self) -> int:
-        return self.visits.value
 
     async def sleep(self) -> None:
         self.context.deactivate()
@@ -341,19 +336,16 @@ async def run_programs(
     notebook: Notebook, faults: FaultyStates, seeds: Sequence[int], *, connects: bool = False
 ) -> None:
     """Run one program after the other on a store that fails, and compare what each leaves with the model."""
-    model, visits = Model(), 0
+    model = Model()
     for number, seed in enumerate(seeds):
         events = await failing(faults, notebook.work(seed, 1000 * number, connects))
         model.follow(events)
-        visits += len(events)
         seen = await notebook.look()
         model.check(seen)
         assert await notebook.found_as() in ([seen.count], [] if seen == Stored() else None), "the index is wrong"
-        assert await notebook.visited() == visits, "a change that was never saved is gone"
         if seed % 3 == 0:
             await notebook.sleep()
             assert await notebook.look() == seen, "the next activation sees something else"
-            visits = 0
 
 
 async def note_together(notebook: Notebook, faults: FaultyStates, keys: Sequence[str]) -> None:

@@ -93,7 +93,7 @@ def test_thousand_restarts_with_a_varying_default_keep_the_record_small():
         assert not warnings
         sizes.add(len(entries))
 
-    assert max(sizes) == 11, "five schemas, their classes, and that of the method"
+    assert max(sizes) == 12, "five schemas, their classes, that of the method, and the lineage"
 
 
 def test_removal_and_addition_stay_apart_after_many_deployments():

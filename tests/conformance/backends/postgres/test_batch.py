@@ -550,7 +550,10 @@ from types import SimpleNamespace
 from dbgrains import PostgresStateStore
 from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, Write
 from dbgrains.model.identity import ClusterIdentity
-from dbgrains.jobs.queue.store import Place, ReminderChange
+try:
+    from dbgrains.jobs.queue.store import Place, ReminderChange
+except ImportError:  # the previous release
+    from dbgrains.reminders.store import Place, ReminderChange
 
 async def work(store, jobs, queue):
     for _, job in (await jobs.due(queue, Place(), 99)).due:
