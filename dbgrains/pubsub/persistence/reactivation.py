@@ -11,14 +11,13 @@ from collections.abc import Iterator, Sequence
 from itertools import count
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.errors import DbgrainsError
+from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.message_log import log_of
 from dbgrains.util.backoff import backoff_s
 from dbgrains.wire.pubsub_pb2 import ReadKept
 
 if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.pubsub.runtime import TopicRuntime
 
 CONCURRENCY: Final = 50
@@ -36,10 +35,10 @@ async def reactivate(runtime: TopicRuntime, store: object, only: Sequence[str] |
         try:
             if left is None:
                 active = await log_of(store).active() if only is None else only
-                left = {one: None for one in active if one not in runtime.dispatchers and runtime.keep_s(one)}
+                left = {one: None for one in active if one not in runtime.dispatchers}
             queued = iter(list(left))  # shared, so each topic goes to one worker
             workers = range(min(len(left), CONCURRENCY))
-            await asyncio.gather(*(_activate_each(runtime.cluster, queued, left) for _ in workers))
+            await asyncio.gather(*(_activate_each(runtime, store, queued, left) for _ in workers))
         except DbgrainsError as error:
             about = {"text": str(error), "attempt": attempt + 1}
             runtime.summary.warning("failed to reactivate persistent topics", about, member=runtime.system.id)
@@ -64,10 +63,16 @@ async def reactivate_late(runtime: TopicRuntime, store: object, timeout_s: float
             runtime.summary.warning("failed to reactivate persistent topics", about, member=runtime.system.id)
 
 
-async def _activate_each(cluster: CoreCluster, topics: Iterator[str], left: dict[str, None]) -> None:
+async def _activate_each(runtime: TopicRuntime, store: object, topics: Iterator[str], left: dict[str, None]) -> None:
     """Activate topics and remove them from `left`, except those that are still on a leaving member."""
+    cluster = runtime.cluster
     for topic in topics:
-        await cluster.request(topic, TOPIC_KIND, ReadKept(), TIMEOUT_S)
+        try:
+            await cluster.request(topic, TOPIC_KIND, ReadKept(), TIMEOUT_S)
+        except ConfigError as error:
+            if error.retryable or runtime.keep_s(topic) is not None:
+                raise
+            await log_of(store).note_active(topic, False)  # it has left `keep`, and has no backlog
         pid = await cluster.get(topic, TOPIC_KIND)
         if any(host.id == pid.member_id for host in cluster.member_list.select(TOPIC_KIND)):
             left.pop(topic, None)

@@ -1,7 +1,8 @@
 """Retention: which topics are persistent, and for how long.
 
 A topic can be activated on any host, and during a deployment only some of them have a new entry in `keep`. So each
-member advertises its `keep` in a label, and a topic that any member lists is persistent on every host.
+member advertises its `keep` in a label, and a topic that any member lists is persistent on every host. A topic
+that has left `keep` is activated as a persistent one for as long as its subscribers have a stored backlog.
 """
 
 from __future__ import annotations
@@ -18,15 +19,20 @@ from dbgrains.config.durations import timedelta_or_none
 from dbgrains.errors import ConfigError
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import check_topic, plain
+from dbgrains.pubsub.message_log import optional_log_of
 from dbgrains.pubsub.messages import REDELIVERED_TOPIC
 
 if TYPE_CHECKING:
     from dbgrains.model.topology import Member
+    from dbgrains.pubsub.subscriber_store import OpenedTopic, SubscriberStore
 
 KEEP_LABEL: Final = "dbgrains:keep"
 
 DEAD_LETTERS_KEEP_S: Final = 7 * 86_400.0
 """The shortest default retention of dead letters. It outlasts a long weekend."""
+
+UNLISTED_KEEP_S: Final = 30 * 365 * 86_400.0
+"""The retention of a topic that has left `keep` with a backlog. A forgotten entry must not delete messages."""
 
 LABEL_BYTES_MAX: Final = 2048
 """Heartbeats and cluster providers have little space for labels."""
@@ -83,6 +89,17 @@ class Retention:
             most_specific = max(matching, key=lambda name: (name == topic, len(name)))  # exact, then the longest prefix
             return keep[most_specific]
         return max(DEAD_LETTERS_KEEP_S, *keep.values()) if keep and topic == self._dead_letter_topic else None
+
+
+async def has_stored_backlog(store: SubscriberStore, topic: str, opened: OpenedTopic) -> bool:
+    """True if the stored cursor of a subscriber is behind the end of the topic's log."""
+    message_log = optional_log_of(store)
+    if message_log is None or not opened.subscriptions:
+        return False
+    positions = await message_log.positions(topic)
+    cursors = [positions[one.key].sequence for one in opened.subscriptions if one.key in positions]
+    summary = await message_log.look(topic) if cursors else None
+    return summary is not None and min(cursors) < summary.last.sequence
 
 
 def _checked(keep: object) -> dict[str, float]:

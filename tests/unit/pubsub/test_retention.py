@@ -129,16 +129,19 @@ async def test_trimmed_messages_are_gap():
         assert [gap.missing for gap in gaps] == [2]
 
 
-async def test_no_reactivation_without_retention():
+async def test_topic_without_retention_or_backlog_is_no_longer_recorded_as_active():
     store = MemorySubscriberStore()
     async with keeping(store):
         for number in range(100):
             await store.log.note_active(f"formerly/{number}", True)
         await store.log.note_active("room/1", True)
     async with keeping(store) as cluster:
-        await until(lambda: "room/1" in cluster.pubsub._runtime.dispatchers)
 
-        assert "formerly/1" not in cluster.pubsub._runtime.dispatchers
+        async def only_room_is_active():
+            return await store.log.active() == ["room/1"]
+
+        await until(only_room_is_active)
+        await until(lambda: "room/1" in cluster.pubsub._runtime.dispatchers)
 
 
 async def test_missing_retention_is_reported():
@@ -227,6 +230,7 @@ async def test_log_survives_non_persistent_activation(monkeypatch: pytest.Monkey
             await publish("kept", Number(1))
             await end_topic(cluster)
             patch.setattr(cluster.pubsub._runtime, "keep_s", lambda _: None)  # as on a member of an older version
+            patch.setattr("dbgrains.pubsub.topic.has_stored_backlog", lambda *_: asyncio.sleep(0, False))
             await publish("kept", Number(2), wait_for="delivered")
             await end_topic(cluster)
 
