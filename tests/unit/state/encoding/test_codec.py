@@ -200,6 +200,13 @@ class Product(pydantic.BaseModel):
     meta: dict[str, Any] = {}
 
 
+@pytest.mark.parametrize("damaged", [7, [["count"]]])
+@pytest.mark.parametrize("key", ["__pydantic_fields_not_set__", "__pydantic_defaults__"])
+def test_damaged_metadata_is_reported(key, damaged):
+    with pytest.raises(StorageCorruptError, match=key):
+        StateCodec("state", Product).decode(msgspec.msgpack.encode({"count": 1, key: damaged}))
+
+
 class SpecialProduct(Product):
     discount: int = 0
 
