@@ -2,7 +2,8 @@
 
 Values, maps, lists, reminders and jobs are deleted in one fenced write. The activation cannot write afterwards, because
 a late save would bring part of the grain back. The next call activates a new grain. Only idempotency keys remain,
-without their records, or a retry would be applied to the new grain. An operator's deletion takes those too.
+without their records, or a retry would be applied to the new grain. The receipt of the deleting job or topic message
+becomes such a key. An operator's deletion takes the keys too.
 
 Start with `_Deletion`. `interrupted_jobs` decides which jobs must not reach the new grain.
 """
@@ -29,6 +30,7 @@ from dbgrains.jobs.queue.rules import Plan
 from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.jobs.queue.store import ReminderStore, StoredReminder, exact_time_us
 from dbgrains.model.identity import key_form
+from dbgrains.pubsub.messages import TopicMessage
 from dbgrains.pubsub.slot import PUBSUB
 from dbgrains.state.commit.changes import Changes, stores_job
 from dbgrains.state.commit.writer_state import Ended
@@ -179,10 +181,18 @@ class _Deletion:
             if keeps_keys:  # a concurrent call can still add a key
                 final_write.prepare = partial(_add_erasure, session, self._grain, final_write)
         else:
-            self._warn_if_not_exactly_once(transaction)
+            self._warn_if_not_exactly_once(session, transaction, keeps_keys=keeps_keys)
             if keeps_keys:
                 final_write.add(await _kept_keys(session, self._grain))
+                self._keep_receipt(session, transaction, final_write)
         await session.save(final_write)
+
+    def _keep_receipt(self, session: StateSession, transaction: Transaction, final_write: Changes) -> None:
+        """Make `final_write` store the receipt of the running job or topic message, which it would otherwise drop."""
+        if handled := transaction.changes.handled:
+            session.messages.keep_record(handled, final_write)
+        elif transaction._has_acknowledged and (job := calling_outbox(self._context)) is not None:
+            session.journal.keep_record(job, final_write)
 
     def _prepare_final_write(self, session: StateSession, *, keeps_keys: bool) -> Changes:
         """The changes that delete the state, and deactivate the grain once they are saved."""
@@ -330,19 +340,22 @@ class _Deletion:
                 value.discard_pending_save()
         self._context.deactivate()
 
-    def _warn_if_not_exactly_once(self, transaction: Transaction) -> None:
+    def _warn_if_not_exactly_once(self, session: StateSession, transaction: Transaction, *, keeps_keys: bool) -> None:
         """Warn if a transaction both deletes the grain and sends jobs ("outbox calls"), and may not run exactly once.
 
-        For example, a topic handler sends a refund job and calls `forget()`. That also deletes the record that the
-        message was handled, so a redelivery would send a second refund. The same happens in a job from another grain.
-        A job from the grain's own outbox needs no such record, because the commit itself removes the job.
+        For example, a topic handler sends a refund job and calls `forget()`. If the grain has subscribed itself, that
+        subscription ends before the commit, so a crash in between loses the message. And if the store cannot keep the
+        receipt, a redelivery sends a second refund. So does a job from another grain.
         """
         context = self._context
         running_job = calling_outbox(context)
         is_job_of_other_grain = running_job is not None and running_job.grain != self._grain_key
-        may_run_again = is_job_of_other_grain or handles_message(transaction)
+        message = TopicMessage.of(context) if handles_message(transaction) else None
+        has_receipt = keeps_keys and (message is not None or transaction._has_acknowledged)
+        may_run_again = (is_job_of_other_grain or message is not None) and not has_receipt
+        may_be_lost = message is not None and message.topic in session.topics
         # `reminders` has the transaction's changes to jobs too, because both are kept in the reminder store.
-        if may_run_again and any(stores_job(change) for change in transaction.reminders.values()):
+        if (may_run_again or may_be_lost) and any(stores_job(change) for change in transaction.reminders.values()):
             context.system.summary.warning(
                 "forget in a topic handler or another grain's job: the transaction's outbox calls may be lost or "
                 "duplicated",

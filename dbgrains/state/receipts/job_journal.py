@@ -6,6 +6,8 @@ that finds this record is skipped. `grain` is the one with which the job is stor
 Records are fenced writes of the activation. They are pruned some time after their job has left the outbox. A duplicate
 that arrives even later finds no stored job, and so commits nothing.
 
+A transaction that deletes the grain can store no value. Its record is an idempotency key with the same name instead.
+
 A record whose name has further words is a step of 0.10.0 or earlier: see `jobs/queue/stepped_jobs`. Those releases have
 also stored the signals for such jobs.
 """
@@ -25,9 +27,11 @@ from dbgrains.jobs.queue.calls import CallId
 from dbgrains.jobs.queue.job_entries import ended_jobs
 from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.jobs.reminders.schedule import SECOND_US
+from dbgrains.model.identity import key_form
 from dbgrains.serialization.stored import decode_stored
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.reader import StateReader
+from dbgrains.state.receipts.key_entries import ERASED
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.util.backoff import backoff_s
 
@@ -47,6 +51,9 @@ SIGNAL_RETENTION_US: Final = 7 * 86_400 * SECOND_US
 
 _SIGNAL_DECODER: Final = msgspec.msgpack.Decoder(tuple[int, bytes])
 """The time at which a signal was sent, and its value."""
+
+DELETING_JOB_KEEP_S: Final = 7 * 86_400.0
+"""Retention of the key of a job that has deleted its grain. A duplicate may wait for a stopped cluster to restart."""
 
 PRUNE_S: Final = 10.0
 """Delay before pruning. A database that has just lost its last writes may have a deleted job again."""
@@ -133,12 +140,26 @@ class Journal:
 
     async def is_done(self, job: tuple[str, str]) -> bool:
         """True if the job has committed. StateConflictError if the database has lost that commit."""
-        name = _record_name(job)
-        await self.session.settle_value(name)
-        if job not in self.committed:
+        session, name = self.session, _record_name(job)
+        await session.settle_value(name)
+        if job in self.committed:
+            await session.check_stored(name)
+            return True
+        if not session.has_keys or (key := self.key_of(job)) is None:
             return False
-        await self.session.check_stored(name)
-        return True
+        is_new = (block := session.transaction) is not None and key in block._new_keys
+        return not is_new and await session.find_key(key, 0.0) is not None
+
+    def key_of(self, job: tuple[str, str]) -> str | None:
+        """The key that records `job` if it deletes the grain. None if that write also removes it from its outbox."""
+        context = self.session.context
+        is_removed = job[0] == key_form(context.kind, context.identity) and self.session.keeps(self._store)
+        return None if is_removed else _record_name(job)
+
+    def keep_record(self, job: CallId, deletion: Changes) -> None:
+        """Make `deletion` record that `job` is done."""
+        if (key := self.key_of(job)) is not None:
+            deletion.add(self.session.keys.adding(key, ERASED, DELETING_JOB_KEEP_S, 0.0))
 
     async def record_done(self, job: tuple[str, str]) -> None:
         """Record, in the transaction that the running code is in, that the job is done."""

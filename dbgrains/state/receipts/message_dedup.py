@@ -5,7 +5,8 @@ record is saved in the same write as the grain's state. So either the handler's 
 and a redelivery is skipped, or neither is, and a redelivery runs.
 
 An activation loads its records, so beyond `TOPICS_MAX` the least recently used one is *archived*: it becomes an entry
-among the grain's idempotency keys, which is read on demand and expires.
+among the grain's idempotency keys, which is read on demand and expires. A handler that deletes its grain archives the
+record of its own topic.
 
 Start with `MessageReceipt`. `handled_ranges` has the record, and `call_numbers` tells apart several handler calls for
 one message.
@@ -13,7 +14,7 @@ one message.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
@@ -131,9 +132,9 @@ class HandledMessages:
         """
         name = PREFIX + encoded(message.topic)
         position = Position(message.epoch, message.sequence)
-        if name not in self._saved and len(self._saved) >= TOPICS_MAX:
+        if name not in self._saved:
             entry = await self._session.find_key(name, 0.0)  # empty if the grain has been deleted since
-            self._archived = name, HandledRanges.of(msgspec.msgpack.decode(entry)[0] if entry else b"")
+            self._archived = (name, HandledRanges.of(msgspec.msgpack.decode(entry)[0])) if entry else None
         record = self._record(name)
         # First shrink the record: once the handler of its latest message has succeeded, that message's calls need no
         # tracking. With one call, the commit proves the success. With several, `_track_delivery` remembers each
@@ -276,10 +277,18 @@ class HandledMessages:
         changes = Changes(values=values, saved=on_saved)
         changes.handled.append(HandledCall(name, position, call))
         if evicted is not None:
-            changes.add(self._archiving(evicted))
+            changes.add(self._archiving(evicted, self._saved[evicted]))
         return changes
 
-    def _archiving(self, name: str) -> Changes:
+    def keep_record(self, handled: Sequence[HandledCall], deletion: Changes) -> None:
+        """Make `deletion` archive the record of the message that its transaction has `handled`.
+
+        The topic may redeliver earlier messages too, which would otherwise bring the grain back.
+        """
+        for name, record in self._records_with(handled).items():
+            deletion.add(self._archiving(name, record, deletion))
+
+    def _archiving(self, name: str, record: HandledRanges, deletion: Changes | None = None) -> Changes:
         """Return the changes that archive a record for as long as its topic's messages or dead letters are retained."""
         context = self._session.context
         if self._session.supports_keys:
@@ -287,7 +296,8 @@ class HandledMessages:
             if isinstance(topics, Topics):
                 for topic in (unquote(name.removeprefix(PREFIX)), REDELIVERED_TOPIC):
                     keep_s = max(keep_s, topics._keep_s(topic) or 0.0)
-            return self._session.keys.adding(name, msgspec.msgpack.encode([bytes(self._saved[name])]), keep_s, 0.0)
+            entry = msgspec.msgpack.encode([bytes(record)])
+            return self._session.keys.adding(name, entry, keep_s, 0.0, deletion=deletion)
         context.system.summary.warning_once(
             "a grain handles too many topics, so a redelivered message may be applied twice",
             {"identity": context.identity},
@@ -301,14 +311,17 @@ class HandledMessages:
 
         Each call has computed its record from the saved one. Without this, only the last call would be stored.
         """
+        for name, record in self._records_with(changes.handled).items():
+            if name in changes.values:
+                changes.values[name] = bytes(record)
+
+    def _records_with(self, handled: Iterable[HandledCall]) -> dict[str, HandledRanges]:
         combined: dict[str, HandledRanges] = {}
-        for name, position, call in changes.handled:
+        for name, position, call in handled:
             if name not in combined:
                 combined[name] = self._record(name)
             combined[name] = combined[name].with_done(position, call)
-        for name, record in combined.items():
-            if name in changes.values:
-                changes.values[name] = bytes(record)
+        return combined
 
 
 class _SkipWarnings:

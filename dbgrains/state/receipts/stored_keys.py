@@ -72,8 +72,8 @@ class Progress(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """True if that deletion came after the first page, so that the earlier pages need another sweep."""
 
 
-def progress_in(values: Mapping[str, bytes]) -> Progress | None:
-    return msgspec.msgpack.decode(values[PROGRESS], type=Progress) if PROGRESS in values else None
+def progress_in(values: Mapping[str, bytes | None]) -> Progress | None:
+    return None if (stored := values.get(PROGRESS)) is None else msgspec.msgpack.decode(stored, type=Progress)
 
 
 def mark_of(progress: Progress | None) -> bytes:
@@ -158,11 +158,15 @@ class StoredKeys:
 
     # --- changes ------------------------------------------------------------------------------------------
 
-    def adding(self, key: str, record: bytes, retention_s: float, resends_s: float) -> Changes:
+    def adding(
+        self, key: str, record: bytes, retention_s: float, resends_s: float, *, deletion: Changes | None = None
+    ) -> Changes:
         """Return the changes that store `record` under `key`.
 
         New calls match the key for `retention_s`. Resends of this call can arrive for `resends_s`, so the entry lives
         for the longer of the two. If that is 60 s, it joins a bucket that may be deleted in 60 to 75 s.
+
+        If the changes become a part of `deletion`, its erasure spares the record.
         """
         now_ms, lifetime_ms = self.now_ms(), _milliseconds(max(retention_s, resends_s))
         expiry_ms = now_ms + _milliseconds(retention_s)
@@ -174,7 +178,8 @@ class StoredKeys:
 
         hashed = hash_of(key)
         self._filter.add(bucket, hashed)  # before the write, which may be applied without a reply
-        entry = {entry_name(bucket, hashed): entry_of(expiry_ms, with_mark(record, mark_of(self.progress)))}
+        mark = mark_of(self.progress if deletion is None else progress_in(deletion.values))
+        entry = {entry_name(bucket, hashed): entry_of(expiry_ms, with_mark(record, mark))}
         # Without reminders there is no sweep, so this write deletes expired keys itself.
         drops_before = entry_name(now_ms) if self._reminders is None else None
         changes = Changes(maps={KEYS: MapWrite(entry, drops_before)})
