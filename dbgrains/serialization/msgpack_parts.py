@@ -79,7 +79,16 @@ def with_header(entries: memoryview, count: int, *, is_map: bool) -> bytes:
     return b"".join((_MAP_32 if is_map else _ARRAY_32, _number(count), entries))
 
 
-def decode_with_object_keys(decode: Callable[[Any], Any], payload: bytes | msgspec.Raw) -> Any:
+class ObjectKey(dict[Any, Any]):
+    """The fields of an object that is a dict key."""
+
+    def __hash__(self) -> int:  # type: ignore[override]
+        return id(self)
+
+
+def decode_with_object_keys(
+    decode: Callable[[Any], Any], payload: bytes | msgspec.Raw, key_class: type[ObjectKey] = ObjectKey
+) -> Any:
     """Call the untyped `decode`, or take the value apart if a map has maps as keys, which are not hashable."""
     try:
         return decode(payload)
@@ -90,22 +99,17 @@ def decode_with_object_keys(decode: Callable[[Any], Any], payload: bytes | msgsp
             raise
     count = 2 * header.entries if header.is_map else header.entries  # a map's keys and values alternate
     items = msgspec.msgpack.decode(with_header(view[header.size_bytes :], count, is_map=False), type=list[msgspec.Raw])
-    parts = [decode_with_object_keys(decode, item) for item in items]
-    return dict(zip(map(as_key, parts[::2]), parts[1::2], strict=True)) if header.is_map else parts
+    parts = [decode_with_object_keys(decode, item, key_class) for item in items]
+    if not header.is_map:
+        return parts
+    return {as_key(key, key_class): item for key, item in zip(parts[::2], parts[1::2], strict=True)}
 
 
-class _ObjectKey(dict[Any, Any]):
-    """The fields of an object that is a dict key."""
-
-    def __hash__(self) -> int:  # type: ignore[override]
-        return id(self)
-
-
-def as_key(plain: object) -> object:
+def as_key(plain: object, key_class: type[ObjectKey] = ObjectKey) -> object:
     """A hashable form of `plain` with the same encoding."""
     if isinstance(plain, (list, tuple)):
-        return tuple(map(as_key, plain))
-    return _ObjectKey(plain) if isinstance(plain, dict) else plain
+        return tuple(as_key(item, key_class) for item in plain)
+    return key_class(plain) if isinstance(plain, dict) else plain
 
 
 def _number(count: int) -> bytes:

@@ -1,5 +1,6 @@
 """Old code cannot erase a newer field of an object that it changes. It may remove the object, or a removed field."""
 
+from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import count
 
@@ -199,6 +200,34 @@ async def test_removed_field_does_not_go_to_another_item(site):
 
     async with site.running(Cart) as cluster:
         assert await first_line(cluster) == {"sku": "egg", "count": 1, "discount": 0}
+
+
+@dataclass(frozen=True)
+class OldShelf:
+    row: int
+
+
+@dataclass(frozen=True)
+class Shelf(OldShelf):
+    level: int = 0
+
+
+@pytest.mark.parametrize("levels", [[0], [3], [0, 3]])
+async def test_newer_field_of_a_dict_key_is_not_erased(site, levels):
+    old = grain_with("store", stock=State(dict[OldShelf, OldLine], default={}))
+    new = grain_with("store", stock=State(dict[Shelf, Line], default={}))
+    stock = {Shelf(1, level): Line("tea", 1, 30) for level in levels}
+    await site.warnings_of(old)
+    async with site.running(new) as cluster:
+        await inside(cluster, new, "a", lambda store: store.stock.save(stock))
+
+    async with site.running(old) as cluster:
+        with pytest.raises(GrainError, match="erase the stored field 'level'") if any(levels) else nullcontext():
+            await inside(cluster, old, "a", lambda store: store.stock.save({OldShelf(1): OldLine("tea", 2)}))
+
+    async with site.running(new) as cluster:
+        stored = await inside(cluster, new, "a", lambda store: store.stock.value)
+    assert stored == (stock if any(levels) else {Shelf(1): Line("tea", 2, 30)})
 
 
 async def test_store_without_a_record_warns():

@@ -188,8 +188,7 @@ def test_preserved_with_unhashable_annotation():
 
 
 @pytest.mark.parametrize("stored", [{}, {OldLine("jam"): 1}], ids=["new key", "stored key"])
-def test_object_keys_keep_only_known_fields(stored):
-    """A known limitation: such a value cannot be decoded as plain data, which the merge needs."""
+def test_preserved_next_to_object_keys(stored):
     counts, added = dict[OldLine, int], {OldLine("nut"): 2}
 
     line, seen = after_a_visit(
@@ -199,4 +198,25 @@ def test_object_keys_keep_only_known_fields(stored):
         lambda old: (old[0], old[1] | added),
     )
 
-    assert (line, seen) == (Line("tea", 3), stored | added)
+    assert (line, seen) == (Line("tea", 3, True), stored | added)
+
+
+@pytest.mark.parametrize(("old_key", "new_key"), [(OldLine, OldLine), (OldLine, Line), (Line, OldLine)])
+def test_preserved_under_object_keys(old_key, new_key):
+    stored = {(1, new_key(sku)): Line(sku, 1, sku != "nut") for sku in ("tea", "jam", "nut")}
+
+    seen = after_a_visit(
+        dict[tuple[int, old_key], OldLine], dict[tuple[int, new_key], Line], stored,
+        lambda _: {(1, old_key(sku)): OldLine(sku, 2) for sku in ("nut", "jam")},
+    )  # fmt: skip
+
+    assert seen == {(1, new_key("nut")): Line("nut", 2), (1, new_key("jam")): Line("jam", 2, True)}
+
+
+@pytest.mark.parametrize("key", [7, OldLine("jam")])
+def test_preserved_in_list_item_whose_keys_are_no_strings(key):
+    old, new = (list[dict[type(key), line]] for line in (OldLine, Line))
+
+    seen = after_a_visit(old, new, [{key: Line("tea", 1, True)}], lambda items: [{}, *items])
+
+    assert seen == [{}, {key: Line("tea", 1, True)}]
