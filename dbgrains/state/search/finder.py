@@ -3,8 +3,9 @@
 `search_for` turns the conditions of a caller into one range of an index, and `Finder` reads that range. A search never
 reads an incomplete index: it starts a background build (`index_build`), waits briefly, and otherwise raises an error.
 
-A complete index is stale if it was built with other upgrade functions. It still answers searches, so a rolling
-deployment fails none. It is rebuilt once all hosts of the kind have the same functions.
+A complete index is stale if it was built with other upgrade functions. It is rebuilt once all hosts of the kind have
+the same functions. Most functions change no indexed value, so until then the index answers searches, unless a sample of
+its grains shows that it misses some (`stale_index`).
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import encoded
 from dbgrains.state.search.index import UPGRADES_MARK, ClassIndexes, Condition
 from dbgrains.state.search.index_build import IndexBuild, check_hosts, not_ready
+from dbgrains.state.search.stale_index import IndexSample
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
@@ -82,23 +84,23 @@ class Finder:
         """The latest build by kind and index names. Concurrent searches share it."""
         self._up_to_date_in: dict[Index, Topology] = {}
         """The topology in which each index was last found not to be stale. Only another member can make it stale."""
+        self._samples: dict[Index, tuple[bool, IndexSample]] = {}
+        """The sample of each stale index, and whether all hosts had the same upgrade functions when it was taken."""
         self._tasks = TaskSet(log, "index build failed")
         cluster.system.on_shutdown(self._tasks.close)
 
     async def find(self, indexes: ClassIndexes, search: FindGrains) -> FoundGrains:
         """Run a search, and build its index if necessary. Raises ClusterStateError while that may be incomplete.
 
-        An outdated index, built with other upgrade functions, is searched even if its rebuild takes long. An incomplete
-        index would miss grains, so the search fails if its build takes more than `BUILD_WAIT_S`.
+        An incomplete index would miss grains, so the search fails if its build takes more than `BUILD_WAIT_S`.
         """
         self._check_supported(indexes, search)
         check_hosts(self._cluster, search.kind, joined([search.version]), ignores_upgrades=True)
         names = (search.name,)
         previous = self._builds.get((search.kind, names))
         deadline = asyncio.get_running_loop().time() + BUILD_WAIT_S
-        if await self._needs_rebuild(indexes, search):
-            build = self._start_build(indexes, search.kind, names, REBUILD_RETRY_S)
-            await build.wait(build.started_at + BUILD_WAIT_S)  # a small index is rebuilt by then
+        if await self._is_stale(indexes, search.index):
+            await self._rebuild(indexes, search, deadline)
         if (found := await self._read(search)) is not None:
             return found
 
@@ -143,27 +145,53 @@ class Finder:
                 f"{what}: member {self._cluster.member_id} has a version of their class without this index"
             )
 
-    async def _needs_rebuild(self, indexes: ClassIndexes, search: FindGrains) -> bool:
-        """True if the index is complete, but was built with other upgrade functions than all hosts now have.
+    async def _rebuild(self, indexes: ClassIndexes, search: FindGrains, deadline: float) -> None:
+        """Rebuild a stale index if all hosts agree on it. Raises ClusterStateError while it is known to miss grains."""
+        index, kind = search.index, search.kind
+        try:
+            check_hosts(self._cluster, kind, joined([indexes.versions[index.name]]))
+            hosts_agree = True
+        except ClusterStateError:  # as during a rolling deployment, so a build would fail
+            hosts_agree = False
+        # The sample comes first, because a build repairs the entries that it passes. It is taken again after the
+        # deployment, because old members have saved more grains until then.
+        agreed, sample = self._samples.get(index, (False, None))
+        if sample is None or sample.has_failed or agreed != hosts_agree:
+            sample = IndexSample(self._cluster, self._store._indexes_or_error(kind), indexes, index)
+            self._samples[index] = hosts_agree, sample
+            self._tasks.spawn(sample.take(), "dbgrains index sample")
+        await sample.wait(sample.started_at + BUILD_WAIT_S)
+
+        build = None
+        if hosts_agree and sample.is_finished:
+            build = self._start_build(indexes, kind, (index.name,), 0.0 if sample.misses_grains else REBUILD_RETRY_S)
+            await build.wait(min(deadline, build.started_at + BUILD_WAIT_S))  # a small index is rebuilt by then
+        if not sample.misses_grains or not await self._is_stale(indexes, index):
+            return
+        if build is not None and build.error is not None:
+            raise build.error.again()
+        raise not_ready(
+            f"grains of kind {kind!r}: the values in the index {index.name!r} were converted, so it misses grains "
+            "until it is rebuilt. Retry when all members have the same upgrade functions; "
+            f"`dbgrains index {index.kind}` then waits until it is complete"
+        )
+
+    async def _is_stale(self, indexes: ClassIndexes, index: Index) -> bool:
+        """True if the index is complete, but was built with other upgrade functions than this member has.
 
         An upgrade function converts old records on load, say from "OPEN" to "open", but their index entries still have
         the old value. So a finished build stores two completion markers. Searches need only the first, which ignores
         upgrades. The second, named with `UPGRADES_MARK`, is valid only for the upgrades that the build has applied.
         """
-        index, topology = search.index, self._cluster.member_list.topology
+        topology = self._cluster.member_list.topology
         if index.name == LISTED:  # the list of all grains has no values
             return False
         if self._up_to_date_in.get(index) is topology:  # only a change of members can bring other functions
             return False
-        version_with_upgrades = indexes.versions[index.name]
-        # Every member that hosts the kind must advertise this version. `joined` is the format of those version lists.
-        try:
-            check_hosts(self._cluster, search.kind, joined([version_with_upgrades]))
-        except ClusterStateError:  # the hosts differ, as during a rolling deployment, so a build would fail
-            return False
-        second_marker = Index(index.kind, index.name + UPGRADES_MARK, version_with_upgrades)
+        second_marker = Index(index.kind, index.name + UPGRADES_MARK, indexes.versions[index.name])
         if await self._is_complete(second_marker):
             self._up_to_date_in[index] = topology
+            self._samples.pop(index, None)
             return False
         return await self._is_complete(index)  # an incomplete index needs a first build instead
 

@@ -49,11 +49,11 @@ class StateIndex:
     A field has a type that `State(index=True)` accepts, and all fields together have at most 1,024 bytes. Cursors
     reveal them, so a secret, `repr=False` or `exclude=True` field raises ConfigError, as does a misspelt one.
 
-    When a deployment adds or removes an `upgrade` function, the old entries keep serving queries until the index is
-    rebuilt. If it changes an indexed value, such as dollars to cents, queries then miss grains. So rename the index in
-    the same deployment, and they fail until it is built. Otherwise, and for `State(index=True)`, run `dbgrains index`
-    after the deployment, and after its rollback. On an old member, a page that has a converted value raises the
-    retryable StorageUnavailableError.
+    When a deployment adds or removes an `upgrade` function, a member compares up to 1,000 grains with their entries. If
+    the function changes an indexed value of one, such as dollars to cents, queries fail until the index is rebuilt
+    after the deployment. Otherwise the old entries keep serving them, and can miss a rare converted value. Old members
+    also miss the values that new ones have saved. To rule both out, rename the index in the same deployment. On an old
+    member, a page that has a converted value raises the retryable StorageUnavailableError.
 
     An entry has the fields as they loaded when it was written. If you change the validator or default of an indexed
     field, or add one with a factory, `dbgrains migrate` updates the affected grains once you accept the edit.

@@ -6,12 +6,23 @@ import asyncio
 import random
 import re
 from base64 import urlsafe_b64encode
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
 import pytest
 
-from dbgrains import Cluster, ClusterStateError, ConfigError, DbgrainsError, DbIdentityLookup, Grain, State, SyncCluster
+from dbgrains import (
+    Cluster,
+    ClusterStateError,
+    ConfigError,
+    DbgrainsError,
+    DbIdentityLookup,
+    Grain,
+    State,
+    StateIndex,
+    SyncCluster,
+)
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.core.cluster.internals import internals
 from dbgrains.interfaces.state_index import IndexedStore, PagedIndexStore
@@ -176,8 +187,8 @@ def stall_builds(site: MemorySite) -> asyncio.Event:
     return proceed
 
 
-@pytest.mark.parametrize(("before", "after", "value"), [(Chat, ChatInMillis, 2000), (ChatInMillis, ChatInMicros, 2000)])
-async def test_works_while_upgrade_is_deployed(before, after, value, monkeypatch):
+@pytest.mark.parametrize(("before", "after"), [(Chat, ChatInMillis), (ChatInMillis, ChatInMicros)])
+async def test_converted_index_fails_until_it_is_rebuilt(before, after, monkeypatch):
     site = MemorySite()
     async with cluster_of(1, kinds=[before], site=site) as members:
         old = members.members[0]
@@ -186,19 +197,65 @@ async def test_works_while_upgrade_is_deployed(before, after, value, monkeypatch
         new = await members.add_member([after])
         await members.agreed()
         await asyncio.gather(*(new.grain(after, f"new{number}").touch(7) for number in range(20)))
-        search = new.find(after, after.active > 0)
+        search = new.find(after, after.active == 2000)
 
-        assert (await old.find(before, before.active > 0).count(), await search.count()) == (22, 22)
+        assert await old.find(before, before.active > 0).count() == 22
+        with pytest.raises(ClusterStateError, match="were converted") as raised:
+            await search.count()
+        assert raised.value.retryable
 
         await members.leave(old)
         await members.agreed()
         proceed = stall_builds(site)
-        with monkeypatch.context() as patch:
-            patch.setattr(finder, "BUILD_WAIT_S", 0.01)
-            assert await search.count() == 22
+        with monkeypatch.context() as patch, pytest.raises(ClusterStateError, match="were converted"):
+            patch.setattr(finder, "BUILD_WAIT_S", 0.1)
+            await search.count()
         proceed.set()
 
-        assert names((await new.find(after, after.active == value).page(5)).items) == ["old2"]
+        assert names((await search.page(5)).items) == ["old2"]
+
+
+@dataclass
+class Ticket:
+    status: str = "open"
+    cents: int = 5
+
+
+def desk_with(**options: Any) -> Any:
+    class Desk(Grain, transactional=True):
+        data = State(Ticket, default=Ticket("new"), **options)
+        by_status = StateIndex(data, "status")
+
+        async def open(self) -> None:
+            self.data.value = Ticket()
+
+    return Desk
+
+
+TO_CENTS = {"upgrade": lambda old: Ticket(old["status"], 100 * old["cents"])}
+
+
+@pytest.mark.parametrize(("old_options", "new_options"), [({}, TO_CENTS), (TO_CENTS, {"version": 2})])
+async def test_works_while_upgrade_of_other_fields_is_deployed(old_options, new_options, monkeypatch):
+    site, before, after = MemorySite(), desk_with(**old_options), desk_with(**new_options)
+    async with cluster_of(1, kinds=[before], site=site) as members:
+        old = members.members[0]
+        await asyncio.gather(*(old.grain(before, f"old {number}").open() for number in range(3)))
+        old_search = old.find(before, before.by_status.where(status="open"))
+        assert await old_search.count() == 3
+        new = await members.add_member([after])
+        await members.agreed()
+        await asyncio.gather(*(new.grain(after, f"new {number}").open() for number in range(20)))
+        search = new.find(after, after.by_status.where(status="open"))
+
+        assert (await old_search.count(), await search.count()) == (23, 23)
+
+        await members.leave(old)
+        await members.agreed()
+        proceed = stall_builds(site)
+        monkeypatch.setattr(finder, "BUILD_WAIT_S", 0.05)
+        assert await search.count() == 23
+        proceed.set()
 
 
 async def test_first_build_raises_retryable_error(monkeypatch):
