@@ -27,6 +27,9 @@ class Warehouse(Grain):
     async def pack_once(self, order: str) -> None:
         self.packed.append(order)
 
+    async def pack_as_job(self, order: str) -> None:
+        self.packed.append(order)
+
     async def read(self) -> list[str]:
         return self.packed
 
@@ -61,6 +64,9 @@ class Shop(Grain, transactional=True):
     async def order(self, send: str, is_global: bool = False) -> None:
         self.orders.value += 1
         await SENDS[send](self.member if is_global else self.context.cluster)
+
+    async def order_with_job(self) -> None:
+        await self.outbox.call(warehouse(self.context.cluster).pack_as_job, "tea")
 
     @reentrant
     async def order_then_send(self, send: str) -> None:
@@ -110,6 +116,16 @@ async def test_a_send_that_would_outlive_a_rollback_is_refused(cluster, send, is
 
     await cluster.publisher().publish("orders", "last", wait_for="delivered")
     assert (await shop.count(), await warehouse(cluster).read()) == (0, ["last"])
+
+
+async def test_the_remedy_for_a_one_way_call_works(cluster):
+    shop = cluster.grain(Shop, "a")
+    with pytest.raises(GrainError, match=r"Remove @oneway from the method, and use `self\.outbox\.call`"):
+        await shop.order("one-way")
+
+    await shop.order_with_job()
+
+    await until_packed(cluster, ["tea"])
 
 
 @pytest.mark.parametrize("send", DECLARED)

@@ -118,8 +118,9 @@ def check_may_call_one_way(method: GrainMethod, headers: Headers | None) -> None
     if not (method.repeatable or IDEMPOTENCY_HEADER in (headers or ())) and (caller := block._calling_name):
         raise ConfigError(
             f"The transaction of {caller} cannot call the @oneway method {method.full_name}, because a rollback would "
-            "not undo that. Nothing was sent. Use `self.outbox.call`, which calls after the commit. If it is safe to "
-            "repeat and to keep after a rollback, mark the method @idempotent, or give the call an idempotency key"
+            "not undo that. Nothing was sent. Remove @oneway from the method, and use `self.outbox.call`, which calls "
+            "after the commit. If it is safe to repeat and to keep after a rollback, mark the method @idempotent, or "
+            "give the call an idempotency key"
         )
 
 
