@@ -100,8 +100,7 @@ def check_read_is_current(memory: ValueInMemory[Any]) -> None:
     if use is not None and use.commits_seen not in (None, memory.history.commits):
         raise StateError(
             f"Cannot replace {memory.name} of {memory.session.what}: a transaction has changed it since {turn.method} "
-            "read it, and that change would be lost. Read `.value` again after the last `await`, or read and change "
-            "it inside `async with transaction(self):`"
+            "read it, and that change would be lost. Read and change it inside `async with transaction(self):`"
         )
 
 

@@ -84,6 +84,12 @@ class Account(Grain, transactional=True):
             await self.add_one(write)
 
     @reentrant
+    async def add_one_in_block(self) -> None:
+        await self._pause()
+        async with transaction(self):
+            self.balance.value += 1
+
+    @reentrant
     async def set_twice(self, write: str) -> None:
         for number in (1, 2):
             await WRITES[write](self.balance, number)
@@ -121,6 +127,15 @@ async def test_a_save_cannot_overwrite_a_commit_since_its_read(account, method, 
         await interleave(account, getattr(account, method)(write), account.deposit)
 
     assert await account.read() == (10, [10])
+
+
+async def test_the_remedy_loses_no_concurrent_change(account):
+    with pytest.raises(GrainError, match=r"lost\. Read and change it inside `async with transaction\(self\):`"):
+        await interleave(account, account.add_one("save"), account.deposit)
+
+    await asyncio.gather(*(call for _ in range(20) for call in (account.add_one_in_block(), account.deposit(1))))
+
+    assert (await account.read())[0] == 50
 
 
 @pytest.mark.parametrize("write", SAVES)
