@@ -106,6 +106,30 @@ async def test_byte_limit_applies_without_encoding(monkeypatch: pytest.MonkeyPat
         await until(is_trimmed)
 
 
+@pytest.mark.slow
+async def test_many_topics_do_not_all_trim_at_once(monkeypatch: pytest.MonkeyPatch):
+    store, topics = MemorySubscriberStore(), {f"orders/{number}" for number in range(50)}
+    log_class = type(store.log)
+    trim, started, is_released = log_class.trim, set(), asyncio.Event()
+
+    async def slow_trim(log, topic, *limits):
+        started.add(topic)
+        await is_released.wait()
+        return await trim(log, topic, *limits)
+
+    monkeypatch.setattr(log_class, "trim", slow_trim)
+    async with Cluster("shop", extensions=[Topics(store, keep=RETENTION)]) as cluster:
+        for topic in topics:
+            await cluster.publisher().publish(topic, "tea")
+        await until(lambda: started)
+        await cluster.publisher().publish("orders/0", "pot", wait_for="delivered")
+        concurrent = len(started)
+        is_released.set()
+
+        await until(lambda: topics <= started)
+    assert concurrent < 10
+
+
 async def test_trimmed_messages_are_gap():
     gaps: list[TopicGap] = []
     async with keeping() as cluster:
