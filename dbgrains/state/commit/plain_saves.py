@@ -14,7 +14,14 @@ from dbgrains.state.commit.outdated_objects import check_not_rolled_back
 from dbgrains.state.commit.value_encoding import Encoded
 from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind, ValidForm, ValueSave
-from dbgrains.state.commit.value_uses import check_read_is_current, find_holders, record_use, running_turn, user_of
+from dbgrains.state.commit.value_uses import (
+    check_read_is_current,
+    claim_replacement,
+    find_holders,
+    record_use,
+    running_turn,
+    user_of,
+)
 from dbgrains.state.commit.value_watch import UNKNOWN, Use, watch_of
 
 UNCHANGED: Final[Any] = object()
@@ -41,6 +48,7 @@ def start_save[T](memory: ValueInMemory[T], value: T) -> Changes:
         may_have_changed = memory.is_assigned or _is_unhashable(value)  # an unhashable object is taken to be mutable
         save = start_in_place(memory, SaveKind.MUTATION if may_have_changed else SaveKind.SAME_VALUE)
     else:
+        claim_replacement(memory)
         save = _start_replacement(memory, value)
     if save.is_in_place and memory.watch is not None:
         memory.watch.is_deferred = False

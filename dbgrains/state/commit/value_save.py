@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 if TYPE_CHECKING:
+    from dbgrains.core.activation.turns.turn import Turn
     from dbgrains.state.commit.value_in_memory import ValueInMemory
     from dbgrains.state.commit.value_watch import Other, Use
 
@@ -46,6 +47,8 @@ class SaveHistory(msgspec.Struct, gc=False):
     """Counts the rollbacks and transactions after which an object that was read earlier is outdated."""
     commits: int = 0
     """Counts the transactions and repairs that have changed the value."""
+    replacing: tuple[Turn, int] | None = None
+    """The method that awaits the latest `save(value)`, and the number of that save."""
 
 
 class ValidForm(msgspec.Struct, gc=False):

@@ -104,6 +104,26 @@ def check_read_is_current(memory: ValueInMemory[Any]) -> None:
         )
 
 
+def claim_replacement(memory: ValueInMemory[Any]) -> None:
+    """Record the `save(value)` that a method is about to start. Reject it if the method has read the value during
+    another method's unfinished one, as in concurrent calls of `count.save(count.value + 1)`.
+
+    A method that read it earlier is not rejected, because concurrent calls may fill the same cache.
+    """
+    if (turn := method_turn(memory.session.context)) is None:
+        return
+    history = memory.history
+    if history.replacing is not None and turn.used_values is not None:
+        (other, number), use = history.replacing, turn.used_values.get(memory)
+        if other is not turn and use is not None and use.commits_seen is not None and use.last_started >= number:
+            raise StateError(
+                f"Cannot replace {memory.name} of {memory.session.what}: {turn.method} has read it while a call of "
+                f"{other.method} is saving a new value, which would be lost. Read and change it inside "
+                "`async with transaction(self):`"
+            )
+    history.replacing = turn, history.last_started + 1
+
+
 def assign(memory: ValueInMemory[Any], value: object) -> None:
     """Assign outside a transaction."""
     turn, watch = running_turn(memory), watch_of(memory)

@@ -1,8 +1,9 @@
-"""A method cannot overwrite a value that a transaction has changed since the method read it."""
+"""A method cannot overwrite a value that a transaction has changed since it read it, or another call is replacing."""
 
 from __future__ import annotations
 
 import asyncio
+import uuid
 from contextlib import suppress
 
 import pytest
@@ -90,6 +91,24 @@ class Account(Grain, transactional=True):
             self.balance.value += 1
 
     @reentrant
+    async def count(self) -> None:
+        await self.balance.save(self.balance.value + 1)
+
+    @reentrant
+    async def extend(self) -> None:
+        await self.amounts.save([*self.amounts.value, 1])
+
+    @reentrant
+    async def fill(self) -> None:
+        if not self.balance.value:
+            await self._pause()
+            await self.balance.save(7)
+
+    @reentrant
+    async def set(self, number: int) -> None:
+        await self.balance.save(number)
+
+    @reentrant
     async def set_twice(self, write: str) -> None:
         for number in (1, 2):
             await WRITES[write](self.balance, number)
@@ -127,6 +146,31 @@ async def test_a_save_cannot_overwrite_a_commit_since_its_read(account, method, 
         await interleave(account, getattr(account, method)(write), account.deposit)
 
     assert await account.read() == (10, [10])
+
+
+@pytest.fixture
+async def stored_account(redis_url):
+    async with Cluster(uuid.uuid4().hex, kinds=[Account], redis=redis_url) as cluster:
+        yield cluster.grain(Account, "ada")
+
+
+@pytest.mark.parametrize("method", ["count", "extend"])
+async def test_concurrent_increments_are_stored_or_fail(stored_account, method):
+    increment = getattr(stored_account, method)
+    results = await asyncio.gather(*(increment() for _ in range(20)), return_exceptions=True)
+    await increment()
+
+    balance, amounts = await stored_account.read()
+    assert balance + len(amounts) == results.count(None) + 1
+    assert all("is saving a new value" in str(error) for error in results if error is not None)
+
+
+async def test_concurrent_calls_may_fill_a_cache_or_save_without_reading(stored_account):
+    await asyncio.gather(*(stored_account.fill() for _ in range(20)), stored_account.release())
+    assert await stored_account.read() == (7, [])
+
+    await asyncio.gather(*map(stored_account.set, range(10, 30)))
+    assert await stored_account.read() == (29, [])
 
 
 async def test_the_remedy_loses_no_concurrent_change(account):
