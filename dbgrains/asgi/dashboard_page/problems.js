@@ -184,7 +184,7 @@ export function problemList(view) {
     ...failedMembers(view),
     ...memberProblems(view.members),
     ...view.bottlenecks.map(bottleneck),
-    ...(view.partial.includes("bottlenecks") ? [h("li", {}, "More grains are stuck, for a shorter time")] : []),
+    ...(view.partial.includes("bottlenecks") ? [h("li", {}, "More grains may be stuck, for a shorter time")] : []),
     ...failingCalls(view),
     ...failingSubscribers(view),
   ];

@@ -322,7 +322,7 @@ def merged(
         "kinds": is_cut("kinds", messages.KINDS_MAX),
         "methods": is_cut("methods", messages.METHODS_MAX) or len(methods) > methods_max,
         "topics": len(topics) > topics_max or (is_cut("topics", messages.ROWS_MAX) and len(topics) < active_topics),
-        "bottlenecks": len(blockers) > GRAINS_MAX,
+        "bottlenecks": len(blockers) > GRAINS_MAX or any(map(_may_omit_long_turns, reports)),
     }
     return ClusterView(
         cluster=cluster,
@@ -460,6 +460,11 @@ def _kind_view(name: str, rows: list[KindRow], methods: list[MethodRow]) -> Kind
         calls_per_s=fsum(row.calls_per_s for row in methods),
         errors_per_s=fsum(row.errors_per_s for row in methods),
     )
+
+
+def _may_omit_long_turns(report: ActivityReport) -> bool:
+    long_count = sum(row.runs_for_s > LONG_S for row in report.running)
+    return long_count >= messages.ROWS_MAX and report.running_count > len(report.running)
 
 
 def _running(reports: list[ActivityReport], bottlenecks: list[Bottleneck]) -> list[Placed]:

@@ -88,6 +88,18 @@ async def test_crashes_and_stalls_alarm_but_rejections_do_not():
         await expect(page.locator("tbody tr").first).to_have_text(re.compile(r"^bank/nordea"))
 
 
+@pytest.mark.parametrize(("running_count", "notices"), [(10, 0), (16, 1)])
+async def test_problems_say_that_a_member_has_more_stuck_grains(running_count, notices):
+    turns = [TurnRow("stock", str(number), "reserve", 60.0, 0) for number in range(10)]
+    view = view_of(report_of("a.1", running=turns, running_count=running_count))
+
+    async with served({"cluster": view}) as url, browser_page() as page:
+        await page.goto(url)
+
+        await expect(page.locator(".news li", has_text="has been running")).to_have_count(10)
+        await expect(page.locator(".news li", has_text="More grains may be stuck")).to_have_count(notices)
+
+
 async def test_turns_and_errors_of_runs_have_workflow_name():
     turns = [TurnRow("order.fulfil", "7/a", "start_and_wait", 0.2, 0), TurnRow("dbgrains.reminders", "3", "x", 0.1, 0)]
     methods = [MethodRow("order.fulfil", "start_and_wait", 10.0, 5.0, 0.1, 0.2)]
