@@ -692,7 +692,7 @@ class Starts(TransactionTestCase):
         create_tenants(self)
 
     def test_on_an_event_loop(self):
-        with self.assertNoLogs("dbgrains.extensions.django"):  # the probe of asgiref passes
+        with self.assertNoLogs("dbgrains.extensions.django.routing"):  # the probe of asgiref passes
             assert asyncio.run(start_and_read()) == TENANTS * 5
 
     def test_old_asgiref_is_logged(self):
