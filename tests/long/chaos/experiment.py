@@ -136,7 +136,7 @@ async def experiments(
                         outcome = await experiment(deployment, row)
                     except Exception as error:  # noqa: BLE001  a row that cannot be run is a row that failed
                         outcome = Outcome()
-                        outcome.is_so("could be run", holds=False, value=f"{type(error).__name__}: {error!s:.300}")
+                        outcome.is_so("could be run", holds=False, value=f"{type(error).__name__}: {error!s:.3000}")
                     yield row, outcome
                     if not outcome.holds or not row.keeps_state:
                         break
