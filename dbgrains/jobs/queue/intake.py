@@ -4,6 +4,9 @@ Due entries and the children of workflows start in batches, with one round trip 
 request queues behind the work that has started, in the event loop and in the connection pool. So a backlog starts only
 as fast as both serve it, and calls and lease renewals wait behind a few batches at most. Unlike with a limit on the
 calls in flight, a method that only waits delays nothing.
+
+The work runs on all members, so a fast member would flood a slower one. A batch therefore also waits for a *ping* of
+other members, which queues behind the work in their event loops.
 """
 
 from __future__ import annotations
@@ -14,13 +17,17 @@ from contextlib import suppress
 from math import ceil
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.actor.pid import PID
 from dbgrains.errors import DbgrainsError
 from dbgrains.jobs.queue.calls import RUN_JOB
 from dbgrains.jobs.queue.cursor import Lane
+from dbgrains.jobs.queue.messages import REMINDERS_ID, GetHolds
 
 if TYPE_CHECKING:
+    from dbgrains.actor.system import ActorSystem
     from dbgrains.jobs.queue.rules import Plan
     from dbgrains.jobs.queue.store import ReminderStore, StoredReminder
+    from dbgrains.model.topology import Member
 
 BATCH_MIN: Final = 16
 BATCH_MAX: Final = 256
@@ -29,6 +36,13 @@ BATCH_S: Final = 0.03
 
 ROUND_TRIP_MAX_S: Final = 1.0
 """A shard that is down must not block the queues of other shards."""
+
+PINGS_MAX: Final = 4
+"""The members that one batch pings. In a larger cluster, they are chosen at random."""
+
+PING_WAIT_S: Final = 0.5
+PING_TIMEOUT_S: Final = 5.0
+"""A member gets one ping at a time. So a silent member delays one batch in this time, by `PING_WAIT_S`."""
 
 RUNNING_MAX: Final = 1000
 """The runs of one workflow that have a step in flight on a member, unless its `steps_max` is larger.
@@ -44,8 +58,10 @@ def resumes_run(reminder: StoredReminder, plan: Plan) -> bool:
 class Intake:
     """Serves a member's queues and parent runs in rotation."""
 
-    def __init__(self, store: ReminderStore) -> None:
-        self._store = store
+    def __init__(self, store: ReminderStore, system: ActorSystem, other_hosts: Callable[[], list[Member]]) -> None:
+        self._store, self._system, self._other_hosts = store, system, other_hosts
+        self._pings: dict[str, asyncio.Future[object]] = {}
+        """By member id."""
         self.longest_waits: dict[str, Callable[[], float]] = {}
         """By workflow, the seconds for which a step has been waiting for a slot. To its queue, the run seems busy."""
         self.runs_max: dict[str, int] = {}
@@ -68,12 +84,26 @@ class Intake:
             return count
 
     async def _begin_batch(self, queue: int) -> None:
+        pings = self._send_pings(queue)
         with suppress(DbgrainsError, TimeoutError):
             async with asyncio.timeout(ROUND_TRIP_MAX_S):
                 await self._store.used([queue])
+        if unanswered := [ping for ping in pings if not ping.done()]:
+            await asyncio.wait(unanswered, timeout=PING_WAIT_S)
         now = asyncio.get_running_loop().time()
         if now - self._batch_began_at < BATCH_S:
             self._batch_size = min(BATCH_MAX, self._batch_size + BATCH_MIN // 2)
         else:
             self._batch_size = max(BATCH_MIN, self._batch_size // 2)
         self._left, self._batch_began_at = self._batch_size, now
+
+    def _send_pings(self, queue: int) -> list[asyncio.Future[object]]:
+        """`GetHolds` serves as the ping, because it changes nothing and needs no database."""
+        system = self._system
+        self._pings = {member_id: ping for member_id, ping in self._pings.items() if not ping.done()}
+        hosts = [host for host in self._other_hosts() if host.id not in self._pings]
+        hosts = system.random.sample(hosts, min(len(hosts), PINGS_MAX))
+        for host in hosts:
+            service = PID(host.address, REMINDERS_ID, host.id)
+            self._pings[host.id] = system.root.request_future(service, GetHolds(queue), PING_TIMEOUT_S).asyncio_future
+        return [self._pings[host.id] for host in hosts]

@@ -109,10 +109,10 @@ class ReminderRuntime:
         self.health = JobHealth(self, self._tasks, row_of)
         if store is not None:
             self.capacity = OutboxCapacity(cluster.system, store)
-            self.intake = Intake(store)
             self.job_slots = JobSlots(store)
             self._queues = QueueActivator(cluster, store, self._tasks)
             self.handover = Handover(cluster, self._queues.wake)
+            self.intake = Intake(store, cluster.system, self.handover.other_hosts)
 
     @property
     def store(self) -> FullReminderStore:
