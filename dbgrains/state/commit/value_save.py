@@ -28,6 +28,13 @@ class SaveKind(Enum):
     """`count.save(0)` while the value is 0. It is the same object, but no later save includes this assignment."""
 
 
+class Replacement(msgspec.Struct, gc=False):
+    """The method that awaits a `save(value)`, and the number of that save."""
+
+    turn: Turn
+    number: int
+
+
 class SaveHistory(msgspec.Struct, gc=False):
     """The progress of one value's saves. They are numbered from 1 as they start, and can end in any order."""
 
@@ -47,8 +54,8 @@ class SaveHistory(msgspec.Struct, gc=False):
     """Counts the rollbacks and transactions after which an object that was read earlier is outdated."""
     commits: int = 0
     """Counts the transactions and repairs that have changed the value."""
-    replacing: tuple[Turn, int] | None = None
-    """The method that awaits the latest `save(value)`, and the number of that save."""
+    replacing: Replacement | None = None
+    """The latest `save(value)`, while it is unfinished."""
 
 
 class ValidForm(msgspec.Struct, gc=False):

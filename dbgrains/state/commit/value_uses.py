@@ -19,6 +19,7 @@ from dbgrains.errors import StateError
 from dbgrains.state.commit.change_authors import compare
 from dbgrains.state.commit.held_parts import parts_of
 from dbgrains.state.commit.object_graph import is_mutable
+from dbgrains.state.commit.value_save import Replacement
 from dbgrains.state.commit.value_watch import (
     NO_IDS,
     UNKNOWN,
@@ -113,15 +114,22 @@ def claim_replacement(memory: ValueInMemory[Any]) -> None:
     if (turn := method_turn(memory.session.context)) is None:
         return
     history = memory.history
-    if history.replacing is not None and turn.used_values is not None:
-        (other, number), use = history.replacing, turn.used_values.get(memory)
-        if other is not turn and use is not None and use.commits_seen is not None and use.last_started >= number:
+    if (other := history.replacing) is not None and other.turn is not turn and turn.used_values is not None:
+        use = turn.used_values.get(memory)
+        if use is not None and use.commits_seen is not None and use.last_started >= other.number:
             raise StateError(
                 f"Cannot replace {memory.name} of {memory.session.what}: {turn.method} has read it while a call of "
-                f"{other.method} is saving a new value, which would be lost. Read and change it inside "
+                f"{other.turn.method} is saving a new value, which would be lost. Read and change it inside "
                 "`async with transaction(self):`"
             )
-    history.replacing = turn, history.last_started + 1
+    history.replacing = Replacement(turn, history.last_started + 1)
+
+
+def release_replacement(memory: ValueInMemory[Any], number: int) -> None:
+    """End the claim of the save with this number, unless a later save has taken its place."""
+    history = memory.history
+    if history.replacing is not None and history.replacing.number == number:
+        history.replacing = None
 
 
 def assign(memory: ValueInMemory[Any], value: object) -> None:

@@ -18,7 +18,7 @@ from functools import reduce
 from operator import and_
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.concurrency.tasks import TaskSet
+from dbgrains.concurrency.tasks import TaskSet, wait_for_event
 from dbgrains.config import described_type
 from dbgrains.errors import ClusterStateError
 from dbgrains.interfaces.full_state_store import FullStateStore
@@ -106,7 +106,7 @@ class Finder:
 
         # The index is incomplete, for example because it was added after grains were stored.
         build = self._start_build(indexes, search.kind, names, interval_s=0.0)
-        await build.wait(deadline)
+        await wait_for_event(build.ended, until=deadline)
         if (found := await self._read(search)) is not None:
             return found
         if build.error is not None:
@@ -160,12 +160,13 @@ class Finder:
             sample = IndexSample(self._cluster, self._store._indexes_or_error(kind), indexes, index)
             self._samples[index] = hosts_agree, sample
             self._tasks.spawn(sample.take(), "dbgrains index sample")
-        await sample.wait(sample.started_at + BUILD_WAIT_S)
+        await wait_for_event(sample.ended, until=sample.started_at + BUILD_WAIT_S)
 
         build = None
         if hosts_agree and sample.is_finished:
             build = self._start_build(indexes, kind, (index.name,), 0.0 if sample.misses_grains else REBUILD_RETRY_S)
-            await build.wait(min(deadline, build.started_at + BUILD_WAIT_S))  # a small index is rebuilt by then
+            until = min(deadline, build.started_at + BUILD_WAIT_S)  # a small index is rebuilt by then
+            await wait_for_event(build.ended, until=until)
         if not sample.misses_grains or not await self._is_stale(indexes, index):
             return
         if build is not None and build.error is not None:

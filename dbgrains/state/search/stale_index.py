@@ -7,7 +7,6 @@ absent entry is proof. It does not check all grains, because each lookup asks ev
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from itertools import batched
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
@@ -37,17 +36,11 @@ class IndexSample:
         self.misses_grains = False
         self.has_failed = False
         """True if the database has failed, so that the sample proves nothing."""
-        self._finished = asyncio.Event()
+        self.ended = asyncio.Event()
 
     @property
     def is_finished(self) -> bool:
-        return self._finished.is_set() and not self.has_failed
-
-    async def wait(self, until: float) -> None:
-        """Wait until the check has ended, or the event loop's clock reaches `until`."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(until):
-                await self._finished.wait()
+        return self.ended.is_set() and not self.has_failed
 
     async def take(self) -> None:
         try:
@@ -55,7 +48,7 @@ class IndexSample:
         except DbgrainsError:
             self.has_failed = True
         finally:
-            self._finished.set()
+            self.ended.set()
 
     async def _finds_missing_entry(self) -> bool:
         left, versions = GRAINS_MAX, self._indexes.versions_of([self._index.name])
