@@ -34,6 +34,12 @@ BATCH_MAX: Final = 256
 BATCH_S: Final = 0.03
 """Batches grow while they take less than this time, so that cheap jobs pay for few round trips."""
 
+SLOW_S: Final = 0.05
+SLOWDOWN_MAX: Final = 4
+"""A slower round trip divides its batch by their ratio, up to this factor. `BATCH_MIN` costly runs can take half a
+second, and a call waits that long for each of its round trips.
+"""
+
 ROUND_TRIP_MAX_S: Final = 1.0
 """A shard that is down must not block the queues of other shards."""
 
@@ -84,18 +90,24 @@ class Intake:
             return count
 
     async def _begin_batch(self, queue: int) -> None:
+        loop = asyncio.get_running_loop()
+        sent_at = loop.time()
+        await self._round_trip(queue)
+        now = loop.time()
+        if now - self._batch_began_at < BATCH_S:
+            self._batch_size = min(BATCH_MAX, self._batch_size + BATCH_MIN // 2)
+        else:
+            self._batch_size = max(BATCH_MIN, self._batch_size // 2)
+        slowdown = min(SLOWDOWN_MAX, max(1.0, (now - sent_at) / SLOW_S))
+        self._left, self._batch_began_at = ceil(self._batch_size / slowdown), now
+
+    async def _round_trip(self, queue: int) -> None:
         pings = self._send_pings(queue)
         with suppress(DbgrainsError, TimeoutError):
             async with asyncio.timeout(ROUND_TRIP_MAX_S):
                 await self._store.used([queue])
         if unanswered := [ping for ping in pings if not ping.done()]:
             await asyncio.wait(unanswered, timeout=PING_WAIT_S)
-        now = asyncio.get_running_loop().time()
-        if now - self._batch_began_at < BATCH_S:
-            self._batch_size = min(BATCH_MAX, self._batch_size + BATCH_MIN // 2)
-        else:
-            self._batch_size = max(BATCH_MIN, self._batch_size // 2)
-        self._left, self._batch_began_at = self._batch_size, now
 
     def _send_pings(self, queue: int) -> list[asyncio.Future[object]]:
         """`GetHolds` serves as the ping, because it changes nothing and needs no database."""

@@ -26,7 +26,8 @@ class OneConnection(MemoryReminderStore):
             return await super().used(queues)
 
 
-def peak_of_jobs(count, work):
+def peaks_of_jobs(count, work):
+    """The number of running jobs at the start of each."""
     store, running, peaks = OneConnection(), set(), []
 
     class Account(Grain):
@@ -44,7 +45,7 @@ def peak_of_jobs(count, work):
 
     virtual_clock.run(main())
     assert len(peaks) == count
-    return max(peaks)
+    return peaks
 
 
 @pytest.mark.slow
@@ -53,12 +54,21 @@ def test_slow_store_limits_intake():
         async with store.connection:
             await asyncio.sleep(0.005)
 
-    assert peak_of_jobs(400, write) <= 8 * BATCH_MIN
+    assert max(peaks_of_jobs(400, write)) <= 8 * BATCH_MIN
+
+
+@pytest.mark.gate
+def test_costly_jobs_start_in_smaller_batches():
+    async def write(store):
+        async with store.connection:
+            await asyncio.sleep(0.03)
+
+    assert max(peaks_of_jobs(100, write)[-20:]) < BATCH_MIN
 
 
 @pytest.mark.gate
 def test_idle_jobs_all_start():
-    assert peak_of_jobs(400, lambda _: asyncio.sleep(5)) == 400
+    assert max(peaks_of_jobs(400, lambda _: asyncio.sleep(5))) == 400
 
 
 class Replicated(OneConnection, TracksTimeline):
