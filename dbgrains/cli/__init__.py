@@ -25,6 +25,7 @@ import sys
 from typing import Final
 
 from dbgrains.cli.catalog import is_overview
+from dbgrains.cli.streams import buffer_stdout
 from dbgrains.process import pid1, process_memory
 
 _IMPORTS_BYTES: Final = 45 * 2**20
@@ -37,6 +38,7 @@ def main() -> None:
         pid1.exit_on_sigterm()  # before the slow imports, ours and the application's
     elif not is_overview(sys.argv[1:]):
         _exit_without_memory()
+        buffer_stdout()
         atexit.register(gc.freeze)  # otherwise the exit collects the modules that are imported later, such as redis
     gc.disable()  # imports create little garbage, but collections take a fifth of their time
     try:

@@ -13,7 +13,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from dbgrains.cli.catalog import COMMANDS, GROUPS, import_command, is_overview
-from dbgrains.cli.encoding import escape_unencodable_output
+from dbgrains.cli.streams import escape_unencodable_output
 from dbgrains.version import __version__
 
 _USAGE_ERROR: Final[Any] = typer.BadParameter.__base__

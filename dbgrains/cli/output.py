@@ -20,7 +20,7 @@ lazy from rich.console import Console, ConsoleOptions
 lazy from rich.table import Table
 lazy from rich.text import Text
 
-from dbgrains.cli.encoding import is_utf8
+from dbgrains.cli.streams import is_utf8
 from dbgrains.concurrency.event_loop import loop_factory
 from dbgrains.errors import AccessDeniedError, DbgrainsError
 from dbgrains.util.visible_text import one_line, one_line_of_json

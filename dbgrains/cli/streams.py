@@ -1,10 +1,18 @@
-"""The encoding of the standard streams."""
+"""The encoding and buffering of the standard streams."""
 
 from __future__ import annotations
 
 import codecs
 import io
+import os
 import sys
+
+
+def buffer_stdout() -> None:
+    """With PYTHONUNBUFFERED, Python drops the rest of a write that a signal has interrupted. A buffer continues it."""
+    out = sys.stdout
+    if isinstance(out, io.TextIOWrapper) and isinstance(out.buffer, io.FileIO):
+        sys.stdout = os.fdopen(out.fileno(), "w", buffering=1, encoding=out.encoding, errors=out.errors, closefd=False)
 
 
 def escape_unencodable_output() -> None:
