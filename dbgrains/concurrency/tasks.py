@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Generator
-from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
 from types import coroutine
@@ -78,13 +77,6 @@ def settle(future: asyncio.Future[None] | None) -> None:
     """Resolve a future, unless it is None or done."""
     if future is not None and not future.done():
         future.set_result(None)
-
-
-async def wait_for_event(event: asyncio.Event, *, until: float) -> None:
-    """Wait until `event` is set, or the event loop's clock reaches `until`."""
-    with suppress(TimeoutError):
-        async with asyncio.timeout_at(until):
-            await event.wait()
 
 
 async def cancel_and_wait(*tasks: asyncio.Future[Any] | None) -> None:

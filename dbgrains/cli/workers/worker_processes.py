@@ -23,6 +23,7 @@ from tempfile import TemporaryFile
 from typing import Final
 
 from dbgrains.api.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, EXIT_WORK_LOST
+from dbgrains.concurrency.periodic import wait_for_event
 from dbgrains.process.signals import StopRequest
 from dbgrains.util.backoff import backoff_s
 
@@ -217,9 +218,7 @@ class WorkerProcesses:
                 pause_s = backoff_s(failures - 1, first_s=BACKOFF_FIRST_S, max_s=BACKOFF_MAX_S)
                 # One write, because the members log to the same stream.
                 sys.stderr.write(f"A member exited with code {code}. Restarting it in {pause_s:g} s.\n")
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(pause_s):
-                        await self._stopping.wait()
+                await wait_for_event(self._stopping, pause_s)
             is_replacement = True
 
     async def _wait_unless_stopping(self, event: asyncio.Event) -> None:

@@ -19,10 +19,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from dbgrains.concurrency.periodic import wait_for_event
 from dbgrains.core.overload.shedding import HOLD_S, INTERVAL_S, LENGTH_MIN, MISSES_MIN, is_sheddable, shed
 
 if TYPE_CHECKING:
@@ -131,9 +131,7 @@ class TurnLimit:
         """Delay a turn during a possible outage. Returns True if it may start, and False if its time is up."""
         may_start = self.waiting[turn] = asyncio.Event()
         try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(left_s):
-                    await may_start.wait()
+            await wait_for_event(may_start, left_s)
         finally:
             self.waiting.pop(turn, None)
         return may_start.is_set()

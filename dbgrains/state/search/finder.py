@@ -18,7 +18,8 @@ from functools import reduce
 from operator import and_
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.concurrency.tasks import TaskSet, wait_for_event
+from dbgrains.concurrency.periodic import wait_for_event
+from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.config import described_type
 from dbgrains.errors import ClusterStateError
 from dbgrains.interfaces.full_state_store import FullStateStore
@@ -98,7 +99,8 @@ class Finder:
         check_hosts(self._cluster, search.kind, joined([search.version]), ignores_upgrades=True)
         names = (search.name,)
         previous = self._builds.get((search.kind, names))
-        deadline = asyncio.get_running_loop().time() + BUILD_WAIT_S
+        now = asyncio.get_running_loop().time
+        deadline = now() + BUILD_WAIT_S
         if await self._is_stale(indexes, search.index):
             await self._rebuild(indexes, search, deadline)
         if (found := await self._read(search)) is not None:
@@ -106,7 +108,7 @@ class Finder:
 
         # The index is incomplete, for example because it was added after grains were stored.
         build = self._start_build(indexes, search.kind, names, interval_s=0.0)
-        await wait_for_event(build.ended, until=deadline)
+        await wait_for_event(build.ended, deadline - now())
         if (found := await self._read(search)) is not None:
             return found
         if build.error is not None:
@@ -160,13 +162,14 @@ class Finder:
             sample = IndexSample(self._cluster, self._store._indexes_or_error(kind), indexes, index)
             self._samples[index] = hosts_agree, sample
             self._tasks.spawn(sample.take(), "dbgrains index sample")
-        await wait_for_event(sample.ended, until=sample.started_at + BUILD_WAIT_S)
+        now = asyncio.get_running_loop().time
+        await wait_for_event(sample.ended, sample.started_at + BUILD_WAIT_S - now())
 
         build = None
         if hosts_agree and sample.is_finished:
             build = self._start_build(indexes, kind, (index.name,), 0.0 if sample.misses_grains else REBUILD_RETRY_S)
             until = min(deadline, build.started_at + BUILD_WAIT_S)  # a small index is rebuilt by then
-            await wait_for_event(build.ended, until=until)
+            await wait_for_event(build.ended, until - now())
         if not sample.misses_grains or not await self._is_stale(indexes, index):
             return
         if build is not None and build.error is not None:
