@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-__version__: Final = "0.11.0"
+__version__: Final = "0.12.0.dev0"
 """The installed version of dbgrains."""
 
 

@@ -30,6 +30,7 @@ COMMITS = {
     "0.8.0": "643c60ae9d5e47d076cbcff80908dc44f508e105",
     "0.9.0": "1f89f235a8e8662711df223d6458ba5e40483134",
     "0.10.0": "9c58720af1bbf1d7f12772177e57265dcaaa5774",
+    "0.11.0": "e6b7a891142bda7f2dff8bad83ffec139f2ba589",
 }
 
 VERSIONS = list(COMMITS)
