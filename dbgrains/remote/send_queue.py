@@ -128,7 +128,7 @@ class SendQueue:
     ) -> int:
         """Queue a request and return its ID, or fail `call` and return 0. `target` must have passed `check_names`."""
         try:  # `Serializers.encode`, inlined
-            wire, encode = self._serializers.codecs[message.__class__]
+            wire, encode = self._serializers.codecs[type(message)]
             payload = encode(message)
         except Exception:  # noqa: BLE001  `_encode` raises it again below, with a clear message
             wire, payload = "", None

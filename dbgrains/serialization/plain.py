@@ -94,9 +94,9 @@ def exact(value: object, hook: Callable[[Any], Any], *, keeps_zones: bool = Fals
 
 
 def _extended(plain: Any, keeps_zones: bool) -> object:
-    cls = plain.__class__
+    cls = type(plain)
     if cls is dict:
-        if any(_extended(key, keeps_zones).__class__ is Ext for key in plain):
+        if any(type(_extended(key, keeps_zones)) is Ext for key in plain):
             raise TypeError(
                 "an int beyond 64 bits and a string with lone surrogates cannot be dict keys, and in a signal or an "
                 "untyped position, a datetime that is a key must be in UTC"

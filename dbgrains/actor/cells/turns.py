@@ -220,7 +220,7 @@ class TurnCell(Cell):
                 sender.no_reply(self._no_reply_to_message)
 
     def _fenced_sender(self, sender: Sender) -> Sender:
-        if self.fence is None or sender.__class__ is UnfencedReply:
+        if self.fence is None or type(sender) is UnfencedReply:
             return sender
         return FencedReply(self, sender) if isinstance(sender, ReplyTo) else sender
 

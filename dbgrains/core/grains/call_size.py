@@ -33,17 +33,17 @@ def large_call_test(method: GrainMethod, scope: dict[str, object]) -> str:
     lengths = []
     by_argument = [length_source(one.annotation, f"message.a{n}", scope) for n, one in enumerate(arguments.parameters)]
     if any(by_argument):
-        length = "len(message.payload) if message.__class__ is dbgrains_bytes_call else 0"
+        length = "len(message.payload) if type(message) is dbgrains_bytes_call else 0"
         for count, shared_call in method.shared_calls.items():
             if shared_length := " + ".join(filter(None, by_argument[:count])):
                 scope[f"dbgrains_values_{count}"] = shared_call
-                length = f"{shared_length} if message.__class__ is dbgrains_values_{count} else {length}"
+                length = f"{shared_length} if type(message) is dbgrains_values_{count} else {length}"
         lengths.append(length)
     if isinstance(result, TypedValue) and (shared_length := length_source(result.annotation, "reply.value", scope)):
         lengths.append(
-            "len(reply) if reply.__class__ is str or reply.__class__ is bytes "
-            "else len(reply.payload) if reply.__class__ is dbgrains_bytes_reply "
-            f"else {shared_length} if reply.__class__ is dbgrains_shared_reply else 0"
+            "len(reply) if type(reply) is str or type(reply) is bytes "
+            "else len(reply.payload) if type(reply) is dbgrains_bytes_reply "
+            f"else {shared_length} if type(reply) is dbgrains_shared_reply else 0"
         )
     return " or ".join(f"({length}) >= {MEASURED_FROM}" for length in lengths) or "False"
 

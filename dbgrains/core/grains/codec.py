@@ -443,7 +443,7 @@ def may_be_shared(annotation: object) -> Callable[[object], bool]:
 def sharing_test(annotation: object, value: str, names: dict[str, object], within: tuple[type, ...] = ()) -> str:
     """Generate a Python condition that is true if `value` is immutable, so that a local call can skip encoding it.
 
-    For the annotation `int` and the `value` "x", that is the like of `x.__class__ is int`. A union joins the tests of
+    For the annotation `int` and the `value` "x", that is the like of `type(x) is int`. A union joins the tests of
     its members with `or`, and a frozen class those of its fields with `and`. Returns "" if no value can qualify.
 
     Objects that the condition refers to are added to `names`. `within` lists the enclosing classes, to stop recursion.
@@ -495,8 +495,8 @@ def _members(annotation: object) -> tuple[object, ...]:
 
 def _is_one_of(classes: list[type], value: str, names: dict[str, object]) -> str:
     if len(classes) == 1:
-        return f"{value}.__class__ is {_named(classes[0], names)}"
-    return f"{value}.__class__ in {_named(frozenset(classes), names)}"
+        return f"{_named(type, names)}({value}) is {_named(classes[0], names)}"
+    return f"{_named(type, names)}({value}) in {_named(frozenset(classes), names)}"
 
 
 def _named(thing: object, names: dict[str, object]) -> str:
@@ -521,7 +521,7 @@ def _fields_of(cls: Any) -> tuple[str, ...]:
 def _fields_test(cls: type, value: str, names: dict[str, object], within: tuple[type, ...]) -> list[str] | None:
     """For each field of the frozen class `cls`, source code that tests whether a local call may pass it unencoded.
 
-    For `Point(x: int)` and the `value` "p", that is the like of `["p.x.__class__ is int"]`. Returns None if instances
+    For `Point(x: int)` and the `value` "p", that is the like of `["type(p.x) is int"]`. Returns None if instances
     must always be encoded, because a field may be mutable or unset, or its annotation cannot be resolved.
     """
     if dataclasses.is_dataclass(cls) and not all(field.init for field in dataclasses.fields(cls)):

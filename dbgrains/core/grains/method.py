@@ -303,7 +303,7 @@ class GrainMethod:
         """Decode the return value from a reply."""
         if reply is self.accepted:
             return None
-        cls = reply.__class__
+        cls = type(reply)
         if cls in self.bare_results:
             return reply
         if cls is self.shared_reply:
@@ -332,7 +332,7 @@ class GrainMethod:
         """Convert the reply of `known`, the same method in another class of the same kind."""
         if reply is known.accepted or self.result is None:
             return self.accepted
-        cls = reply.__class__
+        cls = type(reply)
         if cls in self.bare_results or self.is_stream:
             return reply
         if cls is known.bytes_reply:
@@ -395,7 +395,7 @@ class GrainMethod:
 
     def reply(self, value: Any) -> Any:
         """Encode a return value. Raises InvalidValue if it does not match the method's annotation."""
-        cls = value.__class__
+        cls = type(value)
         if cls in self.bare_results and (cls is not int or value.bit_length() < 64):  # msgpack has no larger integers
             return value
         result = self.result

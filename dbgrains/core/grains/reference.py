@@ -58,7 +58,7 @@ async def dbgrains_sent(self, message):
     reply = await self._request(self._identity, {kind!r}, message, self._timeout_s)
     if {is_large}:
         dbgrains_check_size(self._requests, dbgrains_method, message, reply)
-    return reply if reply.__class__ in dbgrains_bare else {value}
+    return reply if type(reply) in dbgrains_bare else {value}
 """
 """The source of a reference's method. It builds the message before the first `await`, because the caller may mutate the
 arguments afterwards. The `dbgrains_` prefix avoids clashes with parameter names.
@@ -424,7 +424,7 @@ def compiled_method(method: GrainMethod) -> Callable[..., Any]:
         else "dbgrains_value(reply)",
     )
     exec(compile(source, f"{GENERATED_FILE}{method.full_name}>", "exec"), scope)
-    function: Callable[..., object] = scope[method.attribute]
+    function: Callable[..., object] = scope.pop(method.attribute)  # as a global, it could hide `type` or `len`
     if not method.is_stream:
         send = scope["dbgrains_sent"]  # Python's warning about a forgotten `await` quotes its name
         send.__name__, send.__qualname__ = method.attribute, f"{method.kind}.{method.attribute}"

@@ -81,11 +81,11 @@ def digest_of(
 def _comparable_message(message: object, serializers: Serializers | None, serialize: _Serialize) -> object:
     """The canonical form of a message. Its digests are stored, so the result for a given message must never change."""
     # A message with a `wire_type` is registered for sending, so another process may compute its digest too.
-    wire_type = None if serializers is None else serializers.wire_type_of(message.__class__)
+    wire_type = None if serializers is None else serializers.wire_type_of(type(message))
     name_of = _name_with_module if wire_type is None else _name_without_module
     opaque: list[object] = []  # filled with the objects whose contents cannot be compared
     content = [wire_type, _comparable(message, opaque, name_of, serialize, is_message=True)]
-    if opaque and serializers is not None and serializers.has_own_codec(message.__class__):
+    if opaque and serializers is not None and serializers.has_own_codec(type(message)):
         # Only the custom codec can see into these objects. Its output is useless if it varies, as with encryption.
         encoded = serializers.encode(message)
         is_deterministic = encoded == serializers.encode(message)

@@ -43,13 +43,13 @@ class MessageCheck:
 
     def checked_copy(self, message: object) -> object:
         """The cluster's `copy_for_wire`, which sees the untyped requests to grains and their responses."""
-        if message.__class__ not in self.finished:
+        if type(message) not in self.finished:
             self.check(message)
         return copied(message)
 
     def check(self, message: object) -> None:
         """Encode a message in a cluster without connections, where nothing else would."""
-        cls = message.__class__
+        cls = type(message)
         # dbgrains registers its own messages only if the cluster has connections.
         if issubclass(cls, CallMessage | ReplyMessage) or module_of(cls).startswith("dbgrains."):
             self.finished.add(cls)

@@ -191,7 +191,7 @@ class BatchingProducer:
         only its own future. Every failed message is also logged.
         """
         self._check_can_accept()
-        produced = self._new_entry(message if message.__class__ in SCALAR_TYPES else self._snapshot(message))
+        produced = self._new_entry(message if type(message) in SCALAR_TYPES else self._snapshot(message))
         if not produced.done():
             self._put(produced)
         return produced
@@ -254,7 +254,7 @@ class BatchingProducer:
         """The queue entry of a message. It has already failed if the message is not serializable."""
         produced = Produced(loop=self._loop)
         produced.queue = self._queue
-        produced.message = message if message.__class__ in SCALAR_TYPES else object_of(message)
+        produced.message = message if type(message) in SCALAR_TYPES else object_of(message)
         propagation = self._publisher.propagation
         produced.context = None if propagation is None else propagation.carried()
         try:

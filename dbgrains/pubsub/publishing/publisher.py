@@ -246,10 +246,10 @@ class Publisher:
 
     def taken(self, message: object) -> object:
         """Snapshot a message, for later calls of `encoded` and `object_of`."""
-        if message.__class__ in SCALAR_TYPES:
+        if type(message) in SCALAR_TYPES:
             return message
         copy, is_shared = copied_and_shared(message)
-        if self.serializers is None or not (is_shared or self.serializers.has_own_codec(message.__class__)):
+        if self.serializers is None or not (is_shared or self.serializers.has_own_codec(type(message))):
             return copy
         try:  # now, because the copy shares objects that the publisher may mutate
             return _Encoded(copy, self.encoded(message), None)
@@ -261,7 +261,7 @@ class Publisher:
 
         That suits subscribers, who decode the bytes too. A digest and `on_error` need an exact copy.
         """
-        if (cls := message.__class__) in SCALAR_TYPES:
+        if (cls := type(message)) in SCALAR_TYPES:
             return message
         if self.serializers is None or self.serializers.has_own_codec(cls) or issubclass(cls, CONTROL_MESSAGES):
             return self.taken(message)
@@ -275,9 +275,9 @@ class Publisher:
 
     def copy_of(self, message: object, payload: Payload | None) -> object:
         """A copy of a snapshot. A message with a custom codec is decoded from its bytes."""
-        if payload is not None and self.serializers is not None and self.serializers.has_own_codec(message.__class__):
+        if payload is not None and self.serializers is not None and self.serializers.has_own_codec(type(message)):
             copy = decoded(self.serializers, *payload)
-            if copy.__class__ is not Unreadable:  # some publishers can only encode
+            if type(copy) is not Unreadable:  # some publishers can only encode
                 return copy
         return copied(message)
 
@@ -290,7 +290,7 @@ class Publisher:
         if issubclass(type(message), CONTROL_MESSAGES):
             raise not_publishable(message)
         if self.serializers is None:
-            if message.__class__ not in self._runtime.message_check.finished:
+            if type(message) not in self._runtime.message_check.finished:
                 self._runtime.message_check.check(message)
             return None
         try:

@@ -194,7 +194,7 @@ class InlineGrainActor(GrainActor):
     async def receive(self, context: TypedCell) -> object:
         """Handle the current message, and return its reply. An exception in a method fails only that call."""
         message = context._message
-        handler = self._handlers.get(message.__class__)
+        handler = self._handlers.get(type(message))
         if handler is None:
             return self._receive_other(context, message)
         if handler.look_up() is not handler.function:
@@ -212,7 +212,7 @@ class InlineGrainActor(GrainActor):
         except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
             return self._fail_call(context, handler.method, error)
         # A simple immutable result needs no encoding or copy, unless it is an integer that is too large for msgpack.
-        if value.__class__ in handler.bare_results and (value.__class__ is not int or value.bit_length() < 64):
+        if type(value) in handler.bare_results and (type(value) is not int or value.bit_length() < 64):
             return value
         return self._reply(context, handler.method, value)
 

@@ -78,7 +78,7 @@ class LifecycleActor(GrainActor):
         for participant in grain.__dbgrains_participants__:  # such as its declared state
             await participant.load(grain)
         self.is_loading = False  # not needed after a failed load, which stops the activation
-        if grain.__class__.on_started is GrainBase.on_started:
+        if type(grain).on_started is GrainBase.on_started:
             await grain.on_started()
         else:
             # Tasks that the hook starts inherit this variable, through which they share its ORM connections.

@@ -75,3 +75,17 @@ async def test_a_raised_limit_applies():
             await cluster.grain(Document, "plan").read(LIMIT + 100)
 
     assert not [one for one in logged if "too large" in one["event"]]
+
+
+async def test_methods_and_parameters_may_have_the_names_of_builtins():
+    class Keyboard(Grain):
+        async def type(self, type: str) -> str:
+            return type
+
+        async def len(self, len: str) -> str:
+            return len
+
+    async with Cluster("office", kinds=[Keyboard]) as cluster:
+        keyboard = cluster.grain(Keyboard, "1")
+
+        assert (await keyboard.type("a"), await keyboard.len("b")) == ("a", "b")
