@@ -74,7 +74,7 @@ proof: $(VENV)/.dev  ## check call histories under random faults for linearizabi
 registries: $(VENV)/.dev  ## test providers on real Consul and Kubernetes servers; ARGS="test consul", storm, times or costs
 	$(BIN)/python -m tests.long.registries $(if $(ARGS),$(ARGS),test)
 
-rehearsal: $(VENV)/.dev  ## take the bank from 0.10.0 through a year's events, and audit it; ARGS="--store redis --size 10000"
+rehearsal: $(VENV)/.dev  ## take the bank from 0.11.0 through a year's events, and audit it; ARGS="--store redis --size 10000"
 	@$(BIN)/python -m tests.long.chaos.rehearsal $(ARGS)
 
 reminders: $(VENV)/.dev  ## run 100,000 reminders through a killed member, a Redis outage and a shutdown; ARGS="--count 1000"
@@ -83,7 +83,7 @@ reminders: $(VENV)/.dev  ## run 100,000 reminders through a killed member, a Red
 repairs: $(VENV)/.dev  ## load, read and repair 200,000 grains with `dbgrains state`; ARGS="--store postgres --grains 20000"
 	$(BIN)/python -m tests.multiprocess.cli.state_at_scale $(ARGS)
 
-rolling: $(VENV)/.dev  ## count failed calls in 20 rolling restarts under load; ARGS="--runs 2 --released 0.10.0 --contracts"
+rolling: $(VENV)/.dev  ## count failed calls in 20 rolling restarts under load; ARGS="--runs 2 --released 0.11.0 --contracts"
 	$(BIN)/python -m tests.multiprocess.core.cluster.rolling_restart $(ARGS)
 
 sim: $(VENV)/.dev  ## simulate 142,000 fault schedules and 15,000 workflows; ARGS="--first 20000 --seeds 1000"

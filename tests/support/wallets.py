@@ -1,7 +1,7 @@
 """Wallets that pay each other with transactions across grains, and the checks of their books.
 
 No money enters or leaves, so every audit must see the same total. The simulator, real processes and `make proof` all
-run this. On release 0.10.0, a `Wallet` has only its ordinary methods.
+run this.
 """
 
 from __future__ import annotations
@@ -15,14 +15,11 @@ from random import Random
 
 import msgspec
 
-import dbgrains
 from dbgrains import Cluster, DbgrainsError, Grain, GrainError, Outcome, State, StateMap, readonly, transaction
 
 WALLETS = 5
 OPENING_BALANCE = 100
 TOTAL = WALLETS * OPENING_BALANCE
-
-_HAS_ACROSS = hasattr(dbgrains, "TransactionAbortedError")
 
 
 class Payment(msgspec.Struct, frozen=True):
@@ -85,23 +82,19 @@ class Wallet(Grain, transactional=True):
         self.balance.value += cents
         await self.entries.put(number, await self.entries.get(number, 0) + cents)
 
-    if _HAS_ACROSS:
+    @transaction(across=True)
+    async def pay(self, to: Wallet, payment: Payment) -> None:
+        await self._book(payment.number, -payment.cents)
+        await to.credit(payment)
 
-        @transaction(across=True)
-        async def pay(self, to: Wallet, payment: Payment) -> None:
-            await self._book(payment.number, -payment.cents)
-            await to.credit(payment)
-
-        async def pay_later(self, to: Wallet, payment: Payment) -> None:
-            await self.outbox.call(self.pay, to, payment)
+    async def pay_later(self, to: Wallet, payment: Payment) -> None:
+        await self.outbox.call(self.pay, to, payment)
 
 
 class Auditor(Grain, transactional=True):
-    if _HAS_ACROSS:
-
-        @transaction(across=True)
-        async def total(self, wallets: list[Wallet]) -> int:
-            return sum(await asyncio.gather(*(wallet.get() for wallet in wallets)))
+    @transaction(across=True)
+    async def total(self, wallets: list[Wallet]) -> int:
+        return sum(await asyncio.gather(*(wallet.get() for wallet in wallets)))
 
 
 def kinds():

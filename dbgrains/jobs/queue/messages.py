@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from enum import StrEnum
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 
@@ -107,8 +107,7 @@ class GetJobStatus(msgspec.Struct, frozen=True):
 
 
 class JobFound(msgspec.Struct, frozen=True):
-    status: JobStatus | Literal["waiting"] | None
-    """A member of 0.10.0 reports "waiting" for a pending job with steps."""
+    status: JobStatus | None
 
 
 class CancelJob(msgspec.Struct, frozen=True):

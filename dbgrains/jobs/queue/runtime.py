@@ -219,7 +219,7 @@ class ReminderRuntime:
             if not self.cluster.is_client:
                 return await status_of(self.store, job)
             reply: JobFound = await self._ask_member(GetJobStatus(str(job)))
-            return "pending" if reply.status == "waiting" else reply.status
+            return reply.status
 
     async def cancel_job(self, job: CallId) -> bool:
         check_direct_effect("cancel a job outside its commit")

@@ -306,11 +306,10 @@ def merged(
     )
     blockers = [one for one in bottlenecks if one.longest_s > LONG_S]
     methods_max, topics_max = max(METHODS_MAX, asked.rows_max), max(GRAINS_MAX, asked.rows_max)
-    topics = [  # a member of 0.10.0 ignores `asked`
+    topics = [
         (report.member_id, row, (row.name == asked.containing, row.unfinished, row.subscribers))
         for report in reports
         for row in report.topics
-        if asked.containing in row.name
     ]
 
     active_topics = figures.get("Topics", {}).get("topics", 0)

@@ -1,9 +1,9 @@
 """The clock of persistent topics, which must not depend on the member that hosts a topic.
 
 One member stamps a message, and another may later search for it by time, or delete it as expired. They share the clock
-of the database that stores jobs. But members of 0.10.0, and members without jobs, use only their own clocks. So a
-message gets the later of the two times, and the past is measured from the earlier one. By either clock, a message then
-never seems older than it is.
+of the database that stores jobs. But members without jobs use only their own clocks. So a message gets the later of
+the two times, and the past is measured from the earlier one. By either clock, a message then never seems older than it
+is.
 """
 
 from __future__ import annotations

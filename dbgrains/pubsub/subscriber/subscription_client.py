@@ -15,7 +15,6 @@ from dbgrains.actor.callback import Callback
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.pid import PID
 from dbgrains.core.grains.idempotency_key import with_key
-from dbgrains.core.membership.releases import all_run
 from dbgrains.core.messaging.grain_client import GrainRequests
 from dbgrains.errors import ConfigError, DbgrainsError, Outcome, RequestCancelledError, RequestTimeoutError
 from dbgrains.model.headers import FORMER_HEADER
@@ -132,8 +131,7 @@ class SubscriptionClient:
         ticket = self._ticket(topic, who, timeout_s)
 
         async def send() -> None:
-            change = await self._change_for(topic, who, guarantee, start, ticket)
-            await self.send(requests, topic, change, ticket.left_s)
+            await self.send(requests, topic, _change_for(who, guarantee, start), ticket.left_s)
 
         if _is_starting(requests, who):  # that request may outlive this call, so it takes the ticket along
             await self._subscribe_starting(topic, who, guarantee, send, ticket)
@@ -142,19 +140,6 @@ class SubscriptionClient:
             await ticket.wait_until_first()
             await wait_for_host(who, self._cluster, ticket.left_s)
             await send()
-
-    async def _change_for(
-        self, topic: str, who: PID | ClusterIdentity, guarantee: Guarantee | None, start: str, ticket: Ticket
-    ) -> ChangeSubscription:
-        """The topic decides a grain's guarantee. A topic on 0.10.0 cannot, so the request also has one for that."""
-        if isinstance(who, PID):
-            return _subscribing(TopicSubscription(who, guarantee or AT_MOST_ONCE), start)
-        if guarantee is not None:
-            return _subscribing(TopicSubscription(who, guarantee), start, Choice.EXPLICIT)
-        if not all_run(self._cluster.members, (0, 11)):
-            guarantee = await self._stored_guarantee(topic, who, ticket)
-        default = AT_MOST_ONCE if self._runtime.keep_s(topic) is None else AT_LEAST_ONCE
-        return _subscribing(TopicSubscription(who, guarantee or default), start, Choice.DEFAULT)
 
     async def _actor_of(self, requests: Requests, topic: str, handler: TopicHandler, ticket: Ticket) -> PID:
         """The actor of a handler. If it is stopping or muted, it is unsubscribed and replaced."""
@@ -485,6 +470,12 @@ def _is_starting(requests: Requests, subscriber: PID | ClusterIdentity) -> bool:
     """True if a grain subscribes itself during its activation."""
     cell = requests.context if isinstance(requests, GrainRequests) else None
     return cell is not None and cell.cluster_identity == subscriber and cell.hosted.is_activating(cell.identity)
+
+
+def _change_for(who: PID | ClusterIdentity, guarantee: Guarantee | None, start: str) -> ChangeSubscription:
+    """The topic decides the guarantee of a grain."""
+    choice = Choice.UNCHECKED if isinstance(who, PID) else Choice.DEFAULT if guarantee is None else Choice.EXPLICIT
+    return _subscribing(TopicSubscription(who, guarantee or AT_MOST_ONCE), start, choice)
 
 
 def _subscribing(subscription: TopicSubscription, start: str, choice: Choice = Choice.UNCHECKED) -> ChangeSubscription:

@@ -716,23 +716,6 @@ async def test_interrupted_import_lists_failed_call(tmp_path: Path, valkey: Redi
     assert [one.name for one in stored] == [one.name for one in page.reminders] == ["pay"]
 
 
-async def test_imported_job_waits_for_its_deadline(tmp_path: Path, valkey: RedisServer, name: str):
-    path, until_us = tmp_path / "carts.jsonl", int(time.time() + 3600) * 1_000_000
-    progress = Progress(waiting={"signal": "paid", "until_us": until_us, "job_version": 1}).as_text()
-    with ExportWriter(path, Head(FORMAT, "shop")) as writer:
-        job = ExportedReminder("1", 3, Plan("remind").as_text(), progress)
-        writer.write(ExportedGrain("cart", "ada", 1, reminders=[job]))
-        writer.finish()
-
-    await imported(redis_place(name, valkey.url), path)
-
-    place = redis_place(name, valkey.url)
-    await place.open(is_new=False)
-    page = await place.reminders.due(shard_of("cart/ada", place.reminders.queues), Place(), 10)
-    await place.close()
-    assert (page.due, page.next_us) == ([], until_us)
-
-
 @pytest.mark.slow
 async def test_calls_are_exported_in_due_order(tmp_path, valkey):
     name, path = f"order-{uuid.uuid4().hex[:8]}", tmp_path / "carts.jsonl"

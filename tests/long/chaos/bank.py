@@ -130,7 +130,7 @@ class Voucher(Grain, transactional=True):
 
 
 def kinds():
-    accounts = [cls.kind(keep_keys=RETENTION) for cls in (Account, Fund)]  # the default of 0.10.0 is a minute
+    accounts = [cls.kind(keep_keys=RETENTION) for cls in (Account, Fund)]
     return [*accounts, Voucher.kind(idle_timeout_s=5), Ledger, Sale, *wallets.kinds()]
 
 
@@ -143,11 +143,7 @@ def account_of(number: int) -> str:
 
 
 class Customers(Sales):
-    """One customer per account. Each retries a request with the same key until it is acknowledged.
-
-    `has_final_answers` is False if a member may run 0.10.0, which stores no rejections, deletes keys with a grain,
-    and has no transactions across grains.
-    """
+    """One customer per account. Each retries a request with the same key until it is acknowledged."""
 
     def __init__(
         self,
@@ -156,10 +152,8 @@ class Customers(Sales):
         *,
         pause_s: float,
         reading_gifts: float = READING_GIFTS,
-        has_final_answers: bool = True,
     ) -> None:
         super().__init__(client, count=0)
-        self._has_final_answers = has_final_answers
         self._draw, self._pause_s, self._reading_gifts = draw, pause_s, reading_gifts
         self._audit = Audit()
         self._payers = wallets.Payers(client, timeout_s=TIMEOUT_S)
@@ -224,8 +218,7 @@ class Customers(Sales):
             violations = self._audit.violations(balances, entries, ledger=ledger)
             fund = self._client.grain(Fund, "one", timeout=TIMEOUT_S)
             violations += self._audit.wrong_gifts(await self._retried(fund.read))
-            if self._has_final_answers:
-                violations += await self._retried(self._payers.violations)
+            violations += await self._retried(self._payers.violations)
             if len(violations) < fewest:
                 fewest, deadline = len(violations), clock() + timeout_s
             if not violations or clock() > deadline:
@@ -233,12 +226,12 @@ class Customers(Sales):
             await asyncio.sleep(5)
 
     def __str__(self) -> str:
-        return f"{self._audit}; {self._payers}" if self._has_final_answers else str(self._audit)
+        return f"{self._audit}; {self._payers}"
 
     async def _send_duplicates(self) -> None:
         """Repeat the keyed requests, now that their grains have moved."""
         others = [self._transfer, self._give, self._use_voucher, self._payers.pay_with_key, self._payers.pay_as_job]
-        for request in (self._deposit, *(others if self._has_final_answers else ())):
+        for request in (self._deposit, *others):
             await self._each([number for one, number in itertools.chain(*self._requests) if one == request], request)
 
     async def _answer(self, number: int, key: str, call: Awaitable[object]) -> Answer:
@@ -249,8 +242,7 @@ class Customers(Sales):
             if error.code not in ("declined", RESULT_LOST):
                 raise
             answer = Answer(code=error.code, text=str(error))
-        if self._has_final_answers:
-            self._audit.answered(number + 1, key, answer)
+        self._audit.answered(number + 1, key, answer)
         return answer
 
     async def _subscribe(self, number: int) -> None:
@@ -259,9 +251,8 @@ class Customers(Sales):
     async def _make_requests(self, first: int) -> None:
         for number in itertools.takewhile(lambda _: self._is_open, itertools.count(first, ACCOUNTS)):
             choices = [[self._deposit], [self._transfer], [self._give], [self._place, self._decide]]
-            if self._has_final_answers:
-                payers = self._payers
-                choices += [self._use_voucher], [payers.pay_with_key, payers.audit], [payers.pay_as_job, payers.audit]
+            payers = self._payers
+            choices += [self._use_voucher], [payers.pay_with_key, payers.audit], [payers.pay_as_job, payers.audit]
             for request in self._draw.choice(choices):
                 self._requests[first].append((request, number))
                 await self._retried(partial(self._logged, request, number))

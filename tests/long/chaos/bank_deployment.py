@@ -34,20 +34,13 @@ class BankDeployment(Deployment):
 
     member_module = __spec__.name
     reading_gifts = bank.READING_GIFTS
-    has_final_answers = True
 
     async def _start_load(self) -> None:
         self.identities = [bank.account_of(number) for number in range(bank.ACCOUNTS)]
         client = cluster_of(parser().parse_args(self.arguments("client")), client=True)
         self.client = await self._stack.enter_async_context(client)
         draw = random.Random(self._seed)
-        self.customers = bank.Customers(
-            client,
-            draw,
-            pause_s=self.pause_s,
-            reading_gifts=self.reading_gifts,
-            has_final_answers=self.has_final_answers,
-        )
+        self.customers = bank.Customers(client, draw, pause_s=self.pause_s, reading_gifts=self.reading_gifts)
         self._load = asyncio.create_task(self.customers.run())
         self._stack.callback(self._load.cancel)
 

@@ -84,10 +84,16 @@ async def store(cluster: Cluster) -> None:
     await serve(cluster, jobs=jobs)
 
 
+async def approve(cluster: Cluster) -> None:
+    await cluster.grain(Sale, "waiting").approve()
+    await cluster.grain(Sale, "sender").close()  # its jobs must stay
+    await serve(cluster)
+
+
 async def serve(cluster: Cluster, **facts: object) -> None:
     announce(member_id=cluster.system.id, **facts)
     await parent_gone()
 
 
 if __name__ == "__main__":
-    sys.exit(run(sales(*sys.argv[1:3]), until=store if "store" in sys.argv else serve))
+    sys.exit(run(sales(*sys.argv[1:3]), until=store if "store" in sys.argv else approve))

@@ -68,8 +68,7 @@ async def main():
     dsn, owner, action = sys.argv[1:]
     async with Cluster("bank", kinds=[Teller if action == "call" else Account], postgres=dsn) as cluster:
         transfer = cluster.grain(Account, owner).transfer.options(key="a")
-        # A member of 0.10.0 cannot read a stored rejection, so the call after a restart has a new key.
-        for amount, key in [(1, "a"), (-5, "c" if action == "resume" else "b")]:
+        for amount, key in [(1, "a"), (-5, "b")]:
             print(">", await outcome_of(cluster.grain(Account, owner, idempotency_key=key).change(amount)))
         if action == "call":
             print(">", await outcome_of(cluster.grain(Teller, "main").pay()))

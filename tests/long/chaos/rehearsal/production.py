@@ -23,7 +23,6 @@ class Production(BankDeployment):
     """Three members, at first of the previous release. There are no proxies, which would limit the throughput."""
 
     member_module = "tests.long.chaos.rehearsal.member"
-    has_final_answers = False
     reading_gifts = 1 / 6
     """The backlog saturates the members. Each read then ends a group, so more would exceed what one grain can serve."""
 

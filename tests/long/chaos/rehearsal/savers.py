@@ -28,7 +28,7 @@ class Loans(NamedTuple):
 
 
 class Cohorts:
-    """The savers' numbers. 0.10.0 stores a grain for each saver, and a run for the first ones: `size` in all."""
+    """The savers' numbers. 0.11.0 stores a grain for each saver, and a run for the first ones: `size` in all."""
 
     def __init__(self, size: int) -> None:
         self.everyone = range(size * 7 // 10)
@@ -36,12 +36,12 @@ class Cohorts:
         self.interest = self._percent(0, 50)
         self.welcome = self._percent(50, 70)
         self.statements = {"old": self._percent(70, 90), "new": self._percent(70, 72), "live": self._percent(71, 73)}
-        """By their key. 0.10.0 stores the old ones, and only the live ones outlast the rehearsal."""
+        """By their key. 0.11.0 stores the old ones, and only the live ones outlast the rehearsal."""
         self.old_loans = Loans(*(self._percent(first, first + 2) for first in range(90, 100, 2)))
         self.new_loans = Loans(range(0), *(self._percent(first, first + 1) for first in range(50, 54)))
         """These start on the edited code."""
         self.rollback_loans = self._percent(54, 55)
-        """These start on the checkout, and finish on 0.10.0."""
+        """These start on the checkout, and finish on 0.11.0."""
         self.booking = {"deployment": self._percent(100, 110), "migration": self._percent(110, 200)}
         """By the phase of the schema change in which they make bookings. They have no runs."""
         self.repaired = self.everyone[-1]

@@ -1,4 +1,4 @@
-"""The bank's savings department, whose grains and runs are the rehearsal's stored data. It also runs on 0.10.0.
+"""The bank's savings department, whose grains and runs are the rehearsal's stored data. It also runs on 0.11.0.
 
 The environment selects a version of the code, and the retention of the data that is to expire.
 """

@@ -1,7 +1,7 @@
 """Replaces three members under load, again and again:
 
 python -m tests.multiprocess.core.cluster.rolling_restart [--runs 20]
-    [--lookup db|partition|consistent-hash] [--released 0.10.0] [--contracts]
+    [--lookup db|partition|consistent-hash] [--released 0.11.0] [--contracts]
 
 With the default timings; `make rolling`. With `--released` the first members are of that version. With `--contracts`
 each new member has a class with one method, one argument and one field of its state more, and clients of all versions

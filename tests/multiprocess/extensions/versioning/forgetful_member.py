@@ -1,4 +1,4 @@
-"""A member whose grains are deleted after keyed calls. It runs on this release and on 0.10.0."""
+"""A member whose grains are deleted after keyed calls. It runs on the previous release too."""
 
 import sys
 from typing import Any

@@ -1,4 +1,4 @@
-"""A member whose grains answer keyed calls with results and rejections. It runs on this release and on 0.10.0."""
+"""A member whose grains answer keyed calls with results and rejections. It runs on the previous release too."""
 
 import sys
 from typing import Any
@@ -21,7 +21,7 @@ class Card(Grain, transactional=True):
     async def redeem(self, voucher: str) -> None:
         """It has no result, so any stored answer that is not taken for an error would pass for a success."""
         if voucher not in self.vouchers.value:
-            raise GrainError("no such voucher", code="declined", details={"release": sys.argv[1]})
+            raise GrainError("no such voucher", code="declined")
         self.vouchers.value.remove(voucher)
 
     @readonly
@@ -40,6 +40,5 @@ async def serve(cluster: Cluster) -> None:
 
 
 if __name__ == "__main__":
-    release, database, url = sys.argv[1:]
-    kind = Card.kind(keep_keys=86_400) if release == "old" else Card.kind()
-    sys.exit(run(cards(database, url, kinds=[kind]), until=serve))
+    database, url = sys.argv[1:]
+    sys.exit(run(cards(database, url, kinds=[Card]), until=serve))

@@ -1,4 +1,4 @@
-"""0.10.0 serves a grain that this release has deleted: it applies no duplicate, and what it saves is kept."""
+"""The previous release serves a grain that this one has deleted: it applies no duplicate, and keeps what it saves."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from dbgrains.testing.member_process import MemberProcess
 from tests.multiprocess.extensions.versioning import forgetful_member
 from tests.multiprocess.extensions.versioning.forgetful_member import Notebook, notebooks
 from tests.multiprocess.support.databases import DATABASES, server_url
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.gate, pytest.mark.timeout(300)]
 
@@ -23,7 +23,7 @@ async def test_rollback_after_deletion(tmp_path, monkeypatch, database):
     # The second deletion leaves its sweep unfinished, so the last key has a mark.
     monkeypatch.setattr("dbgrains.state.receipts.key_sweep.SWEEP_PAGE", 32)
     monkeypatch.setattr("dbgrains.state.receipts.key_sweep.ERASURE_PAUSE_MS", 3_600_000)
-    previous = environment_of(unpack("0.10.0", tmp_path))
+    previous = environment_of(unpack(PREVIOUS, tmp_path))
     with server_url(database) as url:
         async with notebooks(database, url, kinds=[Notebook]) as member:
             await member.grain(Notebook, "bob", idempotency_key="a").write("old")

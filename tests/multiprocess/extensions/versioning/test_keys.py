@@ -1,4 +1,4 @@
-"""Idempotency keys through a rolling upgrade from 0.10.0 and its rollback: no duplicate is applied."""
+"""Idempotency keys through a rolling upgrade from the previous release and its rollback: no duplicate is applied."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -10,7 +10,7 @@ from dbgrains.testing.member_process import MemberProcess
 from tests.multiprocess.extensions.versioning import keyed_member
 from tests.multiprocess.extensions.versioning.keyed_member import Card, cards
 from tests.multiprocess.support.databases import DATABASES, server_url
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.gate, pytest.mark.timeout(600)]
 
@@ -25,7 +25,7 @@ class Customer:
         self._client, self._name = client, name
         self._points = 0
         self._declined = []
-        """The cards and vouchers that this release has declined. They have been issued since."""
+        """The cards and vouchers that were declined. They have been issued since."""
         self.codes_of_duplicates = set()
 
     def _card(self, key=None, *, name=None):
@@ -43,11 +43,10 @@ class Customer:
 
     async def be_declined(self, voucher):
         for name in (self._name, f"{self._name} without data at {voucher}"):
-            with pytest.raises(GrainError, match="no such voucher") as caught:
+            with pytest.raises(GrainError, match="no such voucher"):
                 await self._card(voucher, name=name).redeem(voucher)
-            if caught.value.details["release"] == "new":
-                await self._card(name=name).issue(voucher)
-                self._declined.append((name, voucher))
+            await self._card(name=name).issue(voucher)
+            self._declined.append((name, voucher))
 
     async def resend_everything(self):
         for number in range(1, self._points + 1):
@@ -62,7 +61,7 @@ class Customer:
 
 @pytest.mark.parametrize("database", DATABASES)
 async def test_rolling_upgrade_and_rollback_apply_no_duplicate(tmp_path, database):
-    environments = {"old": environment_of(unpack("0.10.0", tmp_path)), "new": None}
+    environments = {"old": environment_of(unpack(PREVIOUS, tmp_path)), "new": None}
     async with AsyncExitStack() as stack:
         url, members = stack.enter_context(server_url(database)), {}
 
@@ -70,7 +69,7 @@ async def test_rolling_upgrade_and_rollback_apply_no_duplicate(tmp_path, databas
             if node in members:
                 assert await members[node].terminate() == 0
             members[node] = await MemberProcess.start(
-                keyed_member.__name__, release, database, url, environment=environments[release], ready_timeout_s=120
+                keyed_member.__name__, database, url, environment=environments[release], ready_timeout_s=120
             )
             stack.push_async_exit(members[node])
 
@@ -88,4 +87,4 @@ async def test_rolling_upgrade_and_rollback_apply_no_duplicate(tmp_path, databas
             await asyncio.gather(*(customer.be_declined(f"{node} {release}") for customer in customers))
             await asyncio.gather(*(customer.resend_everything() for customer in customers))
 
-    assert all(customer.codes_of_duplicates == {"declined", "failed"} for customer in customers)
+    assert all(customer.codes_of_duplicates == {"declined"} for customer in customers)

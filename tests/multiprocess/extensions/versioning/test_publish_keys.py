@@ -1,4 +1,4 @@
-"""The keys of publishes, and of messages with a protobuf `Any`, through an upgrade from 0.10.0 and a rollback."""
+"""The keys of publishes, and of messages with a protobuf `Any`, through an upgrade and a rollback."""
 
 import pytest
 
@@ -6,14 +6,14 @@ from dbgrains.testing.member_process import MemberProcess
 from tests.multiprocess.extensions.versioning import events_member
 from tests.multiprocess.extensions.versioning.events_member import Webhook, deliver, events
 from tests.multiprocess.support.databases import DATABASES, server_url
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.gate, pytest.mark.timeout(600)]
 
 
 @pytest.mark.parametrize("database", DATABASES)
 async def test_each_release_knows_the_keys_of_the_other(tmp_path, database):
-    old = environment_of(unpack("0.10.0", tmp_path))
+    old = environment_of(unpack(PREVIOUS, tmp_path))
 
     def start(environment):
         return MemberProcess.start(events_member.__name__, database, url, environment=environment, ready_timeout_s=120)

@@ -1,4 +1,4 @@
-"""The steps of UPGRADING.md, under calls: from 0.10.0 to the checkout and back, one process at a time."""
+"""The steps of UPGRADING.md, under calls: from the previous release to the checkout and back, one process at a time."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""The guarantees of grains' subscriptions, through an upgrade from 0.10.0 and a rollback."""
+"""The guarantees of grains' subscriptions, through an upgrade from the previous release and a rollback."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from dbgrains.testing.member_process import MemberProcess
 from tests.multiprocess.extensions.versioning import events_member
 from tests.multiprocess.extensions.versioning.events_member import Listener, events
 from tests.multiprocess.support.databases import server_url
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.gate, pytest.mark.timeout(600)]
 
@@ -20,7 +20,7 @@ async def stored_guarantees(url, topic):
 
 
 async def test_renewal_keeps_the_guarantee_on_each_release(tmp_path):
-    old = environment_of(unpack("0.10.0", tmp_path))
+    old = environment_of(unpack(PREVIOUS, tmp_path))
 
     def start(environment):
         return MemberProcess.start(events_member.__name__, "redis", url, environment=environment, ready_timeout_s=120)
@@ -32,7 +32,7 @@ async def test_renewal_keeps_the_guarantee_on_each_release(tmp_path):
                 weak, strong = client.grain(Listener, "weak"), client.grain(Listener, "strong")
                 await client.subscribe("events", weak, guarantee="at_most_once")
                 await client.subscribe("events", strong)
-                await strong.follow("clicks")
+                await client.subscribe("clicks", strong, guarantee="at_least_once")
 
                 for successor in (None, old):
                     previous, member = member, await start(successor)

@@ -1,4 +1,4 @@
-"""Zoned datetimes through an upgrade from 0.10.0 and a rollback. That release reads them with their offsets."""
+"""Zoned datetimes through an upgrade and a rollback, also those that 0.10.0 has stored with only their offsets."""
 
 from datetime import UTC, datetime, timezone
 from functools import partial
@@ -8,7 +8,7 @@ import pytest
 
 from dbgrains.testing.member_process import MemberProcess
 from tests.multiprocess.extensions.versioning.zoned_member import Diary, Moved, Trip, Visit, diaries
-from tests.released.packages import environment_of, unpack
+from tests.released.packages import PREVIOUS, environment_of, unpack
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.gate, pytest.mark.timeout(600)]
@@ -21,10 +21,10 @@ TIMES = {
 }
 
 
-async def book(client, name, at, *, as_released=False):
+async def book(client, name, at, *, has_only_offsets=False):
     """Three keyed calls. The arguments of the last one are too large to be decoded for their digest."""
     noted = at
-    if as_released:  # the bytes that a client of 0.10.0 sends
+    if has_only_offsets:  # the bytes that a client of 0.10.0 has sent
         at, noted = at.replace(tzinfo=timezone(at.utcoffset())), at.astimezone(UTC)
     diary = partial(client.grain, Diary, name)
     return [
@@ -36,17 +36,17 @@ async def book(client, name, at, *, as_released=False):
 
 @pytest.mark.parametrize("releases", [("old", "new", "old"), ("new", "old", "new")], ids="-".join)
 async def test_keys_and_sleeping_runs_match_on_both_releases(tmp_path, redis_url, releases):
-    environments = {"old": environment_of(unpack("0.10.0", tmp_path)), "new": None}
+    environments = {"old": environment_of(unpack(PREVIOUS, tmp_path)), "new": None}
     for stage, release in enumerate(releases):
         member = await MemberProcess.start(MODULE, redis_url, environment=environments[release], ready_timeout_s=90)
         async with member, diaries(redis_url, client=True) as client:
             for name, at in TIMES.items():
                 assert await book(client, f"{name} new client", at) == [1, 2, 3]
-                assert await book(client, name, at, as_released=release == "old") == [1, 2, 3]
+                assert await book(client, name, at, has_only_offsets=release == "old") == [1, 2, 3]
                 diary = client.grain(Diary, name)
                 times = await diary.times()
                 assert [one.isoformat() for one in times] == [at.isoformat()] * 3
-                assert (times[0].tzinfo is at.tzinfo) == (release == releases[0] == "new")
+                assert (times[0].tzinfo is at.tzinfo) == (releases[0] == "new")
                 assert (await diary.note())["at"].timestamp() == at.timestamp()
                 for message in (at, Moved(at), Visit(at=at)):
                     assert await client.request(name, "diary", message) == at.isoformat()

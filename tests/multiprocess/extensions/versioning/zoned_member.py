@@ -1,4 +1,4 @@
-"""A member with zoned datetimes in state, keyed calls, runs and messages. It runs on this release and on 0.10.0."""
+"""A member with zoned datetimes in state, keyed calls, runs and messages. It runs on the previous release too."""
 
 import sys
 from dataclasses import dataclass
