@@ -21,7 +21,7 @@ COVER ?= dbgrains
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test test-gate test-nightly test-all test-mailbox coverage lint format docs api lock protos bench long release clean quick check compat site ci
+.PHONY: help demo test test-gate test-nightly test-all test-mailbox coverage lint format docs api counts lock protos bench long release clean quick check compat site ci
 
 # Prints the targets of a makefile whose comment starts with $(3) hash signs, each after a prefix.
 list = grep -E '^[a-z-]+:.* \#{$(3)} ' $(1) | sed -E 's/^([a-z-]+):.* \#{2,3} /  $(2)\1\t/' | expand -t 21
@@ -92,6 +92,9 @@ docs: $(VENV)/.dev  ## regenerate the generated pages, run the examples in READM
 
 api: $(VENV)/.dev  ## record additions to the public API; fails if a recorded entry is gone or incompatible
 	$(BIN)/python -m tests.architecture.api_list
+
+counts: $(VENV)/.dev  ### record the function calls and database requests of each operation in benchmarks/counts.json
+	$(BIN)/python -m tests.architecture.counts.meter
 
 lock: | $(BIN)/uv  ### update constraints.txt from pyproject.toml; ARGS=--upgrade, or ARGS="--upgrade-package ruff"
 	echo . | $(BIN)/uv pip compile - --quiet --python $(BIN)/python --universal --python-version 3.15 \
