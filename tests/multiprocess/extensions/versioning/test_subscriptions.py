@@ -32,7 +32,8 @@ async def test_renewal_keeps_the_guarantee_on_each_release(tmp_path):
                 weak, strong = client.grain(Listener, "weak"), client.grain(Listener, "strong")
                 await client.subscribe("events", weak, guarantee="at_most_once")
                 await client.subscribe("events", strong)
-                await client.subscribe("clicks", strong, guarantee="at_least_once")
+                await client.subscribe("clicks", strong, guarantee="at_most_once")
+                await strong.follow("clicks")  # only a renewal may strengthen it, as this topic is not persistent
 
                 for successor in (None, old):
                     previous, member = member, await start(successor)
