@@ -35,6 +35,7 @@ from dbgrains.errors import ClusterNotRunningError, ConfigError, StreamLostError
 from dbgrains.extensions.django.hooks import headers_of_blocking_call
 from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.process.request_scope import is_in_request, lasting_context
+from dbgrains.serialization.classes import MAPPINGS
 from dbgrains.workflows.method import Workflow
 from dbgrains.workflows.records import RunState
 from dbgrains.workflows.sync import SyncRun, SyncWorkflow
@@ -188,8 +189,8 @@ class SyncCluster:
             return SyncGrain(self, value.__class__, value.cluster_identity.identity, {})
         if type(value) in (list, tuple, set, frozenset):
             return type(value)(map(self._to_sync, value))
-        if type(value) is dict:
-            return {self._to_sync(key): self._to_sync(item) for key, item in value.items()}
+        if type(value) in MAPPINGS:
+            return type(value)({self._to_sync(key): self._to_sync(item) for key, item in value.items()})
         return value
 
     def _to_async(self, method: object, cluster: Cluster) -> Any:

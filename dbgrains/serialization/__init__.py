@@ -20,9 +20,11 @@ The tree writes every model whose position names a class. So a model that remain
 position, and `web` gives it a second form for web clients. If the tree misjudges a position, it hides too much rather
 than too little.
 
-A type that the tree does not support is rejected where it is declared. Prefer that error to a new special case.
+A type that the tree does not support is rejected where it is declared, and an object whose class `classes` lacks where
+it is encoded. Prefer that error to a new special case.
 
     codec, messages                 entry points: one annotation, one registered message class
+    classes                         the table of scalars, containers, records and refused classes
     tree                            chooses the node for an annotation
     nodes, records, annotated       collections and unions; classes with fields; `Annotated`
     models, model_reader            write and read pydantic models

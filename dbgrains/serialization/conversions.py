@@ -25,7 +25,7 @@ from dbgrains.serialization.aliases import (
     has_raw_validator,
     rewritten,
 )
-from dbgrains.serialization.message_copy import SCALAR_TYPES
+from dbgrains.serialization.classes import CONTAINERS, MAPPINGS, SCALAR_TYPES
 from dbgrains.serialization.models import Model, without_metadata
 from dbgrains.serialization.nodes import NODES_MAX, Node
 from dbgrains.serialization.records import Field, Record
@@ -245,8 +245,8 @@ def _objects_in(value: object) -> Iterator[object]:
         if type(one) in SCALAR_TYPES or id(one) in seen:
             continue
         seen.add(id(one))
-        if isinstance(one, dict | list | tuple | set | frozenset | deque):
-            todo += one.values() if isinstance(one, dict) else one
+        if isinstance(one, CONTAINERS):
+            todo += one.values() if isinstance(one, MAPPINGS) else one
         elif api.is_model(type(one)):
             yield one
             todo += vars(one).values()

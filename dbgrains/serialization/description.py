@@ -129,7 +129,8 @@ class Describer:
                 return self._of_tuple(map(inner, node.items))
             case nodes.Items():
                 return Items(inner(node.items[0]), is_set=issubclass(node.cls, abc.Set))
-            case nodes.Entries():
+            # 0.11.0 has recorded a model's frozendict as an opaque class. Any other form would look like a new type.
+            case nodes.Entries() if not (node.in_model and node.cls is frozendict):
                 return Entries(inner(node.key), inner(node.item))
         return self._of_leaf(node)
 

@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from dbgrains.serialization.annotations import field_types
+from dbgrains.serialization.classes import MAPPINGS
 from dbgrains.serialization.msgpack_parts import PART_BYTES, first_item, header_of, split, with_header
 from dbgrains.serialization.stored_names import stored_names
 
@@ -75,7 +76,7 @@ async def _decode_collection(
     """
     cls, entry, key = collection
     header = header_of(payload)
-    if header is None or header.is_map != (cls is dict):
+    if header is None or header.is_map != (cls in MAPPINGS):
         raise ValueError(f"no {cls.__name__}")
     start, count, is_map = header
     decode = decoder_of(annotation)
@@ -131,13 +132,13 @@ def _size(value: msgspec.Raw) -> int:
 
 def _collection(annotation: object) -> Collection | None:
     """The parts of a collection's type; None for other types."""
-    if annotation in (list, tuple, dict):
+    if annotation in (list, tuple, *MAPPINGS):
         return Collection(annotation, Any)
     cls, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if cls in (list, dict, set, frozenset) and not arguments:  # `typing.Dict`
         return _collection(cls)
-    if cls is dict:
-        return Collection(dict, arguments[1], arguments[0])
+    if cls in MAPPINGS:
+        return Collection(cls, arguments[1], arguments[0])
     if cls in (list, set, frozenset) or (cls is tuple and arguments[-1:] == (...,)):
         return Collection(cls, arguments[0])
     return None

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import datetime
 import math
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache
@@ -15,8 +14,9 @@ from typing import Any, Final
 
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.changes import Cause, changes, warn_of_changes
+from dbgrains.serialization.classes import CONTAINERS, known
 from dbgrains.serialization.nodes import Node, Timestamp, Untyped, check_attributes
-from dbgrains.serialization.object_walk import CONTAINERS, PLAIN, objects_in
+from dbgrains.serialization.object_walk import PLAIN, objects_in
 from dbgrains.serialization.pydantic_api import VALIDATORS, excluded_field, is_incomplete, is_secret
 from dbgrains.serialization.times import needs_text
 
@@ -77,9 +77,11 @@ def check_objects(found: Iterable[tuple[type, list[Any]]]) -> list[Any]:
                 f"{cls.__name__}.{name} has `exclude=True`, but in an untyped position it would arrive as clear text "
                 f"in a dict; annotate the {cls.__name__}, or send a dict without that field"
             )
-        elif issubclass(cls, (*CONTAINERS, deque)):
+        elif issubclass(cls, CONTAINERS):
             for one in objects:
                 check_attributes(one)
+        else:
+            known(objects[0])
     return times
 
 

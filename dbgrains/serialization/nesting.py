@@ -10,6 +10,7 @@ from contextlib import suppress
 from itertools import chain
 from typing import Any, Final
 
+from dbgrains.serialization.classes import MAPPINGS
 from dbgrains.serialization.nodes import Entries, Items, Node, Untyped
 
 DEPTH_MAX: Final = 64
@@ -19,7 +20,7 @@ PAST_THE_LIMIT: Final = f"its lists and objects are nested deeper than {DEPTH_MA
 TOO_DEEP: Final = "it is nested too deeply. Flatten it, for example into a list of items that name their parents"
 """For a value that exhausts the stack."""
 
-_CONTAINERS: Final = frozenset({dict, list, tuple})
+_CONTAINERS: Final = frozenset({*MAPPINGS, list, tuple})
 
 _AS_BRACKETS: Final = bytes.maketrans(b"{}", b"[]")
 _NOT_STRUCTURE: Final = bytes(byte for byte in range(256) if byte not in b'[]{}"')
@@ -30,7 +31,7 @@ def depth_of(plain: object, most: int) -> int:
     depth = 0
     level: list[Any] = [plain] if type(plain) in _CONTAINERS else []
     while level and depth < most:
-        parts = chain.from_iterable(one.values() if type(one) is dict else one for one in level)
+        parts = chain.from_iterable(one.values() if type(one) in MAPPINGS else one for one in level)
         depth, level = depth + 1, [part for part in parts if type(part) in _CONTAINERS]
     return depth
 

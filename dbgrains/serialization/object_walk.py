@@ -7,20 +7,19 @@ from __future__ import annotations
 
 import datetime
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from functools import lru_cache
-from itertools import chain, compress, repeat
+from collections.abc import Iterable, Iterator
+from itertools import compress
+from operator import attrgetter
 from typing import Any, Final
 
-from dbgrains.serialization.annotations import field_names
-from dbgrains.serialization.message_copy import SCALAR_TYPES
+from dbgrains.serialization.classes import CONTAINERS, SCALAR_TYPES, reader_of_parts
 from dbgrains.serialization.plain import TwoForms
-from dbgrains.serialization.pydantic_api import EXTRA, is_model
 from dbgrains.util.introspection import items_in
 
-CONTAINERS: Final = frozenset({dict, list, tuple, set, frozenset})
+_CONTAINERS: Final = frozenset(CONTAINERS) - {deque}
+"""The containers of which nothing but their class is lost. A deque has a `maxlen`."""
 
-PLAIN: Final = CONTAINERS | SCALAR_TYPES - {datetime.datetime, datetime.time}
+PLAIN: Final = _CONTAINERS | SCALAR_TYPES - {datetime.datetime, datetime.time}
 
 _BUILT_IN: Final = frozenset(cls for cls in PLAIN if cls.__module__ == "builtins")
 
@@ -39,13 +38,13 @@ def objects_in(value: object, skipped: frozenset[type] = PLAIN) -> Iterator[tupl
             level = _unseen(level, seen)
         classes = set(map(type, level))
         if classes <= skipped:
-            level = [] if classes.isdisjoint(CONTAINERS) else items_in(_containers_in(level, classes))
+            level = [] if classes.isdisjoint(_CONTAINERS) else items_in(_containers_in(level, classes))
             continue
         parts = items_in(_containers_in(level, classes))
         for cls in classes - skipped:
             objects = [one for one in level if type(one) is cls] if len(classes) > 1 else level
             yield cls, objects
-            if (parts_of := _reader_of_parts(cls)) is not None:
+            if (parts_of := _plain_forms if cls is TwoForms else reader_of_parts(cls)) is not None:
                 parts += parts_of(objects if depth > _UNCHECKED_LEVELS else _unseen(objects, seen))
         level = parts
 
@@ -65,7 +64,7 @@ def _containers_in(level: list[Any], classes: set[type]) -> Iterable[object]:
     """Built-in scalars refer to nothing, so they need not be removed."""
     if classes <= _BUILT_IN:
         return level
-    return compress(level, map(CONTAINERS.__contains__, map(type, level)))
+    return compress(level, map(_CONTAINERS.__contains__, map(type, level)))
 
 
 def _unseen(objects: list[Any], seen: set[int]) -> list[Any]:
@@ -76,15 +75,5 @@ def _unseen(objects: list[Any], seen: set[int]) -> list[Any]:
     return list(by_id.values())
 
 
-@lru_cache(maxsize=4096)
-def _reader_of_parts(cls: type) -> Callable[[list[Any]], Iterable[object]] | None:
-    """A function that returns the items or fields of several instances. None for a scalar class."""
-    if issubclass(cls, dict):
-        return lambda objects: chain(*map(dict.keys, objects), *map(dict.values, objects))
-    if issubclass(cls, (*CONTAINERS, deque)):
-        return chain.from_iterable
-    names = ["plain"] if cls is TwoForms else field_names(cls)
-    if names is None:
-        return None
-    fields = [*names, EXTRA] if is_model(cls) else names
-    return lambda objects: chain(*(map(getattr, objects, repeat(name), repeat(None)) for name in fields))
+def _plain_forms(objects: list[Any]) -> Iterable[object]:
+    return map(attrgetter("plain"), objects)

@@ -17,25 +17,17 @@ from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
 from decimal import Decimal
-from fractions import Fraction
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
-from pathlib import PurePath
 from typing import Any, Final
 
 import msgspec
 from msgspec.msgpack import Ext
 
 from dbgrains.model.identity import ClusterIdentity
+from dbgrains.serialization.classes import SCALARS, STRING_LIKE, refusal
 from dbgrains.serialization.pydantic_api import is_secret
 from dbgrains.serialization.times import TIMES, needs_text, plain_time, read_time, with_suffix, with_zone
 
 LARGE_INT, SURROGATES, HIDDEN = 1, 2, 3
-
-STRING_LIKE: Final = (PurePath, Fraction, IPv4Address, IPv6Address, IPv4Network, IPv6Network)
-"""Classes that are sent as strings."""
-
-SCALARS: Final = (str, int, float, bytes, Decimal)
-"""Classes whose subclasses are sent as the base class."""
 
 _AS_BASE: Final[dict[type, Callable[[Any], Any]]] = {
     str: str.__str__,
@@ -79,7 +71,7 @@ def plain_of(value: Any) -> Any:
         return value.get_secret_value()
     if isinstance(identity := getattr(value, "cluster_identity", None), ClusterIdentity):  # a reference to a grain
         return identity.kind, identity.identity
-    raise TypeError(f"{type(value).__qualname__} cannot be encoded")
+    raise refusal(type(value))
 
 
 def zoned_extension(value: object) -> Ext:

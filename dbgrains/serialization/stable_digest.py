@@ -25,7 +25,8 @@ import msgspec
 from msgspec import NODEFAULT
 
 from dbgrains.serialization.annotations import field_names
-from dbgrains.serialization.message_copy import SCALAR_TYPES, is_row
+from dbgrains.serialization.classes import CONTAINERS, SCALAR_TYPES
+from dbgrains.serialization.message_copy import is_row
 from dbgrains.serialization.plain import packed
 from dbgrains.serialization.pydantic_api import EXTRA, FIELDS_SET, decorated, is_field_info, is_model, is_secret
 from dbgrains.serialization.references import CheckedReference
@@ -38,7 +39,7 @@ NORMALIZED_BYTES_MAX: Final = 64 * 1024
 
 _PRIMITIVES: Final = frozenset({type(None), bool, int, float, str, bytes})
 _SCALARS: Final = (*SCALAR_TYPES, Enum)
-_CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, deque, OrderedDict, str, bytes, int, float, bool)
+_CONSTANT_FACTORIES: Final = (*CONTAINERS, OrderedDict, str, bytes, int, float, bool)
 
 _encode: Final = msgspec.msgpack.Encoder(enc_hook=dump).encode
 
@@ -136,7 +137,7 @@ def _content_function(cls: type) -> _ContentOf:
         return lambda form, value: form.of(value.get_secret_value())
     if (names := field_names(cls)) is not None:
         return _RecordClass(cls, names).content_of
-    if issubclass(cls, dict):
+    if issubclass(cls, dict):  # a frozendict counts by its encoding, as in the digests that 0.11.0 has stored
         return _CanonicalForm.entries
     if issubclass(cls, set | frozenset):
         return lambda form, value: sorted(map(form.encoded, value))

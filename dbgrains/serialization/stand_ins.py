@@ -17,7 +17,7 @@ import msgspec
 
 from dbgrains.serialization.after_decode import with_field
 from dbgrains.serialization.annotations import field_names
-from dbgrains.serialization.nodes import COLLECTIONS
+from dbgrains.serialization.classes import COLLECTIONS, CONTAINERS, MAPPINGS
 from dbgrains.serialization.pydantic_api import is_model
 from dbgrains.serialization.records import renamed_records
 from dbgrains.serialization.stored_names import stored_names
@@ -64,16 +64,19 @@ def _parts_of(values: list[object], classes: set[type]) -> list[object]:
     """The items and fields of those `values` that have one of these classes. Each value is visited once."""
     chosen = list(compress(values, map(classes.__contains__, map(type, values))))
     chosen = list(dict(zip(map(id, chosen), chosen, strict=True)).values())
-    names = {cls: field_names(cls) or [] for cls in classes if not issubclass(cls, (dict, *COLLECTIONS))}
+    names = {cls: field_names(cls) or [] for cls in classes if not issubclass(cls, CONTAINERS)}
     fields = [getattr(one, name, None) for one in chosen if type(one) in names for name in names[type(one)]]
     return fields + items_in([one for one in chosen if type(one) not in names])
 
 
 def _replaced(value: Any) -> Any:
-    if isinstance(value, dict):
+    if isinstance(value, MAPPINGS):
         keys, items = value.keys(), value.values()
         new_keys, new_items = _replaced_items(keys), _replaced_items(items)
-        return value if new_keys is keys and new_items is items else dict(zip(new_keys, new_items, strict=True))
+        if new_keys is keys and new_items is items:
+            return value
+        entries = zip(new_keys, new_items, strict=True)
+        return dict(entries) if isinstance(value, dict) else frozendict(entries)  # it may be a key itself
     if isinstance(value, set | frozenset):
         new_items = _replaced_items(value)
         return value if new_items is value else frozenset(new_items)
@@ -109,7 +112,7 @@ def _replaced_object(value: object) -> object:
 @lru_cache(maxsize=4096)
 def _may_need_stand_ins(cls: type) -> bool:
     """False if the class and its annotations rule out stored names, so that its instances need no visit."""
-    if issubclass(cls, (dict, *COLLECTIONS)):
+    if issubclass(cls, CONTAINERS):
         return True
     if is_model(cls) or field_names(cls) is None:  # the encoder's hook writes a model by its annotations
         return False

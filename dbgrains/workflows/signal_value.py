@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.classes import MAPPINGS
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.pydantic_api import is_model, is_secret
 from dbgrains.serialization.references import NO_CALLER
@@ -51,7 +52,7 @@ def _with_declared_secrets(value: Any, *, is_in_dict: bool = False) -> object:
     cls: type = type(value)
     if cls is list or cls is tuple:
         return [_with_declared_secrets(item, is_in_dict=is_in_dict) for item in value]
-    if cls is dict:
+    if cls in MAPPINGS:
         return {key: _with_declared_secrets(item, is_in_dict=True) for key, item in value.items()}
     if is_model(cls) or (is_secret(cls) and not is_in_dict):  # the result of `model_dump` has lost its annotations
         return dump(value)

@@ -59,7 +59,8 @@ from dbgrains.concurrency.awaitables import is_awaitable, returned_awaitable
 from dbgrains.errors import NoReplyError, RequestError
 from dbgrains.errors.failure_text import failure_fields
 from dbgrains.logs.logger import get_logger
-from dbgrains.serialization.message_copy import SCALAR_TYPES, copied
+from dbgrains.serialization.classes import SCALAR_TYPES
+from dbgrains.serialization.message_copy import copied
 
 PURGE_LENGTH_MIN: Final = 2
 """The mailbox length at which purging of abandoned requests starts."""

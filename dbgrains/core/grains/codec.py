@@ -35,8 +35,8 @@ from dbgrains.errors.failure_text import summary_of
 from dbgrains.model.contract import Shape
 from dbgrains.serialization.after_decode import BrokenConstraintError
 from dbgrains.serialization.annotations import name_of
+from dbgrains.serialization.classes import SCALARS
 from dbgrains.serialization.codec import AnnotationCodec
-from dbgrains.serialization.plain import SCALARS
 from dbgrains.serialization.pydantic_api import is_model
 from dbgrains.serialization.records import renamed_records
 from dbgrains.serialization.references import NO_CALLER, in_name_of

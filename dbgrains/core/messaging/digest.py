@@ -24,7 +24,7 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import DIGEST_HEADER, REPACKED_DIGEST_HEADER
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.annotations import field_names
-from dbgrains.serialization.message_copy import SCALAR_TYPES
+from dbgrains.serialization.classes import CONTAINERS, MAPPINGS, SCALAR_TYPES
 from dbgrains.serialization.plain import exact
 from dbgrains.serialization.protobuf_any import repacked
 from dbgrains.serialization.pydantic_api import is_model
@@ -126,7 +126,7 @@ def _comparable(
     if value is None or cls in (str, int, float, bool, bytes):
         return value
     part = partial(_comparable, opaque=opaque, name_of=name_of, serialize=serialize)
-    if isinstance(value, list | tuple | deque | dict | set | frozenset) and _has_other_attributes(value, ()):
+    if isinstance(value, CONTAINERS) and _has_other_attributes(value, ()):
         opaque.append(value)
     if isinstance(value, complex | range | type):
         content = repr(value)
@@ -138,8 +138,8 @@ def _comparable(
         content = value
     elif isinstance(value, OrderedDict):
         content = [part(item) for item in value.items()]
-    elif isinstance(value, dict | set | frozenset):
-        items = value.items() if isinstance(value, dict) else value
+    elif isinstance(value, (*MAPPINGS, set, frozenset)):
+        items = value.items() if isinstance(value, MAPPINGS) else value
         content = sorted(_encoded(part(item)) for item in items)  # as bytes, because the items may not be sortable
     elif isinstance(value, list | tuple | deque | array):
         content = [part(item) for item in value]

@@ -55,7 +55,7 @@ from dbgrains.pubsub.publishing.outage import ATTEMPT_MIN_S, Outage, is_key_reta
 from dbgrains.pubsub.publishing.producer_queue import Produced, ProducerBatch, ProducerQueue
 from dbgrains.pubsub.publishing.publisher import object_of
 from dbgrains.pubsub.rules import RetryBatch, after_error
-from dbgrains.serialization.message_copy import SCALAR_TYPES
+from dbgrains.serialization.classes import SCALAR_TYPES
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem

@@ -45,7 +45,8 @@ from dbgrains.pubsub.messages import (
 )
 from dbgrains.pubsub.rules import longest_s
 from dbgrains.remote.serializer import UnreadableMessageError
-from dbgrains.serialization.message_copy import SCALAR_TYPES, copied, copied_and_shared, is_immutable
+from dbgrains.serialization.classes import SCALAR_TYPES
+from dbgrains.serialization.message_copy import copied, copied_and_shared, is_immutable
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.classes import CONTAINERS, MAPPINGS
 from dbgrains.serialization.models import Model
 from dbgrains.serialization.nodes import Container, Entries, Items, Node, Untyped
 from dbgrains.serialization.protobuf import ProtobufNode
@@ -115,7 +116,7 @@ def _mutable_parts(position: _Position, node: Node, value: object) -> Iterator[t
     parts: Iterable[tuple[str, Node, object]] = ()
     if isinstance(node, Record | Model):
         parts = ((node.cls.__name__ + step, inner, part) for step, inner, part in node.parts(value))
-    elif isinstance(node, Entries) and isinstance(value, dict):
+    elif isinstance(node, Entries) and isinstance(value, MAPPINGS):
         parts = ((position.label, node.item, item) for item in _both_ends(value.values()))
     elif isinstance(node, Items) and isinstance(value, list | tuple | deque):
         parts = ((position.label, inner, item) for _, inner, item in node.parts(_both_ends(value)))
@@ -162,12 +163,12 @@ def _is_shallowly_equal(one: Any, other: Any) -> bool:
         return math.isclose(one, other, abs_tol=1e-9) or (math.isnan(one) and math.isnan(other))
     if not (is_mutable(one) or is_mutable(other)):
         return bool(one == other)
-    is_collection = isinstance(one, dict | list | tuple | deque | set | frozenset)
+    is_collection = isinstance(one, CONTAINERS)
     return type(one) is type(other) and (not is_collection or len(one) == len(other))
 
 
 def _paired_parts(one: Any, other: Any) -> Iterable[tuple[object, object]]:
-    if isinstance(one, dict):
+    if isinstance(one, MAPPINGS):
         return ((item, other.get(key, _MISSING)) for key, item in one.items())
     if isinstance(one, list | tuple | deque):
         return zip(one, other, strict=True)

@@ -18,8 +18,8 @@ from contextvars import Context, ContextVar
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache, partial
-from itertools import chain, repeat
+from functools import lru_cache
+from itertools import chain
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -27,10 +27,11 @@ import msgspec
 from google.protobuf.message import Message
 
 from dbgrains.serialization.annotations import field_names
+from dbgrains.serialization.classes import CONTAINERS, MAPPINGS, reader_of_field, reader_of_values
 from dbgrains.serialization.models import Model
 from dbgrains.serialization.nodes import Entries, Items, Leaf, Node, Opaque, Untyped
 from dbgrains.serialization.protobuf import ProtobufNode, submessages
-from dbgrains.serialization.pydantic_api import config_of, is_model
+from dbgrains.serialization.pydantic_api import EXTRA, config_of, is_model
 from dbgrains.serialization.records import Record
 from dbgrains.serialization.references import is_grain_class
 
@@ -38,7 +39,7 @@ REFERENCES_MAX: Final = 20_000
 """How many references a search follows. A grain's attributes may lead to all of an application's data."""
 
 _IMMUTABLE: Final = (int, str, type(None), float, bytes, Enum, date, time, timedelta, Decimal, UUID)
-_COLLECTIONS: Final = (list, dict, set, frozenset, tuple, deque, bytearray)
+_COLLECTIONS: Final = (*CONTAINERS, bytearray)
 RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
 
 _LEAD_EVERYWHERE: Final = (
@@ -153,13 +154,13 @@ def _steps_from(position: Node | None, cls: type) -> Sequence[_Step] | None:
     matching = [one for one in matching if isinstance(one.cls, type) and _is_subclass(cls, one)]
     node = matching[0] if len(matching) == 1 else None
     steps: list[tuple[Node | None, Callable[[list[Any]], Iterable[object]]]] = []
-    if issubclass(cls, dict):
-        steps = [(node.item if isinstance(node, Entries) else None, _values_of)]
+    if issubclass(cls, MAPPINGS):
+        steps = [(node.item if isinstance(node, Entries) else None, reader_of_values(cls))]
     elif (names := field_names(cls)) is not None:
         declared = {one.name: one.node for one in node.fields} if isinstance(node, Record | Model) else {}
-        steps = [(declared.get(name), partial(_items if is_model(cls) else _attributes, name)) for name in names]
+        steps = [(declared.get(name), reader_of_field(cls, name)) for name in names]
         if is_model(cls) and config_of(cls).get("extra") == "allow":
-            steps.append((None, partial(_attributes, "model_extra")))
+            steps.append((None, reader_of_field(cls, EXTRA)))
     elif issubclass(cls, list | tuple | deque):  # the items of a set are hashable, and so taken to be immutable
         steps = [(node.items[0] if isinstance(node, Items) and not node.is_fixed else None, chain.from_iterable)]
     return [_Step(inner, find, _is_last(inner)) for inner, find in steps if inner is None or may_be_mutable(inner)]
@@ -173,29 +174,15 @@ def _is_subclass(cls: type, node: Node) -> bool:
     return not (isinstance(node, Untyped) or (isinstance(node, Record) and node.is_dict)) and node.cls in cls.__mro__
 
 
-def _values_of(dicts: list[Any]) -> Iterable[object]:
-    return chain.from_iterable(map(dict.values, dicts))
-
-
-def _attributes(name: str, records: list[Any]) -> Iterable[object]:
-    return map(getattr, records, repeat(name), repeat(None))
-
-
-def _items(name: str, models: list[Any]) -> Iterable[object]:
-    """Not `getattr`, which warns of a deprecated field."""
-    fields: Iterable[Any] = map(vars, models)
-    return map(dict.get, fields, repeat(name))
-
-
 def may_be_mutable(node: Node) -> bool:
     """False if nothing in a value of this type can be mutated."""
     return any(map(_is_mutable_node, node.walk()))
 
 
 def _is_mutable_node(node: Node) -> bool:
-    if isinstance(node, Record | Model | Items):
-        return not issubclass(node.cls, tuple | frozenset) and frozen_fields(node.cls) is None
-    return isinstance(node, Untyped | Entries | ProtobufNode) or _is_opaque_node(node)
+    if isinstance(node, Record | Model | Items | Entries):
+        return not issubclass(node.cls, tuple | frozenset | frozendict) and frozen_fields(node.cls) is None
+    return isinstance(node, Untyped | ProtobufNode) or _is_opaque_node(node)
 
 
 def _is_opaque_node(node: Node) -> bool:
@@ -302,10 +289,12 @@ def scheduled_with(variable: ContextVar[Any], values: Container[object]) -> list
 
 
 def is_frozen(value: object) -> bool:
-    """True for a tuple or a frozen record that contains nothing mutable, such as a default that many values share."""
+    """True for a frozen container or record that contains nothing mutable, such as a default that many values share."""
     cls: type = type(value)
     if isinstance(value, tuple | frozenset):
         fields: Iterable[object] = value
+    elif isinstance(value, frozendict):
+        fields = value.values()
     elif (names := frozen_fields(cls)) is not None:
         fields = [getattr(value, name, None) for name in names]
     else:

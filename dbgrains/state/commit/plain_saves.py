@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
+from dbgrains.serialization.classes import MAPPINGS
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.object_graph import is_mutable
 from dbgrains.state.commit.outdated_objects import check_not_rolled_back
@@ -141,7 +142,7 @@ def is_held_by_other_state[T](memory: ValueInMemory[T], value: object) -> bool:
     if not held_ids:
         return False
     items: Iterable[object] = ()
-    if isinstance(value, dict):
+    if isinstance(value, MAPPINGS):
         items = value.values()
     elif isinstance(value, list | tuple):
         items = value

@@ -16,6 +16,7 @@ from typing import Any, Final
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import KeyRange
 from dbgrains.serialization.annotations import name_of
+from dbgrains.serialization.classes import MAPPINGS
 from dbgrains.serialization.models import Model
 from dbgrains.serialization.nodes import Node
 from dbgrains.serialization.pydantic_api import is_secret
@@ -61,7 +62,7 @@ class FieldsCodec:
         for names, codec in fields:
             field: Any = value
             for name in names:
-                field = field.get(name) if isinstance(field, dict) else getattr(field, name, None)
+                field = field.get(name) if isinstance(field, MAPPINGS) else getattr(field, name, None)
             data += _NONE if field is None or field != field else _VALUE + codec.encode_part(field) + _END
         return check_length(self._what, data)
 
