@@ -36,6 +36,7 @@ from dbgrains.core.activation.turns import queries as turn_queries
 from dbgrains.core.activation.turns.call_chain import begin_call
 from dbgrains.core.activation.turns.deadlock import deadlock_error, mailbox_waits_for
 from dbgrains.core.activation.turns.effects import Operation, has_effects, record_effect
+from dbgrains.core.activation.turns.keyed_method import key_of_call
 from dbgrains.core.activation.turns.open_transaction import check_direct_effect
 from dbgrains.core.activation.turns.running_turns import RunningTurns
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, responsible_turns
@@ -129,6 +130,11 @@ class GrainCell(ActorCell):
     def cluster_identity(self) -> ClusterIdentity:
         """The grain's kind and ID."""
         return ClusterIdentity(self.hosted.name, self.identity)
+
+    @property
+    def idempotency_key(self) -> str | None:
+        """See `ActivationContext.idempotency_key`."""
+        return key_of_call(self)
 
     @property
     def is_loading(self) -> bool:

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
     from dbgrains.actor.system import ActorSystem
     from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.grains.host import HostCluster
 
 
 _SKIP_EVICTION_CHECK: Final = inf
@@ -65,8 +66,12 @@ def _deliver_once(cell: GrainCell, message: object, sender: ReplyTo, headers: He
     All calls with one key share one execution, the *run*. The first call creates it, and duplicates get its outcome.
     """
     key = headers[IDEMPOTENCY_HEADER]
+    is_from_queue = key.startswith(JOB_KEY_PREFIX)
+    if not is_from_queue:
+        cluster: HostCluster = cell._system.cluster
+        cluster._has_keyed_calls = True
     # A digest of the arguments reveals a key that is reused for another call. A job's key is its ID, so it never is.
-    if isinstance(message, CallMessage) and not key.startswith(JOB_KEY_PREFIX):
+    if isinstance(message, CallMessage) and not is_from_queue:
         digest = message.digest(headers.get(DIGEST_HEADER))
     else:
         digest = sent_digests(headers) or None

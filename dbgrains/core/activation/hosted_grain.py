@@ -15,6 +15,11 @@ def grain_in(cell: ActivationView) -> GrainBase | None:
     return getattr(cell.actor, "grain", None)
 
 
+def is_built_in(grain: object) -> bool:
+    """True for a grain of dbgrains itself, such as that of a workflow's run."""
+    return type(grain).__module__.startswith("dbgrains.")
+
+
 def contract_in(cell: ActivationView) -> GrainContract:
     """The contract of the grain's class. The kind must not be a plain actor."""
     contract = cell.hosted.kind.contract

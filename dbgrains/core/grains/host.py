@@ -28,6 +28,7 @@ class HostCluster(Protocol):
     """The part of a `CoreCluster` that grains and their references use."""
 
     config: ClusterConfig
+    _has_keyed_calls: bool
     _has_transactions: bool
 
     @property

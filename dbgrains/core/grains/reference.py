@@ -100,7 +100,8 @@ class GrainCalls:
 
         With an `idempotency_key`, a call is retried even if it may already have run, and the grain deduplicates it. A
         transactional method stores the key with its state, so it is applied exactly once, even through a crash. Another
-        method that saves and returns stores it in a second write. It lasts a day, or the kind's `keep_keys`.
+        method that saves and returns stores it in a second write. It lasts a day, or the kind's `keep_keys`. Such a
+        method can change other grains only through calls that are keyed or `@idempotent`.
 
         A key has 1 to 256 printable characters, and is scoped to one method of the grain. A
         duplicate must pass and omit the same arguments, or it fails with the code `idempotency_key_reused`. If the

@@ -22,7 +22,9 @@ from dbgrains.config import REQUEST_TIMEOUT_S_MAX
 from dbgrains.config.durations import in_seconds
 from dbgrains.config.timeouts import check_timeout
 from dbgrains.core.activation.delivery import Activate
+from dbgrains.core.activation.turns.keyed_method import headers_in_keyed_turn
 from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, OpenTransaction, check_may_call_one_way
+from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.core.grains.idempotency_key import with_key
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.method import CallMessage
@@ -127,7 +129,10 @@ class MessagingClient(Requests):
     """The caller's side of a cluster. `Cluster` extends it, and connects it to each new incarnation."""
 
     # Every call reads these, and slots keep that fast on a wide class: see `ActorSystem.__slots__`.
-    __slots__ = ("_dispatcher", "_has_transactions", "_hosted", "_inline_left", "_request_timeout_s", "_routes")
+    __slots__ = (
+        "_dispatcher", "_has_keyed_calls", "_has_transactions", "_hosted", "_inline_left", "_request_timeout_s",
+        "_routes",
+    )  # fmt: skip
 
     def __init__(self, request_timeout_s: float) -> None:
         self._request_timeout_s = request_timeout_s
@@ -140,6 +145,8 @@ class MessagingClient(Requests):
         """Inline calls until one yields to the event loop, so that a loop of calls cannot starve other tasks."""
         self._has_transactions = False
         """True once a grain of this member has opened a block. Until then, a call need not look for one around it."""
+        self._has_keyed_calls = False
+        """True once a grain of this member has got a call with an idempotency key, except from a job or reminder."""
 
     async def _send_request(
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
@@ -161,6 +168,8 @@ class MessagingClient(Requests):
                 block._check_direct_effect("call a grain directly")
                 if is_effect:
                     headers = _marked(headers, block, message)
+            if self._has_keyed_calls and (turn := CURRENT_TURN.get()) and IDEMPOTENCY_HEADER in (turn.headers or ()):
+                headers = headers_in_keyed_turn(turn, message, headers)
             if timeout is not None and not (type(timeout) is float and 0.0 < timeout <= REQUEST_TIMEOUT_S_MAX):
                 timeout = check_timeout(timeout)
             has_key = headers is not None and IDEMPOTENCY_HEADER in headers  # only the general path deduplicates

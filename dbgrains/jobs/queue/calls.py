@@ -46,7 +46,7 @@ class CallId(NamedTuple):
     grain: str
     """The grain with which the job is stored, in `key_form`."""
     number: str
-    """A ULID. For a job with a key: the name of its entry, a dot and a ULID."""
+    """A ULID. For a job with a key: the name of its entry, a dot and a ULID. A rerun of it adds a dot and a ULID."""
 
     @property
     def name(self) -> str:
@@ -58,12 +58,17 @@ class CallId(NamedTuple):
         return "." in self.number
 
     @property
+    def original(self) -> CallId:
+        """The id that the application has. It also stands for the job's reruns: see `jobs/rerun`."""
+        return CallId(self.grain, ".".join(self.number.split(".")[:2]))
+
+    @property
     def moved_name(self) -> str:
         """The name of its entry once it has failed, and a later job has taken its key."""
-        return self.number.replace(".", "-")
+        return self.original.number.replace(".", "-")
 
     def __str__(self) -> str:
-        """The job id that applications see."""
+        """The job id as text."""
         return f"{self.grain}/{self.number}"
 
 

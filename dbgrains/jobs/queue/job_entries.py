@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from hashlib import sha256
 from itertools import chain, starmap
 from typing import TYPE_CHECKING, Final
 
@@ -29,13 +28,12 @@ HANDLER_DELAY_US: Final = 3600 * SECOND_US
 """Delay after which a failure handler runs even if `store_failure_handler` was interrupted and never retried."""
 
 
-def new_job(holder: str, sender: str, call: StoredCall, number: str) -> tuple[CallId, Plan]:
-    """The id and plan of a job that `holder` stores. `sender` is empty for code outside grains."""
+def new_job(holder: str, call: StoredCall, number: str, key_entry: str = "") -> tuple[CallId, Plan]:
+    """The id and plan of a job that `holder` stores. A job with a key needs the name from `KeyEntries.choose`."""
     options = call.options
-    if options is not None and options.key:
-        digest = sha256(f"{sender} {call.grain} {options.key}".encode()).hexdigest()[:32]
+    if options is not None and key_entry:
         call = replace(call, options=replace(options, number=number))
-        number = f"key-{digest}.{number}"
+        number = f"{key_entry}.{number}"
     attempts = ATTEMPTS if options is None else options.attempts
     return CallId(holder, number), Plan(f"{call.grain}.{call.method}", attempts=attempts, call=call)
 
@@ -71,14 +69,15 @@ def _is_entry_of(job: CallId, stored: StoredReminder | None) -> bool:
     return not plan.method or id_of(stored.grain, stored.name, plan.call) == job
 
 
-async def _find_shared(store: ReminderStore, job: CallId) -> StoredReminder | None:
+async def _find_shared(store: ReminderStore, job: CallId, *, or_rerun: bool) -> StoredReminder | None:
     """Like `find_job`, but a successor finds the entry that it shares, and a failed job its new entry."""
     stored = await store.get(job.grain, job.name)
     if not job.has_key:
         return stored
     if stored is not None:
         plan = stored.read()[0]
-        if not plan.method or job in (id_of(job.grain, job.name, plan.call), latest_id(job, plan)):
+        first = id_of(job.grain, job.name, plan.call)
+        if not plan.method or job in (first, latest_id(job, plan)) or (or_rerun and job.original == first.original):
             return stored
     return await store.get(job.grain, job.moved_name)
 
@@ -89,7 +88,7 @@ def latest_id(job: CallId, plan: Plan) -> CallId:
 
 
 async def status_of(store: ReminderStore, job: CallId) -> JobStatus | None:
-    if (stored := await _find_shared(store, job)) is None:
+    if (stored := await _find_shared(store, job, or_rerun=True)) is None:
         return None
     plan, progress = stored.read()
     if plan.method and plan.call is None:
@@ -99,17 +98,17 @@ async def status_of(store: ReminderStore, job: CallId) -> JobStatus | None:
 
 async def cancel_job(store: ReminderStore, job: CallId) -> bool:
     """Remove a job whose id comes from the application, and so might name a reminder."""
-    return await status_of(store, job) is not None and await remove_job(store, job)
+    return await status_of(store, job) is not None and await remove_job(store, job, or_rerun=True)
 
 
-async def remove_job(store: ReminderStore, job: CallId) -> bool:
+async def remove_job(store: ReminderStore, job: CallId, *, or_rerun: bool = False) -> bool:
     """Remove a job. Returns whether it was stored."""
     if not job.has_key:
         return await store.cancel(job.grain, job.name)
     was_stored = False
-    while (stored := await _find_shared(store, job)) is not None:  # by version, to spare a new job with its key
+    while (stored := await _find_shared(store, job, or_rerun=or_rerun)) is not None:
         was_stored = True
-        await apply_changes(store, ReminderChange(stored, None))
+        await apply_changes(store, ReminderChange(stored, None))  # by version, to spare a new job with its key
     return was_stored
 
 
@@ -174,7 +173,7 @@ async def store_failure_handler(store: ReminderStore, failed: StoredReminder, ha
     """
     last = failed.read()[1]
     progress = Progress(headers={**last.headers, FAILURE_HEADER: last.error}).as_text()
-    job, plan = new_job(failed.grain, "", handler, f"{failed.name}-{failed.due_us}")
+    job, plan = new_job(failed.grain, handler, f"{failed.name}-{failed.due_us}")
     stored = await store.set(*job, plan.as_text(), progress, due_us=None, delay_us=HANDLER_DELAY_US, keep=True)
     due = replace(stored, due_us=store.now_us)
     await apply_changes(store, ReminderChange(stored, due, due.due_us), ReminderChange(failed, failed))

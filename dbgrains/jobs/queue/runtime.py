@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from contextvars import Context
 from typing import TYPE_CHECKING, Any, Final
@@ -44,6 +44,7 @@ from dbgrains.jobs.queue.job_entries import (
     store_successor,
 )
 from dbgrains.jobs.queue.job_slots import JobSlots
+from dbgrains.jobs.queue.key_entries import KeyEntries
 from dbgrains.jobs.queue.messages import (
     QUEUE_KIND,
     REMINDERS_ID,
@@ -154,6 +155,7 @@ class ReminderRuntime:
         check_direct_effect("store a job outside its commit")
         if (turn := CURRENT_TURN.get()) is not None:
             check_may_change(turn.cell)
+            turn.has_outside_change = True
         count_direct_effect()
         progress = self.new_progress() if headers is None else Progress(headers=dict(headers))
         async with self._request():
@@ -162,31 +164,54 @@ class ReminderRuntime:
                 return parse_job_id(reply.job)
             grain = sender or call.grain
             await self.capacity.check(grain)
-            job, plan = new_job(grain, sender, call, self.new_number())
-            entry = grain, job.name, plan.as_text(), progress.as_text()
             try:
-                if job.has_key:
-                    # A key deduplicates: if a job with this key exists, `add` keeps it, and the caller gets its id.
-                    stored = await self.store.add(*entry, due_us=due_us, delay_us=delay_us)
-                    while must_give_way(stored):
-                        await free_key(self.store, stored)
-                        stored = await self.store.add(*entry, due_us=due_us, delay_us=delay_us)
-                    stored_plan, stored_progress = stored.read()
-                    job = id_of(grain, job.name, stored_plan.call)
-                    if is_stopped(stored_plan, stored_progress):
-                        self.warn_of_dropped_call(call, stored)
-                    # But a job that schedules its own key, as a poller does, wants another run. That *successor* is
-                    # stored inside the running job's entry, and takes it over when the job succeeds.
-                    if job == running_job():
-                        due_us = await self.due_after(grain, delay_us) if due_us is None else due_us
-                        job = await store_successor(self.store, job, Successor(plan, progress, due_us))
+                if call.options is not None and call.options.key:
+                    job = await self._store_keyed(sender, call, progress, due_us, delay_us)
                 else:
+                    job, plan = new_job(grain, call, self.new_number())
+                    entry = grain, job.name, plan.as_text(), progress.as_text()
                     await self.store.set(*entry, due_us=due_us, delay_us=delay_us, keep=False)
             except StorageUnavailableError as error:
                 error.mark_as_write()
                 raise
         self.notify_queue_of(grain, self.store.now_us + delay_us if due_us is None else due_us)
         return job
+
+    async def _store_keyed(
+        self, sender: str, call: StoredCall, progress: Progress, due_us: int | None, delay_us: int
+    ) -> CallId:
+        """Store a job with a key, or return the id of the job of which it is a duplicate."""
+        grain, names, running = sender or call.grain, KeyEntries.of(sender, call), running_job()
+        assert names is not None
+        number = self.new_number()
+        name = names.shared if await self.store.get(grain, names.own) is None else names.own
+        while True:
+            _, plan = new_job(grain, call, number, name)
+            # If the entry exists, `add` keeps it and returns it.
+            stored = await self.store.add(
+                grain, name, plan.as_text(), progress.as_text(), due_us=due_us, delay_us=delay_us
+            )
+            stored_plan, stored_progress = stored.read()
+            if (chosen := names.choose(grain, call, {name: stored_plan}, running)) != name:
+                name = chosen
+            elif must_give_way(stored):
+                await free_key(self.store, stored)
+            else:
+                break
+        if is_stopped(stored_plan, stored_progress):
+            self.warn_of_dropped_call(call, stored)
+        job = id_of(grain, name, stored_plan.call)
+        if job != running:
+            return job.original
+        # A job that schedules its own key, as a poller does, wants another run. That *successor* is stored inside the
+        # running job's entry, and takes it over when the job succeeds.
+        due_us = await self.due_after(grain, delay_us) if due_us is None else due_us
+        return await store_successor(self.store, job, Successor(plan, progress, due_us))
+
+    def run_in_background(self, work: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
+        """Start a task that ends with the cluster. Does nothing if that is already stopping."""
+        if self._loop is not None:
+            self._tasks.spawn(work(), name)
 
     def warn_of_dropped_call(self, call: StoredCall, failed: StoredReminder) -> None:
         """Report that `call` will not run, because the job `failed` has its key."""
@@ -206,7 +231,7 @@ class ReminderRuntime:
             )
         if (loop := self._loop) is not None:
             loop.call_soon_threadsafe(self._expect_job, call.grain, context=Context())
-        _, plan = new_job(call.grain, "", call, number="")  # the database numbers the job
+        _, plan = new_job(call.grain, call, number="")  # the database numbers the job
         return store._staging_statement(call.grain, plan.as_text(), self.new_progress().as_text())
 
     def _expect_job(self, grain: str) -> None:

@@ -28,6 +28,7 @@ from dbgrains.config import BatchingProducerConfig, described_type
 from dbgrains.config.durations import in_seconds
 from dbgrains.config.topics import BatchAction, PublishingErrorDecision, PubSubBatch
 from dbgrains.core.activation.turns.effects import Operation, record_effect
+from dbgrains.core.activation.turns.keyed_method import PASS_KEY, check_not_repeated
 from dbgrains.core.activation.turns.open_transaction import (
     OPEN_TRANSACTION,
     check_direct_effect,
@@ -168,6 +169,7 @@ class BatchingProducer:
         )
         self._loop = asyncio.get_running_loop()
         self._queue = ProducerQueue(self.topic, self.config, system.summary)
+        self._cluster = publisher._runtime.cluster
         self._batches = 0
         # A close waits for one attempt, and then for the topic to move to another member.
         self._life = ProducerLifecycle(self._loop, stall_s=self._timeout_s + publisher.accept_timeout_s)
@@ -196,10 +198,18 @@ class BatchingProducer:
             self._put(produced)
         return produced
 
+    def _check_caller(self) -> None:
+        """Refuse a message that a rollback would not undo, or that a retry would repeat."""
+        check_direct_effect("publish directly")
+        check_may_publish("use a batching producer")
+        remedy = f"Use `publish` with `{PASS_KEY}`"
+        check_not_repeated("use a batching producer", remedy, self._publisher.grain_context)
+        count_direct_effect()  # a task of a block that has ended may still run during its turn
+
     def _put(self, produced: Produced) -> None:
         """Queue a message, and start a sender unless one runs."""
-        if OPEN_TRANSACTION.get() is not None:
-            _check_outside_transaction()
+        if OPEN_TRANSACTION.get() is not None or self._cluster._has_keyed_calls:
+            self._check_caller()
         self._queue.put(produced)
         if (cell := self._publisher.grain_context) is not None:
             record_effect(responsible_turns(cell))
@@ -239,7 +249,7 @@ class BatchingProducer:
         if produced.done():
             return produced
         if is_full:
-            _check_outside_transaction()
+            self._check_caller()
             # Record a side effect of the calling grain's method, which is then no longer safe to retry if it fails.
             with Operation(responsible_turns(self._publisher.grain_context)):
                 await self._queue.put_when_free(produced)
@@ -600,9 +610,3 @@ def check_producer_config(config: object) -> BatchingProducerConfig | None:
     if config is None or isinstance(config, BatchingProducerConfig):
         return config
     raise ConfigError(f"batching_producer: got {config!r:.80}; expected a BatchingProducerConfig")
-
-
-def _check_outside_transaction() -> None:
-    check_direct_effect("publish directly")
-    check_may_publish("use a batching producer")
-    count_direct_effect()  # a task of a block that has ended may still run during its turn

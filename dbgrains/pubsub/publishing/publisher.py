@@ -14,6 +14,7 @@ from weakref import WeakSet
 from dbgrains.actor.fence import with_header
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX
 from dbgrains.config.timeouts import check_timeout
+from dbgrains.core.activation.turns.keyed_method import PASS_KEY, check_not_repeated
 from dbgrains.core.activation.turns.open_transaction import check_direct_effect, check_may_publish, count_direct_effect
 from dbgrains.core.grains.idempotency_key import with_key
 from dbgrains.core.messaging.digest import digest_headers
@@ -409,6 +410,8 @@ class Publisher:
         check_direct_effect("publish directly")
         if idempotency_key is None:
             check_may_publish("publish directly")
+            if self._runtime.cluster._has_keyed_calls:
+                check_not_repeated("publish without a key", f"Pass `{PASS_KEY}`")
         count_direct_effect()
         return name
 

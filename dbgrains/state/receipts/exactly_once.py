@@ -42,7 +42,7 @@ def in_block(
     async def method(self: GrainBase, *args: object, **kwargs: object) -> object:
         block = block_type(self)
         if is_across:
-            block._declare((args, kwargs))
+            block._declare(method, (args, kwargs))
         receipt = _receipt_for(block, self, method, (args, kwargs))
         try:
             async with block:

@@ -61,7 +61,7 @@ async def _run_decorators(turn: Turn, call: Call) -> object:
 
 
 async def _run_without_transaction(session: StateSession, turn: Turn, method: GrainMethod | None, call: Call) -> object:
-    """Skip a duplicate, or else store the key if the method saves state or stores a job, and returns.
+    """Skip a duplicate, or else store the key if the method has changed a grain or stored a job, and returns.
 
     The lookup takes no lock, because a `@reentrant` method must not wait for a transaction.
     """
@@ -71,7 +71,7 @@ async def _run_without_transaction(session: StateSession, turn: Turn, method: Gr
     version = session.version
     result = await call()
     has_saved = session.version > version and has_effects(turn)  # the version alone may be due to an interleaved call
-    if has_saved or (turn.has_stored_job and (session.has_data or session.keys.can_stand_alone)):
+    if has_saved or (turn.has_outside_change and (session.has_data or session.keys.can_stand_alone)):
         with suppress(DbgrainsError):  # the method has succeeded, and the activation still caches its reply
             await receipt.write_result(result)
     return result

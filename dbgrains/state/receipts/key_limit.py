@@ -1,6 +1,6 @@
 """Limits what keyed calls store for grains without data, because a client can make up any number of identities.
 
-Beyond the limit, a call is still answered, and only its activation remembers that answer.
+It applies to calls that change no grain. Beyond it, they are still answered, and only the activation remembers that.
 """
 
 from __future__ import annotations

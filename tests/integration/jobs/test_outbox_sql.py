@@ -44,6 +44,10 @@ class Diary(Grain, transactional=False):
     async def add(self, line: str) -> None:
         self.lines.value = [*self.lines.value, line]
 
+    @transaction
+    async def add_twice(self, line: str) -> None:
+        self.lines.value = [*self.lines.value, line, line]
+
     async def read(self) -> list[str]:
         return self.lines.value
 
@@ -178,6 +182,17 @@ async def test_key_deduplicates(url):
 
 
 @pytest.mark.slow
+async def test_key_merges_only_jobs_of_one_method(url):
+    async with member(url) as cluster:
+        stored, new, diary = cluster.outbox.options(key="stored"), cluster.outbox.options(key="new"), ada(cluster)
+        await stored.call_later(timedelta(days=1), diary.add, "tomorrow")
+        calls = [(stored, diary.add_twice, "a"), (new, diary.add, "b"), (new, diary.add_twice, "c")] * 2
+
+        execute(url, "; ".join(outbox.sql(method, line) for outbox, method, line in calls))
+
+        assert sorted(await lines_after_jobs(cluster)) == ["a", "a", "b", "c", "c"]
+
+
 async def test_failed_job_with_same_key_gives_way(url):
     async with member(url) as cluster:
         outbox = cluster.outbox.options(key="entry", attempts=1, timeout=timedelta(milliseconds=10))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from functools import wraps
+from uuid import uuid4
 
 import httpx
 import pytest
@@ -149,7 +150,7 @@ class Order(Grain):
         return await self.context.grain(Wallet, "ada").pay(error)
 
     async def pay_first(self, error: str) -> None:
-        await self.context.grain(Wallet, "ada").add(1)
+        await self.context.grain(Wallet, "ada", idempotency_key=str(uuid4())).add(1)
         raise ERRORS[error]()
 
     @workflow

@@ -78,7 +78,8 @@ class Ledger(Grain, transactional=False):
         return "added"
 
     async def add_through(self, other: Ledger) -> int:
-        return await other.add()
+        key = self.context.idempotency_key
+        return await self.context.grain(Ledger, other.cluster_identity.identity, idempotency_key=key).add()
 
     @workflow
     async def post(self, mailer: Mailer | None = None) -> int:

@@ -51,7 +51,7 @@ class Account(Grain, transactional=False):
 
     @cancellable
     async def pay_and_think(self) -> None:
-        await self.context.grain(Account, "a").add()
+        await self._with_new_key().add()
         await asyncio.Event().wait()
 
     async def fail_like_a_library(self) -> None:
@@ -68,9 +68,7 @@ class Account(Grain, transactional=False):
         await asyncio.gather(add_later(), self.context.grain(Account, "other").fail())
 
     async def send_and_fail(self, how: str) -> None:
-        if how == "produce":
-            self.context.cluster.batching_producer("payments").produce("add")
-        elif how == "spawn":
+        if how == "spawn":
             account = await self.context.cluster.get("a", "account")
             self.context.spawn(
                 Props.from_function(lambda child: isinstance(child.message, Started) and child.send(account, "add"))
@@ -88,8 +86,12 @@ class Account(Grain, transactional=False):
         await self.fail()
 
     async def call_and_fail(self, method: str) -> None:
-        await getattr(self.context.grain(Account, "a"), method)()
+        await getattr(self._with_new_key(), method)()
         await self.fail()
+
+    def _with_new_key(self) -> Account:
+        """A second run of the calling method would be visible, because its key differs."""
+        return self.context.grain(Account, "a", idempotency_key=str(self.context.system.random.random()))
 
     async def on_receive(self, message):
         if message == "gather":
@@ -175,7 +177,6 @@ def as_client(seed, program, *, members="a", desk=Desk):
         lambda shop: shop.grain(Account, "a", idempotency_key="k").fail_before_a_task_saves(),
         lambda shop: shop.grain(Account, "front", idempotency_key="k").send_and_fail("send"),
         lambda shop: shop.grain(Account, "front", idempotency_key="k").send_and_fail("send_wait"),
-        lambda shop: shop.grain(Account, "front", idempotency_key="k").send_and_fail("produce"),
         lambda shop: shop.grain(Account, "front", idempotency_key="k").send_and_fail("spawn"),
         lambda shop: shop.request("a", "account", "gather", idempotency_key="k"),
         lambda shop: shop.request("p", "payer", "pay", idempotency_key="k"),
@@ -186,7 +187,6 @@ def as_client(seed, program, *, members="a", desk=Desk):
 )
 def test_partial_keyed_call_is_not_rerun(seed, call):
     async def program(shop, simulation):
-        await shop.subscribe("payments", shop.grain(Account, "a"), guarantee="at_most_once")
         for _attempt in range(2):
             with pytest.raises(ActorFailedError) as raised:
                 await call(shop)
