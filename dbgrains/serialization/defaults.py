@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import enum
+import time
 from collections import Counter, OrderedDict, abc, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
@@ -12,6 +13,7 @@ from decimal import Decimal
 from hashlib import sha256
 from types import CodeType, FunctionType
 from typing import Any, Final
+from uuid import UUID
 
 import msgspec
 
@@ -40,6 +42,9 @@ _CONSTANT_NAMES: Final = frozenset(
     ("list", "tuple", "set", "frozenset", "deque", "dict", "defaultdict", "int", "float", "str", "Decimal", "timedelta")
 )
 """A function with only these names and constants, such as `lambda: list(TAGS)`, generates nothing."""
+
+_RECENT_S: Final = 2 * 86_400
+"""Covers a date, and a naive time of any zone."""
 
 _AN_OBJECT, _A_CONSTANT = "object", "function"
 """They stand for an object apart from its fields, and for the result of a factory that is not called."""
@@ -99,6 +104,19 @@ class Defaults:
                 return GENERATED_DEFAULT
             parts |= {f".{name}{path}": text for path, text in {"": field.value, **field.parts}.items() if text}
         return Default(self.of_value(_AN_OBJECT).value, parts)
+
+
+def looks_generated(value: Any) -> bool:
+    """True if a value contains the current time or a generated UUID."""
+    if (names := field_names(type(value))) is not None:
+        return any(looks_generated(getattr(value, name, None)) for name in names)
+    if isinstance(value, Mapping | list | tuple):
+        return any(map(looks_generated, value.values() if isinstance(value, Mapping) else value))
+    if isinstance(value, datetime.date):
+        return abs(value.toordinal() - datetime.datetime.now().astimezone().toordinal()) * 86_400 < _RECENT_S
+    if isinstance(value, int | float):
+        return time.time() - _RECENT_S < value <= time.time()
+    return isinstance(value, UUID) and value.version is not None
 
 
 def _names_a_constant(name: str, scope: Mapping[str, object]) -> bool:

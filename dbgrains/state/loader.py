@@ -190,6 +190,8 @@ class DeclaredStateLoader:
                     index=name,
                 )
 
+        if session.defaults and any(value.storage_key in stored.values for value in session.values_with_defaults):
+            await session.store_defaults()  # a stored value has gained a generated field
         await session.prune()  # deletes obsolete job records
         if (forget_after := context.hosted.kind.forget_after) is not None:
             await _schedule_deletion(session, forget_after, is_stored=stored.has_data)
@@ -289,6 +291,13 @@ class DeclaredStateLoader:
 
     def run_keyed(self, grain: object, method: GrainMethod | None, call: Call) -> Awaitable[object]:
         return call() if (session := session_of(grain)) is None else run_keyed(session, grain, method, call)
+
+    def has_generated_defaults(self, cls: type) -> bool:
+        return any(declaration._is_generated for declaration in declarations_of(cls))
+
+    async def store_defaults(self, grain: object) -> None:
+        session: StateSession = getattr(grain, SESSION)
+        await session.store_defaults()
 
     check_saved = staticmethod(check_saved)
     release_values = staticmethod(release)

@@ -13,20 +13,23 @@ _MUTABLE: Final = (list, dict, set, bytearray, deque)
 
 
 def check_no_shared_attributes(cls: type) -> None:
-    """Raise ConfigError for a mutable collection in the body of `cls`."""
-    for name, value in list(vars(cls).items()):
+    """Raise ConfigError for a mutable collection in the body of `cls`, or in a mixin unless `cls` overrides it."""
+    owners = {name: base for base in reversed(cls.__mro__) for name in vars(base)}
+    for name, owner in owners.items():
+        value = vars(owner)[name]
         kind = type(value)  # `isinstance` would evaluate a lazy proxy
-        if not issubclass(kind, _MUTABLE) or hasattr(kind, "__get__") or _is_shared_on_purpose(cls, name):
+        if not issubclass(kind, _MUTABLE) or hasattr(kind, "__get__") or _is_shared_on_purpose(cls, owner, name):
             continue
         raise ConfigError(
-            f"{cls.__qualname__}.{name}: all grains of this class in a process share this {kind.__name__}. To give "
-            "each grain its own, declare a `State`, or assign it in `__init__`. To share it, annotate it as `ClassVar`"
+            f"{owner.__qualname__}.{name}: all grains of {'this class' if owner is cls else cls.__qualname__} in a "
+            f"process share this {kind.__name__}. To give each grain its own, declare a `State`, or assign it in "
+            "`__init__`. To share it, annotate it as `ClassVar`"
         )
 
 
-def _is_shared_on_purpose(cls: type, name: str) -> bool:
+def _is_shared_on_purpose(cls: type, owner: type, name: str) -> bool:
     """True for a constant, a declared class variable, and the special attributes of Python and libraries."""
-    if name.removeprefix(f"_{cls.__name__.lstrip('_')}__").isupper() or name.startswith("__"):
+    if name.removeprefix(f"_{owner.__name__.lstrip('_')}__").isupper() or name.startswith("__"):
         return True
     # Annotations are compared as strings, because they may have names that are not defined yet.
     annotations = (str(annotations_of(base).get(name)) for base in cls.__mro__)

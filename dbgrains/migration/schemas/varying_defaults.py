@@ -5,22 +5,15 @@ A member must not refuse them, or it could never restart. It only warns.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator, Mapping
-from datetime import date, datetime
-from typing import TYPE_CHECKING, Any, Final
-from uuid import UUID
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from dbgrains.migration.schemas.program import describe
 from dbgrains.model.types import Default
-from dbgrains.serialization.annotations import field_names
-from dbgrains.serialization.defaults import Defaults
+from dbgrains.serialization.defaults import Defaults, looks_generated
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
-
-_RECENT_S: Final = 2 * 86_400
-"""Covers a date, and a naive time of any zone."""
 
 
 def varying_defaults(program: CoreCluster) -> set[str]:
@@ -38,17 +31,5 @@ def _is_marked(default: Default | None) -> bool:
 
 
 def _marks(value: object) -> Iterator[tuple[str, str]]:
-    if _varies(value):
+    if looks_generated(value):
         yield "", "varies"
-
-
-def _varies(value: Any) -> bool:
-    if (names := field_names(type(value))) is not None:
-        return any(_varies(getattr(value, name, None)) for name in names)
-    if isinstance(value, Mapping | list | tuple):
-        return any(map(_varies, value.values() if isinstance(value, Mapping) else value))
-    if isinstance(value, date):
-        return abs(value.toordinal() - datetime.now().astimezone().toordinal()) * 86_400 < _RECENT_S
-    if isinstance(value, int | float):
-        return time.time() - _RECENT_S < value <= time.time()
-    return isinstance(value, UUID) and value.version is not None

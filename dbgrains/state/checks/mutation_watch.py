@@ -1,4 +1,5 @@
-"""Detects a map entry or list item that a checked call mutates but does not store.
+"""Detects the mutations of a checked call that `commit/copies` cannot see: of a map entry that an attribute holds since
+an earlier call, and of a list item in a `@readonly` method or a stream, which get the list's own objects.
 
 An object is encoded when the call reads it, and again when the call ends. Only the first objects are watched, which
 limits the cost of a scan.
@@ -28,6 +29,7 @@ _THOROUGH_FACTOR: Final = 50
 class _Read(NamedTuple):
     value: object
     snapshot: bytes | None
+    is_reported: bool
 
 
 class MutationWatch:
@@ -38,10 +40,12 @@ class MutationWatch:
         factor = _THOROUGH_FACTOR if is_thorough else 1
         self._reads_left, self._bytes_left = READS_MAX * factor, BYTES_MAX * factor
 
-    def add(self, codec: VersionedCodec, value: object, *, key: bytes | None = None) -> None:
+    def add(self, codec: VersionedCodec, value: object, *, key: bytes | None = None, is_cached: bool = False) -> None:
+        """An entry that is not `is_cached` in an attribute is only remembered, in case this call caches it."""
         if self._reads_left > 0 and self._bytes_left > 0 and is_mutable(value):
             snapshot = codec.snapshot(value)
-            self._reads.setdefault(codec, {}).setdefault(key, []).append(_Read(value, snapshot))
+            read = _Read(value, snapshot, is_reported=is_cached or key is None)
+            self._reads.setdefault(codec, {}).setdefault(key, []).append(read)
             self._reads_left -= 1
             self._bytes_left -= len(snapshot or b"")
 
@@ -76,6 +80,7 @@ class MutationWatch:
         maps: list[str] = []
         lists: list[str] = []
         for codec, by_key in self._reads.items():
-            if any(codec.snapshot(read.value) != read.snapshot for reads in by_key.values() for read in reads):
+            reported = (read for reads in by_key.values() for read in reads if read.is_reported)
+            if any(codec.snapshot(read.value) != read.snapshot for read in reported):
                 (lists if None in by_key else maps).append(codec.state)
         return maps, lists

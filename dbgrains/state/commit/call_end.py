@@ -16,7 +16,7 @@ from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
 from dbgrains.state.commit.change_authors import compare, differs
-from dbgrains.state.commit.held_parts import find_held_by_grain, keep_parts_of_tasks, parts_of, tasks_of
+from dbgrains.state.commit.held_parts import keep_parts_of_tasks, parts_of, restart_if_grain_holds_part, tasks_of
 from dbgrains.state.commit.object_graph import find_reachable, is_mutable
 from dbgrains.state.commit.separation import separate
 from dbgrains.state.commit.value_in_memory import ValueInMemory
@@ -31,12 +31,18 @@ _ADVICE: Final = (
 )
 
 
-def check_saved(turn: Turn, error: BaseException | None, may_wait: bool) -> bool:
+def check_saved(turn: Turn, result: object, error: BaseException | None, may_wait: bool) -> bool:
     """Undo the turn's unsaved changes. Raises StateError for them, unless its code has already raised `error`.
 
     If `may_wait`, it instead returns False while a change may be that of a running call, which could still save it.
     """
     uses: Uses = turn.used_values
+    if error is None and uses.copies is not None:
+        try:
+            check_copies(turn, result)
+        except StateError as lost:
+            check_saved(turn, None, lost, may_wait=False)
+            raise
     if error is not None:
         uses.errors = (error,)
     changed = [
@@ -60,6 +66,14 @@ def check_saved(turn: Turn, error: BaseException | None, may_wait: bool) -> bool
     outcome = "That change is undone" if all(is_undone for _, is_undone in unsaved) else _NOT_UNDONE
     what = unsaved[0][0].session.what
     raise StateError(f"{turn.method} changed {names} of {what}, but did not save it. {outcome}. {_ADVICE}")
+
+
+def check_copies(turn: Turn, result: object) -> None:
+    """Raise StateError if the turn has mutated a map entry or a list item that it neither stores nor returns."""
+    uses: Uses = turn.used_values
+    copies, uses.copies = uses.copies, None
+    if copies is not None:
+        copies.check(turn, result)
 
 
 def _has_unsaved_change(memory: ValueInMemory[Any], watch: Watch, use: Use, uses: Uses) -> bool:
@@ -114,21 +128,19 @@ def _undo(memory: ValueInMemory[Any], watch: Watch, use: Use, uses: Uses) -> boo
         watch.last = Other.TASK if before.has_other_holders and is_mutable(before.value) else None
         compare(memory)
         return True
-    is_kept = bool(held) and find_held_by_grain(memory, held, tasks_of(uses)) not in (None, set())
+    if held:
+        restart_if_grain_holds_part(memory, tasks=tasks_of(uses))
     unaffected = [one for one in watch.authors if isinstance(one, Use)]
     memory.roll_back_to(before.snapshot)
     for author in unaffected:  # the copy has their changes, and they hold no old object
         author.invalidations = memory.history.invalidations
-    context = memory.session.context
-    if is_kept and context.transition is None:  # its next change through that old object would be lost
-        context.restart(StateError(f"{memory.name} was undone, and the grain keeps a part of it"))
     return True
 
 
 def release(turn: Turn) -> None:
     """Stop tracking a turn, and separate the mutable values that it has used."""
     uses: Uses = turn.used_values
-    turn.used_values = None
+    turn.used_values = uses.copies = None
     if uses.markers:
         TASK_MARKER.set(None)
     has_tasks = any(marker() is not None for marker in uses.markers)

@@ -12,10 +12,14 @@ That is the value's last user, unless an earlier one still holds a part:
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from itertools import starmap
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.serialization.annotations import field_names
 from dbgrains.state.commit.held_parts import find_held_by_grain, parts_of
 from dbgrains.state.commit.object_graph import is_mutable
 from dbgrains.state.commit.value_watch import (
@@ -69,17 +73,33 @@ def report_readers_mutation(memory: ValueInMemory[Any]) -> None:
 def differs(memory: ValueInMemory[Any], before: bytes | None, now: bytes | None) -> bool:
     """True if `current`, whose snapshot is `now`, has changed.
 
-    Bytes also differ for an equal set in another order. But `==` alone is not enough, because it may ignore fields.
+    Bytes also differ for an equal set in another order. But `==` alone is not enough, because it may ignore fields,
+    and ignores the order of a dict.
     """
     if before == now:
         return False
     with suppress(Exception):  # the application's validators and `==` may raise anything
         if before is not None and now is not None and (copy := memory.decode(before)) == memory.current:
             # Loading normalizes a value, such as 1 in a float field.
-            forms = (memory.snapshot(one) or b"" for one in (copy, memory.decode(now)))
-            if sorted(next(forms)) == sorted(next(forms)):
+            loaded = memory.decode(now)
+            has_same_bytes = sorted(memory.snapshot(copy) or b"") == sorted(memory.snapshot(loaded) or b"")
+            if has_same_bytes and _has_same_order(copy, loaded):
                 return False
     return memory.snapshot(memory.current) == now  # otherwise a serializer is not deterministic
+
+
+def _has_same_order(one: Any, other: Any) -> bool:
+    """True if the dicts in two equal values have their keys in the same order."""
+    pairs: Iterable[tuple[object, object]] = ()
+    if isinstance(one, Mapping):
+        if list(one) != list(other):
+            return False
+        pairs = zip(one.values(), other.values(), strict=True)
+    elif isinstance(one, list | tuple | deque):
+        pairs = zip(one, other, strict=True)
+    elif (names := field_names(type(one))) is not None:
+        pairs = ((getattr(one, name, None), getattr(other, name, None)) for name in (*names, "model_extra"))
+    return all(starmap(_has_same_order, pairs))
 
 
 def _likely_author(watch: Watch, *, was_read: bool) -> Use | Other:

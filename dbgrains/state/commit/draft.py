@@ -18,11 +18,13 @@ from typing import Final, NamedTuple
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.state.commit.changes import Changes
+from dbgrains.state.commit.held_parts import restart_if_grain_holds_part
 from dbgrains.state.commit.object_graph import is_mutable
+from dbgrains.state.commit.stale_reads import check_may_replace, reader_of, running_call
 from dbgrains.state.commit.value_encoding import Encoded
 from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind, ValueSave
-from dbgrains.state.commit.value_uses import begin_draft, end_draft, keeping_holders, read
+from dbgrains.state.commit.value_uses import begin_draft, end_draft, hand_out, keeping_holders, use_of
 
 _EXACT: Final = (int, str, bool)
 """Two values of one of these types have the same bytes if they are equal. That is not so for 0.0 and -0.0."""
@@ -59,6 +61,9 @@ class Draft[T]:
         self._snapshot = begin_draft(memory, turn) if self._is_mutable else None
         self._authors = () if memory.watch is None else memory.watch.authors
         self.value = self._original = memory.current
+        self.is_read = False
+        """True once the transaction has read `.value`."""
+        self._changes_at_start = memory.history.changes
         self._is_assigned = False
         """True after an assignment or a `save()`. The commit then stores the value even if it equals the default."""
         self._cleared: _Cleared | None = None
@@ -81,7 +86,13 @@ class Draft[T]:
         """True once the write is acknowledged. A cancellation can still follow, and must not roll the value back."""
         memory.draft = self
 
+    def start_from(self, snapshot: bytes | None) -> None:
+        """Count the mutations since this earlier snapshot of the same object as those of the transaction."""
+        self._snapshot, self._latest = snapshot, (snapshot, None)
+
     def assign(self, value: T) -> None:
+        if not self.is_read:
+            check_may_replace(self.memory)
         self.value, self._is_assigned = value, True
         if self.memory.watch is not None and value is not self._original:
             self.memory.watch.handed_to_task = None
@@ -159,7 +170,6 @@ class Draft[T]:
         if self.memory.draft is self:  # other calls may run before `close`, and must not detach from a committed value
             self.memory.draft = None
         self.memory.invalidate_reads()
-        self.memory.history.commits += 1
         for save in self.memory.waiting_saves():
             if save not in self._included_saves and save is not self._commit_save:
                 save.is_conflicting = True
@@ -168,6 +178,7 @@ class Draft[T]:
         """Undo the transaction's mutations of the live object. An object that it has assigned is simply dropped."""
         if self._differs(self._original):
             self.detach()
+        self._drop_original()
         if self._commit_save is not None:  # if its write turns out to be applied, `apply_save` restores the value
             self._commit_save.is_rolled_back = True
         self._latest = (self._snapshot, None) if self.memory.current is self._original else None
@@ -181,12 +192,31 @@ class Draft[T]:
         if self._commit_save is None and memory.current is self._original and self.value is not self._original:
             with keeping_holders(memory) if self._is_mutable else nullcontext():
                 memory.set_current(self.value)  # an equal object needs no write, but the method may go on to mutate it
-        if memory.current is not self.value or self._latest is None:
+        elif self._commit_save is None and self._is_mutable:
+            self._drop_original()
+        turn = CURRENT_TURN.get()
+        goes_on = turn is not None and not (memory.session.is_transactional and turn.mode is TurnMode.EXCLUSIVE)
+        if memory.current is self.value and self._latest is not None:
+            if self._latest[0] is not None:
+                end_draft(memory, self._turn, *self._latest)
+            elif goes_on:
+                hand_out(memory)
+        if goes_on:
+            self._record_read()
+
+    def _record_read(self) -> None:
+        """Let the call that continues after the transaction replace what it has seen there."""
+        memory = self.memory
+        if (call := running_call(memory.session.context)) is None:
             return
-        if self._latest[0] is not None:
-            end_draft(memory, self._turn, *self._latest)
-        elif (turn := CURRENT_TURN.get()) and not (memory.session.is_transactional and turn.mode is TurnMode.EXCLUSIVE):
-            read(memory)  # its method goes on
+        if self.is_read or (self.is_write_applied and reader_of(memory) is not None):
+            seen = memory.history.last_replaced if self.is_write_applied else self._changes_at_start
+            use_of(memory, call).changes_seen = seen
+
+    def _drop_original(self) -> None:
+        """Call this if the transaction will not store its first object, which `detach` may have replaced."""
+        if self._is_mutable and self.memory.current is not self._original:
+            restart_if_grain_holds_part(self.memory, [self._original])
 
     # --- for `separation` ---------------------------------------------------------------------------------
 
@@ -236,5 +266,6 @@ class Draft[T]:
         self.value, self._is_assigned, self._cleared = checked.value, checked.is_assigned, checked.cleared
         if is_mutable(checked.value) and self.memory.snapshot(checked.value) != checked.snapshot:
             self.detach()  # the mutated object may be the live one
+            restart_if_grain_holds_part(self.memory, [checked.value])
             self.value = self.memory.copy_of_snapshot(checked.snapshot)
             self._checked = checked._replace(value=self.value, snapshot=self.memory.snapshot(self.value))

@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.turns.task_marker import TASK_MARKER
+from dbgrains.errors import StateError
 from dbgrains.state.commit.object_graph import (
     Parts,
     find_reachable,
     has_submessages,
+    is_mutable,
     referenced_parts,
     referents_of,
     scheduled_with,
@@ -51,6 +53,24 @@ def find_held_by_grain(
     """Search the grain's attributes and callbacks, and `tasks`. None if that is inconclusive."""
     context = memory.session.context
     return _find(memory, ids, [*referents_of(grain_in(context)), *context.waiting_callbacks(), *tasks])
+
+
+def restart_if_grain_holds_part(
+    memory: ValueInMemory[Any], dropped: list[object] | None = None, tasks: Iterable[object] = ()
+) -> bool:
+    """Call this before a rollback drops the current object, or the first of the references in `dropped`.
+
+    An attribute that holds a part of it would then lead nowhere, and each change through it would be lost. So the grain
+    is recreated after this turn, and `on_started` reads the value again. Returns whether it is.
+    """
+    context = memory.session.context
+    if context.transition is not None or not (dropped or is_mutable(memory.current)):
+        return False
+    held = (referenced_parts(memory.spec.codec.node, dropped) if dropped else parts_of(memory)).held.keys()
+    if not held or not find_held_by_grain(memory, held, tasks):
+        return False
+    context.restart(StateError(f"{memory.name} was rolled back, and the grain keeps a part of it"))
+    return True
 
 
 def _find(memory: ValueInMemory[Any], ids: Collection[int], roots: Iterable[object]) -> set[int] | None:

@@ -218,6 +218,11 @@ def has_messages(node: Node) -> bool:
 
 def messages_in(value: object) -> dict[int, object]:
     """The Protobuf messages in a value, at any depth, by id. Each keeps its id only as long as something holds it."""
+    return {key: part for key, part in parts_in(value).items() if isinstance(part, Message)}
+
+
+def parts_in(value: object) -> dict[int, object]:
+    """A value, and the collections and records in it at any depth, by id."""
     found = {id(value): value}
     todo = [value]
     for part in todo:  # grows during the loop
@@ -225,7 +230,7 @@ def messages_in(value: object) -> dict[int, object]:
         new = {id(one): one for one in children if has_parts(_class_of(one)) and id(one) not in found}
         found |= new
         todo += new.values()
-    return {key: one for key, one in found.items() if isinstance(one, Message)}
+    return found
 
 
 # --- what refers to them ----------------------------------------------------------------------------------

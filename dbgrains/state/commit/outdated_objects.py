@@ -8,8 +8,10 @@ from dbgrains.core.activation.turns.turn import method_turn
 from dbgrains.errors import StateError
 from dbgrains.state.commit.held_parts import parts_of
 from dbgrains.state.commit.object_graph import find_reachable, is_mutable
+from dbgrains.state.commit.stale_reads import reader_of, stale_read_error
 from dbgrains.state.commit.value_watch import (
     SUBMESSAGES,
+    Use,
     Uses,
 )
 
@@ -18,7 +20,18 @@ if TYPE_CHECKING:
     from dbgrains.state.session import StateSession
 
 
-def check_not_rolled_back(memory: ValueInMemory[Any]) -> None:
+def check_may_mutate(memory: ValueInMemory[Any]) -> Use | None:
+    """Reject a save of the current object if the running call may have mutated another. Returns `reader_of` it."""
+    _check_not_rolled_back(memory)
+    reader = reader_of(memory)
+    if reader is not None and reader.handed is not None and reader.is_older_than(memory.history.last_replaced):
+        old = reader.handed.value
+        if old is not memory.current and not shares_parts_with_state(old, memory.session):
+            raise stale_read_error(memory.name, memory.session.what, reader.turn.method)
+    return reader
+
+
+def _check_not_rolled_back(memory: ValueInMemory[Any]) -> None:
     """Reject a method's `save()` if the object that it has mutated is not `current` any more.
 
     That happens if a concurrent call causes a rollback between the method's read and its `save()`. The save would

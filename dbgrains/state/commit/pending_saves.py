@@ -16,7 +16,7 @@ from dbgrains.state.checks.call_record import record_of
 from dbgrains.state.commit.change_authors import compare
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.object_graph import is_mutable
-from dbgrains.state.commit.outdated_objects import check_not_rolled_back
+from dbgrains.state.commit.outdated_objects import check_may_mutate
 from dbgrains.state.commit.plain_saves import encode_save, start_in_place
 from dbgrains.state.commit.value_encoding import Encoded
 from dbgrains.state.commit.value_in_memory import ValueInMemory
@@ -28,7 +28,7 @@ def request_save[T](value: ValueInMemory[T]) -> None:
     """Record a `save_later`. Raises if its change could not be stored, and then undoes that change."""
     session, history = value.session, value.history
     value.detach()
-    check_not_rolled_back(value)
+    reader = check_may_mutate(value)
     if (error := _conflict_of(value)) is not None:
         if not value.has_pending_save:
             value.roll_back_to(None)
@@ -47,12 +47,13 @@ def request_save[T](value: ValueInMemory[T]) -> None:
         value.last_valid = ValidForm(save.number, encoded.payload, encoded.index_keys)
         if session.context.hosted.checks.running and (record := record_of(session.context)) is not None:
             record.validations += 1
+    history.record_change(reader)
     history.last_requested, watch_of(value).is_deferred = save.number, True
     session.context.hosted.states_saved_later.add(value.storage_key)
 
 
 def _conflict_of[T](value: ValueInMemory[T]) -> DbgrainsError | None:
-    """The error for a `save_later` if a commit that is already sent may replace the value's object."""
+    """The error for a `save_later` if a write that is already sent may replace the value's object."""
     session = value.session
     if (doubt := session.in_doubt) is not None and doubt.was_sent and doubt.changes.will_replace(value):
         if not doubt.has_one_change:
@@ -62,12 +63,17 @@ def _conflict_of[T](value: ValueInMemory[T]) -> DbgrainsError | None:
             )
         doubt.supersede(value)
     sending = None if session.lock is None else session.lock.sending
-    if sending is not None and sending.is_commit and sending.will_replace(value):
+    if sending is not None and sending.will_replace(value) and _is_based_on_read(sending, value):
         return StateError(
             f"Cannot save {value.name} of {session.what} later: a concurrent write is replacing it. Retry the call, or "
             "make this change in a `transaction` too"
         )
     return None
+
+
+def _is_based_on_read(changes: Changes, value: object) -> bool:
+    """False for the `save(value)` or `clear()` of code that has not read the value, and so replaces anything."""
+    return changes.is_commit or any(save.of is value and save.reader is not None for save in changes.saves)
 
 
 def pending_changes(values: Iterable[ValueInMemory[object]], *, is_final: bool) -> Changes | None:

@@ -11,13 +11,12 @@ from typing import Any, Final
 from dbgrains.serialization.classes import MAPPINGS
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.object_graph import is_mutable
-from dbgrains.state.commit.outdated_objects import check_not_rolled_back
+from dbgrains.state.commit.outdated_objects import check_may_mutate
+from dbgrains.state.commit.stale_reads import check_may_replace, reader_of
 from dbgrains.state.commit.value_encoding import Encoded
 from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind, ValidForm, ValueSave
 from dbgrains.state.commit.value_uses import (
-    check_read_is_current,
-    claim_replacement,
     find_holders,
     record_use,
     running_turn,
@@ -40,25 +39,28 @@ def start_save[T](memory: ValueInMemory[T], value: T) -> Changes:
     """
     if memory.draft is not None:
         memory.draft.detach()  # or this could store the uncommitted mutations of another call's transaction
-    if memory.history.commits and value is not UNCHANGED:
-        check_read_is_current(memory)
     if value is UNCHANGED:
-        check_not_rolled_back(memory)
+        reader = check_may_mutate(memory)
         save = start_in_place(memory, SaveKind.MUTATION)
     elif value is memory.current:  # as in `items.save(items.value)`
         may_have_changed = memory.is_assigned or _is_unhashable(value)  # an unhashable object is taken to be mutable
+        reader = reader_of(memory) if _is_unhashable(value) else check_may_replace(memory)
         save = start_in_place(memory, SaveKind.MUTATION if may_have_changed else SaveKind.SAME_VALUE)
     else:
-        claim_replacement(memory)
+        reader = check_may_replace(memory)
         save = _start_replacement(memory, value)
     if save.is_in_place and memory.watch is not None:
         memory.watch.is_deferred = False
-    return memory.changes(save, encode_save(save))
+    save.reader, encoded = reader, encode_save(save)
+    if save.snapshot is not None and save.kind is SaveKind.MUTATION and not memory.is_stored(encoded.payload):
+        memory.history.record_change(reader)  # only now does the mutation show
+    return memory.changes(save, encoded)
 
 
 def start_clear[T](memory: ValueInMemory[T]) -> Changes:
-    check_read_is_current(memory)
+    reader = check_may_replace(memory)
     save = _start_replacement(memory, memory.make_default())
+    save.reader = reader
     return memory.changes(save, memory.encode_default(save.value))
 
 
@@ -83,7 +85,7 @@ def start_in_place[T](memory: ValueInMemory[T], kind: SaveKind, *, is_encoded: b
         if memory.watch is not None:
             memory.watch.record_taken(UNKNOWN)
         return memory.new_save(memory.current, kind)
-    user = record_use(memory, running_turn(memory), is_saving=True)
+    user = record_use(memory, running_turn(memory.session.context), is_saving=True)
     if is_encoded:  # if the running code holds no part, its end needs no further encoding
         find_holders(memory, watch_of(memory))
     save = memory.new_save(memory.current, kind)
@@ -98,7 +100,7 @@ def _start_replacement[T](memory: ValueInMemory[T], value: T) -> ValueSave[T]:
         watch_of(memory)
         save.snapshot = memory.snapshot(value)
     if memory.watch is not None:
-        save.user, save.authors = user_of(memory, running_turn(memory)), memory.watch.authors
+        save.user, save.authors = user_of(memory, running_turn(memory.session.context)), memory.watch.authors
         memory.watch.handed_to_task = None  # a timer's or hook's record of the old object is obsolete
     return save
 
@@ -125,7 +127,7 @@ def encode_save[T](save: ValueSave[T]) -> Encoded:
         save.snapshot = memory.snapshot(save.value)
         if save.is_in_place:  # the shared object is already `current`, as after `archive.value = cart.value`
             memory.set_current(save.value)
-            record_use(memory, running_turn(memory))
+            record_use(memory, running_turn(memory.session.context))
     elif encoded.copy is not None and isinstance(save.user, Use):
         save.user.loaded = save.snapshot, encoded.copy
     return encoded

@@ -33,6 +33,10 @@ class Tracked[T]:
     def size(self) -> int:
         return len(self.snapshot or b"") + _ENTRY_BYTES
 
+    def is_held(self, codec: VersionedCodec) -> bool:
+        """True if the application may still reach the object, or a part of it."""
+        return has_submessages(codec.node) or bool(referenced_parts(codec.node, [self.value]).held)
+
 
 class TrackedEntries[T]:
     """The identity map of one `StateMap`: one object for each encoded key."""
@@ -47,7 +51,7 @@ class TrackedEntries[T]:
         """The number of mutated entries at the last removal."""
 
     def add(self, key: bytes, value: T, stored: bytes | None, snapshot: bytes | None = None) -> None:
-        if not _can_change(value):
+        if not can_change(value):
             return
         if self._bytes_until_eviction <= 0:
             self._evict()
@@ -74,11 +78,7 @@ class TrackedEntries[T]:
         """
         mutated = self._mutated()
         self.mutated_count = len(mutated)
-        if not has_submessages(node := self._codec.node):
-            entries = self.by_key.items()
-            self.by_key = {
-                key: one for key, one in entries if key in mutated or referenced_parts(node, [one.value]).held
-            }
+        self.by_key = {key: entry for key, entry in self.by_key.items() if key in mutated or entry.is_held(self._codec)}
         self._bytes_until_eviction = max(EVICTION_BYTES, sum(entry.size for entry in self.by_key.values()))
 
 
@@ -93,15 +93,15 @@ class TrackedItems[T]:
 
     def copy_of(self, item: T, caller: object) -> T:
         if id(item) not in self._copies:
-            if not _can_change(item):
+            if not can_change(item):
                 return item
-            copy: T = self._codec.decode(self._codec.snapshot(item) or self._codec.encode(item, caller), caller)
+            copy = copy_of_item(self._codec, item, caller)
             self._copies[id(item)] = item, copy
             self.add(copy)
         return self._copies[id(item)][1]
 
     def add(self, item: T) -> None:
-        if _can_change(item):
+        if can_change(item):
             self.items.append(Tracked(item, self._codec.snapshot(item)))
 
     @property
@@ -122,5 +122,10 @@ class TrackedObjects:
                 yield codec, key, entry.value
 
 
-def _can_change(value: object) -> bool:
+def copy_of_item[T](codec: VersionedCodec, item: T, caller: object) -> T:
+    copy: T = codec.decode(codec.snapshot(item) or codec.encode(item, caller), caller)
+    return copy
+
+
+def can_change(value: object) -> bool:
     return is_mutable(value) and not is_frozen(value)

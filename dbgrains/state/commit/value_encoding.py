@@ -66,6 +66,8 @@ class ValueSpec(msgspec.Struct, frozen=True):
     field_indexes: tuple[FieldIndex, ...] = ()
     may_be_mutable: bool = True
     """False for a type such as `tuple[int, ...]`, whose readers need no check."""
+    is_generated: bool = False
+    """True if the factory returns another value each time, as `uuid4` does."""
 
     def keys_of(self, value: object) -> dict[str, bytes | None]:
         """The key of a loaded value in each index."""
@@ -98,6 +100,11 @@ class ValueEncoding[T]:
     @property
     def stored_size(self) -> int:
         return len(self._stored or b"")
+
+    @property
+    def has_generated_default(self) -> bool:
+        """True while the value is a default that is not stored, and that the next activation would generate anew."""
+        return self.spec.is_generated and self.storage_key in self.session.defaults
 
     def is_stored(self, payload: bytes | None) -> bool:
         """True if the store has `payload`. A default that waits for the next write is in `_stored` ahead of time."""
@@ -167,9 +174,12 @@ class ValueEncoding[T]:
     def encode_default(self, default: T) -> Encoded:
         return Encoded(self._payload_of_default(default), self.spec.keys_of(default))
 
-    def store_with_next_write(self, default: T) -> None:
-        """Persist a default that a factory made, such as an id, with the grain's next write."""
-        if self._stored is None and (payload := self._payload_of_default(default)) is not None:
+    def store_default_with_next_write(self, default: T) -> None:
+        self.store_with_next_write(self._payload_of_default(default))
+
+    def store_with_next_write(self, payload: bytes | None) -> None:
+        """Persist a value that a factory has made or completed, as with an id, with the grain's next write."""
+        if payload is not None:
             self._stored = payload
             self.session.defaults = {**self.session.defaults, self.storage_key: payload, **self._metadata}
 

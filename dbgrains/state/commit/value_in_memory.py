@@ -17,6 +17,7 @@ from copy import copy
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.state.commit.change_authors import compare
+from dbgrains.state.commit.held_parts import restart_if_grain_holds_part
 from dbgrains.state.commit.object_graph import is_mutable
 from dbgrains.state.commit.value_encoding import NO_METADATA, ValueEncoding, ValueSpec
 from dbgrains.state.commit.value_save import SaveHistory, SaveKind, ValidForm, ValueSave
@@ -82,6 +83,7 @@ class ValueInMemory[T](ValueEncoding[T]):
         if not self.needs_rollback:
             return
         preserved = [save for save in waiting if self._shows_unwritten_mutations_of(save)]
+        restart_if_grain_holds_part(self)
         self.load(self._stored)
         # Running methods may still hold the discarded object. With these two fields, their next `save()` can tell
         # whether the rollback has lost their mutations.
@@ -120,7 +122,7 @@ class ValueInMemory[T](ValueEncoding[T]):
         self.replace(self.decode(payload))
         self._has_unknown_fields = None
         self.invalidate_reads()
-        self.history.commits += 1
+        self.history.record_replacement(None)
         if self.watch is not None:
             self.watch.handed_to_task = None
 
@@ -177,7 +179,7 @@ class ValueInMemory[T](ValueEncoding[T]):
         history.last_started += 1
         history.last_in_memory = history.last_started
         self.is_assigned = False
-        return ValueSave(self, value, kind, number=history.last_started, replacements_at_start=history.replacements)
+        return ValueSave(self, value, kind, history.last_started, history.replacements, history.changes)
 
     def apply_save(self, save: ValueSave[T]) -> None:
         """Make `current` show the value that `save` has written, now that the store is known to have applied it.
@@ -196,6 +198,8 @@ class ValueInMemory[T](ValueEncoding[T]):
         elif save.kind is SaveKind.REPLACEMENT:
             # This is a commit or `items.save(new_items)`, whose object other calls must not see until it is stored.
             self._apply_replacement(save)
+        if history.replacements != replacements_before and save.kind is not SaveKind.MUTATION:
+            history.record_replacement(save.reader)
         if self.watch is not None and self.watch.snapshot == save.payload:
             self.watch.snapshot = self.deduplicated(save.payload)
 
@@ -227,6 +231,7 @@ class ValueInMemory[T](ValueEncoding[T]):
         if error is not None and (is_lost or self.has_unchecked_changes):
             context, event = self.session.context, "changes are lost, because save_later found an invalid value"
             context.system.summary.error(event, {"identity": context.identity}, error, state=self.name)
+        restart_if_grain_holds_part(self)
         self.set_current(self.decode(self.last_valid.payload))
         self.last_valid.number = self.history.last_started
         self.invalidate_reads()

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 import msgspec
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.turns.turn import Turn
     from dbgrains.state.commit.value_in_memory import ValueInMemory
     from dbgrains.state.commit.value_watch import Other, Use
 
@@ -26,13 +25,6 @@ class SaveKind(Enum):
     """`count.save(5)`, or the commit of a transaction. Other calls see 5 only once the write is applied."""
     SAME_VALUE = auto()
     """`count.save(0)` while the value is 0. It is the same object, but no later save includes this assignment."""
-
-
-class Replacement(msgspec.Struct, gc=False):
-    """The method that awaits a `save(value)`, and the number of that save."""
-
-    turn: Turn
-    number: int
 
 
 class SaveHistory(msgspec.Struct, gc=False):
@@ -52,10 +44,22 @@ class SaveHistory(msgspec.Struct, gc=False):
     """Counts how often a save, load or rollback has replaced the value's object."""
     invalidations: int = 0
     """Counts the rollbacks and transactions after which an object that was read earlier is outdated."""
-    commits: int = 0
-    """Counts the transactions and repairs that have changed the value."""
-    replacing: Replacement | None = None
-    """The latest `save(value)`, while it is unfinished."""
+    changes: int = 0
+    """Counts the assignments, saves and commits that have changed the value: see `stale_reads`."""
+    last_replaced: int = 0
+    """The number of the last change that was a `save(value)`, a `clear()`, a commit or a repair."""
+
+    def record_change(self, reader: Use | None) -> None:
+        """Record a change in memory. `reader` has made it, and so has seen it."""
+        self.changes += 1
+        if reader is not None and reader.changes_seen == self.changes - 1:
+            reader.changes_seen = self.changes
+
+    def record_replacement(self, reader: Use | None) -> None:
+        """Record a stored value that has nothing of the earlier one. `reader` has saved it."""
+        self.last_replaced = self.changes = self.changes + 1
+        if reader is not None:
+            reader.changes_seen = self.changes
 
 
 class ValidForm(msgspec.Struct, gc=False):
@@ -74,6 +78,7 @@ class ValueSave[T](msgspec.Struct, eq=False):
     kind: SaveKind
     number: int
     replacements_at_start: int
+    changes_at_start: int
     payload: bytes | None = None
     """The bytes to write. None deletes the stored value."""
     index: Mapping[str, bytes | None] = {}
@@ -82,6 +87,8 @@ class ValueSave[T](msgspec.Struct, eq=False):
     """The snapshot of a mutable `value`."""
     user: Use | Other | None = None
     """The code that has started it, and may go on to mutate `value`. None for a commit."""
+    reader: Use | None = None
+    """The call that has started it, if that call has read the value. None for a commit."""
     authors: tuple[Use | Other, ...] = ()
     """The authors whose unsaved changes a replacement includes or overwrites."""
     is_conflicting: bool = False
@@ -95,6 +102,16 @@ class ValueSave[T](msgspec.Struct, eq=False):
     def is_overtaken(self) -> bool:
         """True if a save that started later, and so includes this mutation, was applied while this one waited."""
         return self.kind is SaveKind.MUTATION and self.number < self.of.history.last_applied
+
+    @property
+    def is_stale(self) -> bool:
+        """True if it would undo a change that its call has not read."""
+        if self.reader is None or self.is_overtaken:
+            return False
+        history = self.of.history
+        if self.kind is SaveKind.MUTATION:  # its object had all earlier changes, but not those that were being written
+            return history.last_replaced > self.changes_at_start
+        return self.reader.is_older_than(history.changes)
 
     @property
     def is_in_place(self) -> bool:

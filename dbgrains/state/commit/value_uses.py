@@ -13,13 +13,13 @@ from contextlib import contextmanager
 from contextvars import Context
 from typing import TYPE_CHECKING, Any
 
-from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, method_turn
+from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
 from dbgrains.state.commit.change_authors import compare
 from dbgrains.state.commit.held_parts import parts_of
 from dbgrains.state.commit.object_graph import is_mutable
-from dbgrains.state.commit.value_save import Replacement
+from dbgrains.state.commit.stale_reads import check_may_replace, running_call
 from dbgrains.state.commit.value_watch import (
     NO_IDS,
     UNKNOWN,
@@ -28,19 +28,21 @@ from dbgrains.state.commit.value_watch import (
     Use,
     Uses,
     Watch,
+    uses_of,
     watch_of,
 )
 
 if TYPE_CHECKING:
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.state.commit.value_in_memory import ValueInMemory
 
 
 # --- who is running ---------------------------------------------------------------------------------------
 
 
-def running_turn(memory: ValueInMemory[Any]) -> Turn | Other:
+def running_turn(context: ActivationView) -> Turn | Other:
     """The turn of the running code. A `@readonly` method that cannot suspend has none, and nor has a task."""
-    turn, context = CURRENT_TURN.get(), memory.session.context
+    turn = CURRENT_TURN.get()
     if turn is not None and (turn.is_over or turn.cell is not context):
         turn = None
     if turn is not None and turn.mode is not None:
@@ -54,7 +56,7 @@ def running_turn(memory: ValueInMemory[Any]) -> Turn | Other:
 
 def use_of(memory: ValueInMemory[Any], turn: Turn) -> Use:
     uses: Uses | None = turn.used_values
-    if uses is None:
+    if uses is None:  # `uses_of`, inlined
         uses = turn.used_values = Uses()
     use = uses.get(memory)
     if use is None:
@@ -83,74 +85,47 @@ def read(memory: ValueInMemory[Any]) -> Any:
     is_as_after_read = watch is not None and watch.is_read and watch.last is None
     if is_as_after_read and CURRENT_TURN.get() is None and memory.session.context.is_in_readonly_handler():
         pass  # a shortcut for the most frequent read
-    elif memory.spec.may_be_mutable and is_mutable(memory.current):
-        if type(user := record_use(memory, running_turn(memory))) is Use:
-            user.commits_seen = memory.history.commits
-    elif (turn := method_turn(memory.session.context)) is not None:  # a write in doubt may make this read stale
-        use = use_of(memory, turn)
-        use.invalidations, use.last_started = memory.history.invalidations, memory.history.last_started
-        use.commits_seen = memory.history.commits
+    elif (use := hand_out(memory)) is not None:
+        use.changes_seen = memory.history.changes
+    if memory.session.defaults and memory.has_generated_default:
+        turn = running_turn(memory.session.context)
+        if isinstance(turn, Turn):
+            uses_of(turn).has_read_generated_default = True
     return memory.current
 
 
-def check_read_is_current(memory: ValueInMemory[Any]) -> None:
-    """Reject a method's new value if it may have been computed from one that a transaction has changed since."""
-    if (turn := method_turn(memory.session.context)) is None:
-        return
-    use = None if turn.used_values is None else turn.used_values.get(memory)
-    if use is not None and use.commits_seen not in (None, memory.history.commits):
-        raise StateError(
-            f"Cannot replace {memory.name} of {memory.session.what}: a transaction has changed it since {turn.method} "
-            "read it, and that change would be lost. Read and change it inside `async with transaction(self):`"
-        )
-
-
-def claim_replacement(memory: ValueInMemory[Any]) -> None:
-    """Record the `save(value)` that a method is about to start. Reject it if the method has read the value during
-    another method's unfinished one, as in concurrent calls of `count.save(count.value + 1)`.
-
-    A method that read it earlier is not rejected, because concurrent calls may fill the same cache.
-    """
-    if (turn := method_turn(memory.session.context)) is None:
-        return
-    history = memory.history
-    if (other := history.replacing) is not None and other.turn is not turn and turn.used_values is not None:
-        use = turn.used_values.get(memory)
-        if use is not None and use.commits_seen is not None and use.last_started >= other.number:
-            raise StateError(
-                f"Cannot replace {memory.name} of {memory.session.what}: {turn.method} has read it while a call of "
-                f"{other.turn.method} is saving a new value, which would be lost. Read and change it inside "
-                "`async with transaction(self):`"
-            )
-    history.replacing = Replacement(turn, history.last_started + 1)
-
-
-def release_replacement(memory: ValueInMemory[Any], number: int) -> None:
-    """End the claim of the save with this number, unless a later save has taken its place."""
-    history = memory.history
-    if history.replacing is not None and history.replacing.number == number:
-        history.replacing = None
+def hand_out(memory: ValueInMemory[Any]) -> Use | None:
+    """Record that the running code has the current object. Returns its use, if it is a call."""
+    context = memory.session.context
+    if memory.spec.may_be_mutable and is_mutable(memory.current):
+        user = record_use(memory, turn := running_turn(context))
+        if type(user) is Use:
+            return user
+        return use_of(memory, turn) if type(turn) is Turn else None
+    if (call := running_call(context)) is None:
+        return None
+    use = use_of(memory, call)  # a write in doubt may make this read stale
+    use.invalidations, use.last_started = memory.history.invalidations, memory.history.last_started
+    return use
 
 
 def assign(memory: ValueInMemory[Any], value: object) -> None:
     """Assign outside a transaction."""
-    turn, watch = running_turn(memory), watch_of(memory)
+    turn, watch = running_turn(memory.session.context), watch_of(memory)
     if turn is Other.READER or (isinstance(turn, Turn) and turn.mode is TurnMode.SHARED):
         raise StateError(
             f"Cannot assign to {memory.name} of {memory.session.what} in a @readonly method. Remove that decorator, or "
             "assign inside `async with transaction(self):`"
         )
-    check_read_is_current(memory)
+    reader = check_may_replace(memory)
     user = use_of(memory, turn) if isinstance(turn, Turn) else turn
-    has_read = isinstance(user, Use) and user.commits_seen is not None
     _hand_over(memory, watch, user)
     watch.add_author(user, watch.snapshot, memory.current)
     memory.current, memory.is_assigned = value, True
     watch.snapshot, watch.handed_to_task = UNKNOWN, None
     watch.last = user
-    read(memory)
-    if isinstance(user, Use) and not has_read:
-        user.commits_seen = None
+    memory.history.record_change(reader)
+    hand_out(memory)
 
 
 def record_use(memory: ValueInMemory[Any], turn: Turn | Other, *, is_saving: bool = False) -> Use | Other:
@@ -259,7 +234,7 @@ def begin_draft(memory: ValueInMemory[Any], turn: Turn | None) -> bytes | None:
     # Otherwise a mutation through an attribute is that of a transaction: this one, or one that has not used the value.
     if is_exposed or watch.snapshot is UNKNOWN or not memory.session.is_transactional:
         compare(memory)
-    user = user_of(memory, running := turn or running_turn(memory))
+    user = user_of(memory, running := turn or running_turn(memory.session.context))
     if watch.last is not user and (watch.last or watch.holders or watch.kept):
         find_holders(memory, watch)
         _follow(watch, None)
@@ -274,7 +249,7 @@ def end_draft(memory: ValueInMemory[Any], turn: Turn | None, snapshot: bytes | N
     if watch.snapshot is UNKNOWN:
         watch.snapshot = memory.deduplicated(snapshot)
     watch.may_be_shared = True
-    user = user_of(memory, running := turn or running_turn(memory))
+    user = user_of(memory, running := turn or running_turn(memory.session.context))
     if user is Other.READER:
         watch.is_read = True
     else:
@@ -282,4 +257,3 @@ def end_draft(memory: ValueInMemory[Any], turn: Turn | None, snapshot: bytes | N
     record_object(memory, running)
     if isinstance(user, Use):
         user.is_in_transaction, user.loaded = True, None if copy is None else (snapshot, copy)
-        user.commits_seen = memory.history.commits

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Mapping
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -15,6 +16,8 @@ from dbgrains.core.activation.turns.task_marker import TaskMarker, mark_tasks
 from dbgrains.core.activation.turns.turn import Turn
 
 if TYPE_CHECKING:
+    from dbgrains.state.commit.copies import Copies
+    from dbgrains.state.commit.map_reads import MapReader
     from dbgrains.state.commit.value_in_memory import ValueInMemory
     from dbgrains.state.commit.value_save import ValueSave
 
@@ -63,8 +66,8 @@ class Use(msgspec.Struct, eq=False):
     """The mutable object that it got last. The next two fields are those of the `SaveHistory` at that time."""
     invalidations: int = -1
     last_started: int = 0
-    commits_seen: int | None = None
-    """The history's `commits` when the turn last read the value. None if it has not read it."""
+    changes_seen: int | None = None
+    """The history's `changes` when the turn last read the value. None if it has not read it."""
     before: Before | None = None
     """Set while it is an author."""
     rivals: tuple[Use, ...] = ()
@@ -83,6 +86,10 @@ class Use(msgspec.Struct, eq=False):
     loaded: tuple[bytes | None, object] | None = None
     """The snapshot that it has stored last, and the copy that the check of that write has decoded."""
 
+    def is_older_than(self, change: int) -> bool:
+        """True if the turn has read the value, and last did so before the change with this number."""
+        return self.changes_seen is not None and self.changes_seen < change
+
 
 class Uses(dict["ValueInMemory[Any]", Use]):
     """The `used_values` of a turn."""
@@ -90,6 +97,10 @@ class Uses(dict["ValueInMemory[Any]", Use]):
     markers: tuple[weakref.ref[TaskMarker], ...] = ()
     errors: tuple[BaseException, ...] = ()
     """What its code has raised. A group has one for each failed call."""
+    map_readers: Mapping[str, MapReader] = frozendict()
+    """By the name of each map that it has read."""
+    copies: Copies | None = None
+    has_read_generated_default = False
 
     def watch_tasks(self) -> None:
         """Remember the marker of the running code's tasks, to which it may pass parts of a value."""
@@ -171,6 +182,13 @@ class Watch(msgspec.Struct, eq=False):
         if self.holders is not None:
             self.holders.pop(use, None)
             self.holders = self.holders or None
+
+
+def uses_of(turn: Turn) -> Uses:
+    uses: Uses | None = turn.used_values
+    if uses is None:
+        uses = turn.used_values = Uses()
+    return uses
 
 
 def watch_of(memory: ValueInMemory[Any]) -> Watch:

@@ -66,6 +66,8 @@ def in_block(
                     if receipt is not None and deduplicates:
                         receipt.record_error(error)
                     raise
+                if (turn := block._turn) and turn.used_values is not None and turn.used_values.copies is not None:
+                    block._check_copies(result)
                 if has_group_commit:
                     block._method_returned(result)
                 if receipt is not None and deduplicates:

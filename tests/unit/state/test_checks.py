@@ -61,6 +61,10 @@ class Wallet(Grain, transactional=False):
         await self.balance.save()
 
     @readonly
+    async def run_readonly(self, number: int) -> None:
+        await BODIES[number](self)
+
+    @readonly
     async def read(self) -> int:
         return self.balance.value
 
@@ -89,17 +93,12 @@ async def assign(self):
     self.balance.value += 1
 
 
-async def mutate_entry(self):
-    (await self.cards.get("a")).append(1)
-
-
 async def mutate_item(self):
     self.history[0].append(1)
 
 
 async def mutate_cached(self):
-    async with transaction(self):
-        self.cached.append("a")
+    self.cached.append("a")
 
 
 async def save(self):
@@ -154,13 +153,10 @@ def bob(self):
 @pytest.mark.parametrize(
     ("action", "mistake"),
     [
-        (mutate_entry, mistakes.MAP_ENTRY),
-        (mutate_item, mistakes.LIST_ITEM),
         (mutate_cached, mistakes.CACHED_OBJECT),
         (then_roll_back(lambda self: bob(self).read()), None),
         (then_roll_back(lambda self: bob(self).run(body(fail))), None),
         (then_roll_back(lambda self: self.outbox.call(bob(self).top_up, 1)), None),
-        (then_roll_back(mutate_entry), None),
         (save_later_in_loop, mistakes.SAVE_LATER_IN_LOOP),
         (mutate_cached_beside_catalog, mistakes.CACHED_OBJECT),
         (save, None),
@@ -176,14 +172,10 @@ async def test_a_mistake_is_reported_once_with_its_method(cluster, reported, act
     assert reported() == ([] if mistake is None else [("Wallet.run", mistake.event)])
 
 
-async def test_a_cached_object_is_reported_after_a_rollback_has_replaced_it(cluster, reported):
-    async def append(self):
-        self.tags.value.append("a")
+async def test_an_item_that_a_reader_mutates_is_reported(cluster, reported):
+    await cluster.grain(Wallet, "ada").run_readonly(body(mutate_item))
 
-    await cluster.grain(Wallet, "ada").run(body(then_roll_back(append)))
-    assert reported() == []
-    await cluster.grain(Wallet, "ada").run(body(mutate_cached))
-    assert reported() == [("Wallet.run", mistakes.CACHED_OBJECT.event)]
+    assert reported() == [("Wallet.run_readonly", mistakes.LIST_ITEM.event)]
 
 
 @pytest.mark.parametrize("write", [save, commit])
@@ -216,7 +208,7 @@ async def test_an_acknowledged_job_is_not_reported(cluster, reported):
 
 async def test_code_that_a_transactional_class_does_not_wrap_is_checked(reported):
     class Counter(Grain, transactional=True):
-        cards = StateMap(str, list[int])
+        count = State(int, default=0)
 
         async def on_started(self) -> None:
             await self.late()
@@ -226,9 +218,8 @@ async def test_code_that_a_transactional_class_does_not_wrap_is_checked(reported
 
         @reentrant
         async def late(self) -> None:
-            async with transaction(self):
-                await self.cards.put("a", card := [])
-            card.append(1)
+            for _ in range(200):
+                self.count.save_later(within=60)
 
         async def stream(self) -> AsyncIterator[int]:
             await self.late()
@@ -239,11 +230,11 @@ async def test_code_that_a_transactional_class_does_not_wrap_is_checked(reported
         await counter.late()
         assert [one async for one in counter.stream()] == [1]
 
-    names = ["on_started", "late", "stream", "on_stopping"]
+    names = ["on_started", "late", "on_stopping"]  # a stream may save as often as it likes
     assert [method for method, _ in reported()] == [f"Counter.{name}" for name in names]
 
 
-async def test_entries_that_a_commit_cannot_see_are_reported(reported):
+async def test_an_entry_in_an_attribute_is_reported(reported):
     class Deck(Grain, transactional=True):
         cards = StateMap(str, list[int])
 
@@ -254,16 +245,12 @@ async def test_entries_that_a_commit_cannot_see_are_reported(reported):
         async def mutate_cached(self) -> None:
             self.card.append(1)
 
-        async def mutate_default(self) -> None:
-            (await self.cards.get("b", [])).append(1)
-
     async with Cluster("bank", kinds=[Deck]) as cluster:
         deck = cluster.grain(Deck, "a")
         await deck.cache()
-        await deck.mutate_default()
         await deck.mutate_cached()
 
-    assert reported() == [(f"Deck.mutate_{name}", mistakes.MAP_ENTRY.event) for name in ("default", "cached")]
+    assert reported() == [("Deck.mutate_cached", mistakes.CACHED_ENTRY.event)]
 
 
 def test_a_decorator_that_repeats_the_body_is_reported(reported):
@@ -319,20 +306,20 @@ def test_a_public_background_loop_is_reported(reported, loop):
 async def test_on_receive_is_checked(reported):
     class Subscriber(Wallet):
         async def on_receive(self, amount: int) -> None:
-            await mutate_entry(self)
+            await mutate_cached(self)
 
     async with Cluster("bank", kinds=[Subscriber]) as cluster:
         await cluster.subscribe("sales", cluster.grain(Subscriber, "a"), guarantee="at_most_once")
         await cluster.publisher().publish("sales", 1, wait_for="delivered")
 
-    assert reported() == [("Subscriber.on_receive", mistakes.MAP_ENTRY.event)]
+    assert reported() == [("Subscriber.on_receive", mistakes.CACHED_OBJECT.event)]
 
 
 async def test_only_a_test_cluster_checks_later_calls(reported):
     kinds = [Wallet.kind()]
 
     async def fail_late(cluster):
-        for action in [save] * 20 + [mutate_entry]:
+        for action in [save] * 20 + [mutate_cached]:
             await cluster.grain(Wallet, "ada").run(body(action))
 
     async with Cluster("bank", kinds=kinds) as cluster:
@@ -341,7 +328,7 @@ async def test_only_a_test_cluster_checks_later_calls(reported):
 
     async with cluster_of(1, kinds=kinds) as fixture:
         await fail_late(fixture.members[0])
-    assert reported() == [("Wallet.run", mistakes.MAP_ENTRY.event)]
+    assert reported() == [("Wallet.run", mistakes.CACHED_OBJECT.event)]
 
 
 async def test_a_deliberate_use_is_silenced_by_its_logger(caplog):
@@ -349,8 +336,8 @@ async def test_a_deliberate_use_is_silenced_by_its_logger(caplog):
     caplog.handler.setLevel(logging.WARNING)
 
     async with Cluster("bank", kinds=[Wallet]) as cluster:
-        await cluster.grain(Wallet, "ada").run_interleaved(body(mutate_item))
-        await cluster.grain(Wallet, "ada").run(body(mutate_item))
+        await cluster.grain(Wallet, "ada").run_interleaved(body(mutate_cached))
+        await cluster.grain(Wallet, "ada").run(body(mutate_cached))
 
     assert [record.name for record in caplog.records] == ["dbgrains.checks.Wallet.run"]
 

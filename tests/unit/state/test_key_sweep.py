@@ -14,7 +14,7 @@ from tests.support.keyed_person import SECRET, Person, assert_erased, found_peop
 from tests.unit.state.lost_writes import lose_next_write
 
 
-class Basket(Grain, transactional=False):
+class Basket(Grain, transactional=False, listed=True):
     id = State(UUID, default_factory=uuid4)
     items = State(int, default=0)
 
@@ -131,7 +131,7 @@ async def test_defaults_wait_for_the_first_data():
         await shop.grain(Basket, "ada", idempotency_key="a").add()
         await basket.clear()
 
-        assert await basket.leave() != await basket.leave()
+        assert await shop.find(Basket).count() == 0
         await basket.add()
         assert await basket.leave() == await basket.leave()
 

@@ -1,10 +1,13 @@
-"""A method cannot overwrite a value that a transaction has changed since it read it, or another call is replacing."""
+"""A call cannot replace a value that other code has changed since the call read it."""
 
 from __future__ import annotations
 
 import asyncio
 import uuid
 from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial
+from random import Random
 
 import pytest
 
@@ -29,7 +32,22 @@ async def clear(field, _):
     await field.clear()
 
 
-WRITES = {one.__name__: one for one in (save, assign_and_save, assign_and_save_later, clear)}
+async def assign_in_block(field, value):
+    async with transaction(GRAIN.get()):
+        field.value = value
+
+
+async def save_in_block(field, value):
+    async with transaction(GRAIN.get()):
+        await field.save(value)
+
+
+GRAIN = ContextVar("grain")
+
+WRITES = {
+    write.__name__: write
+    for write in (save, assign_and_save, assign_and_save_later, assign_in_block, save_in_block, clear)
+}
 SAVES = [name for name in WRITES if name != "clear"]
 
 
@@ -40,6 +58,10 @@ class Account(Grain, transactional=True):
 
     def __init__(self) -> None:
         self.is_waiting, self.is_released = asyncio.Event(), asyncio.Event()
+
+    async def _write(self, write: str, field, value) -> None:
+        GRAIN.set(self)
+        await WRITES[write](field, value)
 
     async def _pause(self) -> None:
         self.is_waiting.set()
@@ -69,13 +91,13 @@ class Account(Grain, transactional=True):
     async def add_one(self, write: str) -> None:
         balance = self.balance.value
         await self._pause()
-        await WRITES[write](self.balance, balance + 1)
+        await self._write(write, self.balance, balance + 1)
 
     @reentrant
     async def append_one(self, write: str) -> None:
         amounts = [*self.amounts.value, 1]
         await self._pause()
-        await WRITES[write](self.amounts, amounts)
+        await self._write(write, self.amounts, amounts)
 
     @reentrant
     async def add_one_with_retry(self, write: str) -> None:
@@ -109,10 +131,35 @@ class Account(Grain, transactional=True):
         await self.balance.save(number)
 
     @reentrant
+    async def overwrite(self, write: str, amount: int) -> None:
+        await self._write(write, self.balance, amount)
+        await self._write(write, self.amounts, [amount])
+
+    @reentrant
+    async def append_in_place(self, amount: int, *, pauses: bool = False) -> None:
+        amounts = self.amounts.value
+        if pauses:
+            await self._pause()
+        amounts.append(amount)
+        await self.amounts.save()
+
+    @reentrant
+    async def save_unchanged(self, _: int) -> None:
+        await self.amounts.save()
+
+    @reentrant
+    async def increment(self, write: str, waits: int) -> None:
+        balance, amounts = self.balance.value, [*self.amounts.value, 1]
+        for _ in range(waits):
+            await asyncio.sleep(0)
+        field, value = (self.balance, balance + 1) if waits % 2 else (self.amounts, amounts)
+        await self._write(write, field, value)
+
+    @reentrant
     async def set_twice(self, write: str) -> None:
         for number in (1, 2):
-            await WRITES[write](self.balance, number)
-            await WRITES[write](self.amounts, [number])
+            await self._write(write, self.balance, number)
+            await self._write(write, self.amounts, [number])
             await self._pause()
 
     @reentrant
@@ -120,8 +167,8 @@ class Account(Grain, transactional=True):
         balance, amounts = self.balance.value, list(self.amounts.value)
         async with transaction(self):
             self.balance.value, self.amounts.value = 5, [5]
-        await WRITES[write](self.balance, balance)
-        await WRITES[write](self.amounts, amounts)
+        await self._write(write, self.balance, balance)
+        await self._write(write, self.amounts, amounts)
 
 
 @pytest.fixture
@@ -142,7 +189,7 @@ async def interleave(account, slow, other, amount=10):
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("method", ["add_one", "append_one"])
 async def test_a_save_cannot_overwrite_a_commit_since_its_read(account, method, write):
-    with pytest.raises(Exception, match=f"a transaction has changed it since {method} read it"):
+    with pytest.raises(Exception, match=f"other code has changed it since {method} read it"):
         await interleave(account, getattr(account, method)(write), account.deposit)
 
     assert await account.read() == (10, [10])
@@ -162,19 +209,83 @@ async def test_concurrent_increments_are_stored_or_fail(stored_account, method):
 
     balance, amounts = await stored_account.read()
     assert balance + len(amounts) == results.count(None) + 1
-    assert all("is saving a new value" in str(error) for error in results if error is not None)
+    assert all("other code has changed it" in str(error) for error in results if error is not None)
 
 
-async def test_concurrent_calls_may_fill_a_cache_or_save_without_reading(stored_account):
-    await asyncio.gather(*(stored_account.fill() for _ in range(20)), stored_account.release())
+@pytest.mark.parametrize("write", SAVES)
+@pytest.mark.parametrize("other", SAVES)
+@pytest.mark.parametrize("method", ["add_one", "append_one"])
+async def test_a_save_cannot_overwrite_another_save_since_its_read(account, method, write, other):
+    with pytest.raises(GrainError, match="other code has changed it"):
+        await interleave(account, getattr(account, method)(write), partial(account.overwrite, other))
+
+    assert await account.read() == (10, [10])
+
+
+async def test_a_save_cannot_overwrite_a_saved_mutation(account):
+    with pytest.raises(GrainError, match="other code has changed it"):
+        await interleave(account, account.append_one("save"), account.append_in_place)
+
+    assert await account.read() == (0, [10])
+
+
+async def test_a_mutation_of_a_replaced_object_is_rejected(account):
+    with pytest.raises(GrainError, match="other code has changed it"):
+        await interleave(account, account.append_in_place(1, pauses=True), partial(account.overwrite, "save"))
+
+    assert await account.read() == (10, [10])
+
+
+async def test_a_save_without_a_change_fails_no_other_save(account):
+    await account.deposit(5)
+
+    await interleave(account, account.append_one("save"), account.save_unchanged)
+
+    assert await account.read() == (5, [5, 1])
+
+
+async def test_concurrent_mutations_of_one_object_succeed(account):
+    await interleave(account, account.append_in_place(1, pauses=True), account.append_in_place)
+
+    assert await account.read() == (0, [10, 1])
+
+
+async def test_each_successful_increment_counts_whatever_its_form(stored_account, seed):
+    random = Random(seed)
+
+    async def increment_often():
+        count = 0
+        for _ in range(10):
+            with suppress(GrainError):
+                match random.choice([*SAVES, "mutate"]):
+                    case "mutate":
+                        await stored_account.append_in_place(1)
+                    case write:
+                        await stored_account.increment(write, random.randrange(6))
+                count += 1
+        return count
+
+    counts = await asyncio.gather(*(increment_often() for _ in range(6)))
+
+    balance, amounts = await stored_account.read()
+    assert balance + len(amounts) == sum(counts) > 0
+
+
+async def test_only_one_concurrent_call_fills_a_cache(stored_account):
+    fills = [stored_account.fill() for _ in range(20)]
+    *results, _ = await asyncio.gather(*fills, stored_account.release(), return_exceptions=True)
+
+    assert results.count(None) == 1
     assert await stored_account.read() == (7, [])
 
+
+async def test_concurrent_calls_may_save_without_reading(stored_account):
     await asyncio.gather(*map(stored_account.set, range(10, 30)))
     assert await stored_account.read() == (29, [])
 
 
 async def test_the_remedy_loses_no_concurrent_change(account):
-    with pytest.raises(GrainError, match=r"lost\. Read and change it inside `async with transaction\(self\):`"):
+    with pytest.raises(GrainError, match=r"and change it, inside one `async with transaction\(self\):`"):
         await interleave(account, account.add_one("save"), account.deposit)
 
     await asyncio.gather(*(call for _ in range(20) for call in (account.add_one_in_block(), account.deposit(1))))

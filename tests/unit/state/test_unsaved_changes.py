@@ -283,6 +283,24 @@ async def test_equal_number_and_reordered_set_are_no_change():
         await cart.plain(body(touch))
 
 
+@pytest.mark.parametrize("method", ["plain", "reader"])
+async def test_a_reordered_dict_is_a_change(method):
+    class Queue(Cart):
+        lines = State(list[dict[str, set[int]]], default=[{"ada": {1}, "ben": {2}}])
+
+        async def names(self) -> list[str]:
+            return list(self.lines.value[0])
+
+    async def send_to_back(self):
+        self.lines.value[0]["ada"] = self.lines.value[0].pop("ada")
+
+    async with open_cart(Queue) as (_, queue):
+        with pytest.raises(GrainError, match="did not save it") if method == "plain" else nullcontext():
+            await getattr(queue, method)(body(send_to_back))
+
+        assert await queue.names() == ["ada", "ben"]
+
+
 @pytest.mark.parametrize("size", [1, 5_000])
 async def test_save_later_takes_the_changes_until_its_write(cart, size):
     async def request_first(self):

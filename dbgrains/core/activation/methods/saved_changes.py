@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.activation.hosted_grain import grain_in
@@ -30,11 +31,22 @@ def add_check_of_saves(handlers: Mapping[type, MethodHandler], cls: type[GrainBa
     """
     if cls.__dbgrains_states__ is None:
         return
+    has_generated_defaults = cls.__dbgrains_states__.has_generated_defaults(cls)
     for handler in handlers.values():
         method = handler.method
-        is_exempt = method.mode is TurnMode.SHARED or method.is_stream or handler.responds_later
-        if not (is_exempt or is_whole_transaction(getattr(cls, method.attribute))):
+        if method.is_stream or handler.responds_later or is_whole_transaction(getattr(cls, method.attribute)):
+            continue
+        if method.mode is not TurnMode.SHARED:
             handler.invoke = handler.own_invoke = _checking(handler.invoke)
+        elif has_generated_defaults:
+            handler.invoke = handler.own_invoke = partial(_storing_defaults, handler.invoke)
+        handler.waits |= has_generated_defaults
+
+
+async def _storing_defaults(invoke: Invoke, grain: GrainBase, call: CallMessage) -> object:
+    result = await invoke(grain, call)
+    await store_read_defaults(CURRENT_TURN.get())
+    return result
 
 
 def _checking(invoke: Invoke) -> Invoke:
@@ -59,7 +71,7 @@ async def checking_saves[T](cell: GrainCell, code: Awaitable[T]) -> T:
         await check_saved(_running_turn(cell), error)
         raise
     if (turn := _running_turn(cell)) is not None and turn.used_values is not None:
-        await check_saved(turn, None)
+        await check_saved(turn, None, result)
     return result
 
 
@@ -68,20 +80,30 @@ def _running_turn(cell: GrainCell) -> Turn | None:
     return turn if turn is not None and turn.cell is cell else cell._mailbox_turn
 
 
-async def check_saved(turn: Turn | None, error: BaseException | None) -> None:
+async def check_saved(turn: Turn | None, error: BaseException | None, result: object = None) -> None:
     """Check a turn whose code has ended. If a change may be a concurrent call's, first give that time to save it."""
     if turn is None or turn.used_values is None:
         return
     check = _states_of(turn).check_saved
     for delay_s in _DELAYS_S if error is None or isinstance(error, Exception) else ():
-        if check(turn, error, may_wait=True):
-            return
+        if check(turn, result, error, may_wait=True):
+            break
         try:
             await asyncio.sleep(delay_s)
         except asyncio.CancelledError as cancelled:
-            check(turn, cancelled, may_wait=False)
+            check(turn, result, cancelled, may_wait=False)
             raise
-    check(turn, error, may_wait=False)
+    else:
+        check(turn, result, error, may_wait=False)
+    if error is None and turn.used_values.has_read_generated_default:
+        await store_read_defaults(turn)
+
+
+async def store_read_defaults(turn: Turn | None) -> None:
+    """Store the generated defaults that a turn has read, before its caller can get one."""
+    if turn is not None and turn.used_values is not None and turn.used_values.has_read_generated_default:
+        await _states_of(turn).store_defaults(grain_in(turn.cell))
+        turn.used_values.has_read_generated_default = False
 
 
 def release_values(turn: Turn | None) -> None:

@@ -16,7 +16,7 @@ from dbgrains.actor.process import ReplyTo, Sender
 from dbgrains.actor.reply import FencedReply
 from dbgrains.concurrency.tasks import new_task, settle
 from dbgrains.core.activation.methods.failures import method_error
-from dbgrains.core.activation.methods.saved_changes import check_saved, release_values
+from dbgrains.core.activation.methods.saved_changes import check_saved, release_values, store_read_defaults
 from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.core.activation.turns.task_marker import mark_tasks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
@@ -122,6 +122,8 @@ class StreamSource:
                         self._final_error = error
                         break
                     del item  # it may be a part of the state, which counts as held while anything refers to it
+                    if (uses := self.turn.used_values) is not None and uses.has_read_generated_default:
+                        await store_read_defaults(self.turn)
                     self._buffer.append(payload)
                     self._buffer_bytes += len(payload)
                     self._end_fetch_if_ready()

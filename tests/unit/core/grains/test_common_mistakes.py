@@ -284,3 +284,20 @@ async def test_forgotten_await_names_method(method):
     async with Cluster("shop", kinds=[Account]) as cluster:
         with pytest.warns(RuntimeWarning, match=f"'account.{method}' was never awaited"):
             operator.attrgetter(method)(cluster.grain(Account, "ada"))()
+
+
+def test_a_list_in_a_mixin_is_rejected_unless_the_class_declares_it():
+    class Recent:
+        __DEFAULTS = ["tea"]  # noqa: RUF012
+        searches = []  # noqa: RUF012
+
+    with pytest.raises(ConfigError, match=r"Recent\.searches: all grains of .*Session in a process share this list"):
+
+        class Session(Recent, Grain):
+            pass
+
+    class Sharing(Recent, Grain):
+        searches: ClassVar[list[str]]
+
+    class Storing(Recent, Grain, transactional=True):
+        searches = State(list[str], default=[])
