@@ -29,7 +29,7 @@ from tests.support.postgres_quarantine import skip_quarantine
 
 FILE = Path(__file__).parents[3] / "benchmarks" / "counts.json"
 
-SAMPLES = 25
+SAMPLES = 80
 
 QUIET_S = 0.02
 """An operation's later work has ended once the database gets no request for this long."""
