@@ -19,8 +19,8 @@ from dbgrains.errors.failure_text import summary_of
 from dbgrains.serialization import annotations as hints
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotated import AnnotatedNode
-from dbgrains.serialization.changes import warn_once
 from dbgrains.serialization.nodes import Entries, Items, MismatchError, Node, Union, Wrapper
+from dbgrains.serialization.plain import WAS_STORED
 from dbgrains.serialization.records import Record
 from dbgrains.serialization.writer_source import ABSENT
 
@@ -83,7 +83,8 @@ class _Pass:
 
             return visit_member
         if isinstance(node, Record):
-            return _visit_fields(node, [(name, step) for name, step in zip(node.names, steps, strict=True) if step])
+            fields = [(name, step) for name, step in zip(node.names, steps, strict=False) if step]
+            return _visit_fields(node, fields, steps[-1] if node.extra_items else None)
         if isinstance(node, Entries):
             return lambda value: _visit_entries(value, *steps)
         assert isinstance(node, Items)
@@ -120,14 +121,14 @@ def _visit_entries(value: Any, key_step: Step | None, item_step: Step | None) ->
     return type(value)(dict(zip(new_keys, new_items, strict=True)))
 
 
-def _visit_fields(node: Record, steps: list[tuple[str, Step]]) -> Step:
+def _visit_fields(node: Record, steps: list[tuple[str, Step]], extra_step: Step | None) -> Step:
     get: Any = dict.get if node.is_dict else getattr
 
     def visit(value: object) -> Any:
-        for name, step in steps:
+        for name, step in steps + [(key, extra_step) for key in node.extras_of(value)] if extra_step else steps:
             try:
                 old = get(value, name, ABSENT)
-                if old is ABSENT:
+                if old is ABSENT or type(old) is sentinel:
                     continue
                 new = step(old)
                 if new is not old:
@@ -184,47 +185,47 @@ class _Constraints(_Pass):
 class _Enforce(_Constraints):
     """Rejects values that violate a constraint.
 
-    For the arguments of a call it only warns in two positions, because stored jobs may have violations there, and must
-    load: in type arguments, as in `Box[PositiveInt]`, and in a TypedDict from `typing_extensions`. A state loads such
-    values leniently instead.
+    With `WAS_STORED`, it tolerates them in two positions in which 0.11.0 has accepted them: type arguments, as in
+    `Box[PositiveInt]`, and a TypedDict from `typing_extensions`. A state loads such values leniently instead.
     """
 
     def _build_step(self, node: Node) -> Step | None:
-        is_extensions_dict = hints.is_typed_dict(node.cls) and not typing.is_typeddict(node.cls)
-        has_type_arguments = (isinstance(node, Record) or hints.is_alias(node.cls)) and node.annotation is not node.cls
-        if is_extensions_dict:
-            return self._step_for_arguments(node)
-        if has_type_arguments:
-            # Enforce what `Box` itself declares. Any violation that is left comes from the type arguments.
-            return _chain(self.compile(node.mode.node(node.cls)), self._step_for_arguments(node))
-        return super()._build_step(node)
+        if not _was_exempt(node):
+            return super()._build_step(node)
+        of_class = None if _is_extensions_dict(node.cls) else self.compile(node.mode.node(node.cls))
+        try:
+            complete = _Constraints().compile(node)
+        except UncheckedConstraintError:
+            return of_class
+        assert complete is not None  # `compile` has found a constraint
 
-    def _step_for_arguments(self, node: Node) -> Step | None:
-        with suppress(UncheckedConstraintError):
-            may_be_job = not (node.mode.is_stored or node.mode.is_web)
-            return (_Warn(node.annotation) if may_be_job else _Constraints()).compile(node)
-        return None
-
-
-class _Warn(_Constraints):
-    """Logs the first violation, and changes no value."""
-
-    def __init__(self, owner: object) -> None:
-        super().__init__()
-        self._owner = owner
-
-    def step_for(self, node: Any) -> Step:
-        check = super().step_for(node)
-
-        def warn(value: Any) -> Any:
+        def check(value: object) -> Any:
             try:
-                check(value)
-            except Exception:  # noqa: BLE001 - a validator may raise anything
-                event = "a value violates a constraint that is not enforced in this type; use a pydantic model"
-                warn_once(event, self._owner, constraint=str(node.annotation))
-            return value
+                return complete(value)
+            except Exception:  # a validator may raise anything
+                if not WAS_STORED.get():
+                    raise
+            return of_class(value) if of_class else value
 
-        return warn
+        return check
+
+
+def _was_exempt(node: Node) -> bool:
+    has_type_arguments = (isinstance(node, Record) or hints.is_alias(node.cls)) and node.annotation is not node.cls
+    return has_type_arguments or _is_extensions_dict(node.cls)
+
+
+def _is_extensions_dict(cls: object) -> bool:
+    return hints.is_typed_dict(cls) and not typing.is_typeddict(cls)
+
+
+def is_lax_if_stored(tree: Node) -> bool:
+    """True if `WAS_STORED` makes a difference for the values of this type."""
+    nodes = [node for node in tree.walk(into_models=False) if not node.in_model]
+    is_constrained = (
+        any(map(_Constraints().applies_to, one.walk(into_models=False))) for one in nodes if _was_exempt(one)
+    )
+    return any(is_constrained) or any(isinstance(node, Record) and node.extra_items for node in nodes)
 
 
 def _is_constraint(metadata: Any) -> bool:

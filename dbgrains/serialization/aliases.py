@@ -130,6 +130,8 @@ def rewritten(
         if not isinstance(node, Model | Record):
             return plain
         parts = _wanted_parts(node, is_wanted)
+        if isinstance(node, Record) and node.extra_items:
+            parts = parts | dict.fromkeys(node.extras_of(plain), node.extra_items)
         for field, aliases in _aliases_in(node):
             if (node.cls, field.name) in followed and plain.keys().isdisjoint(aliases):
                 parts = parts | {field.name: field.node}

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 import typing
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from typing import Any, Final
 
 from dbgrains.serialization.pydantic_api import generic_parameters, is_model
-from dbgrains.util.introspection import annotations_of, type_hints
+from dbgrains.util.introspection import annotations_of, class_scope, resolve
 
-QUALIFIERS: Final = (typing.Required, typing.NotRequired, typing.Final, typing.ClassVar)
+_ITEM_QUALIFIERS: Final = (typing.Required, typing.NotRequired, typing.ReadOnly)
+
+QUALIFIERS: Final = (*_ITEM_QUALIFIERS, typing.Final, typing.ClassVar)
 
 
 def is_typed_dict(cls: Any) -> bool:
@@ -44,27 +48,101 @@ def field_names(cls: Any) -> list[str] | None:
 
 
 def field_types(annotation: Any, names: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """The annotations of a class, with `Self` and type variables substituted. `names` resolve forward references."""
+    """The annotations of a class's fields, with `Self` and type variables substituted.
+
+    `names` resolve forward references. Other annotations are not resolved: a `ClassVar` may name an import that only
+    type checkers see.
+    """
     cls = typing.get_origin(annotation) or annotation
-    try:
-        hints = type_hints(cls)
-    except NameError:
-        hints = type_hints(cls, {**(names or {}), cls.__name__: cls})
+    fields = set(field_names(cls) or ())
     # A class binds the type variables of its bases, as in `class Days(Box[date])`. The MRO lists it before them, so
     # their bindings are known when the loop reaches them.
-    bindings_by_class = {cls: dict(zip(getattr(cls, "__parameters__", ()), typing.get_args(annotation), strict=False))}
+    bindings_by_class = {cls: _bindings_of(annotation, {})}
     found: dict[str, Any] = {}
     for ancestor in cls.__mro__:
         bindings = bindings_by_class.get(ancestor, {}) | {typing.Self: annotation}
         for base in vars(ancestor).get("__orig_bases__", ()):
-            origin = typing.get_origin(base)
-            arguments = [filled(part, bindings) for part in typing.get_args(base)]
-            bindings_by_class.setdefault(
-                origin, dict(zip(getattr(origin, "__parameters__", ()), arguments, strict=False))
-            )
-        declared = {name: filled(hints[name], bindings) for name in annotations_of(ancestor) if name in hints}
-        found = declared | found  # a subclass overrides its bases
+            bindings_by_class.setdefault(typing.get_origin(base), _bindings_of(base, bindings))
+        for name, declared in annotations_of(ancestor).items():
+            if name in fields and name not in found:  # a subclass overrides its bases
+                found[name] = filled(
+                    resolve_in_class(declared, ancestor, {**(names or {}), cls.__name__: cls}), bindings
+                )
     return found
+
+
+def _bindings_of(annotation: object, outer: Mapping[Any, Any]) -> dict[Any, Any]:
+    """`{T: int}` for `Box[int]`. The `outer` bindings apply to its arguments."""
+    parameters = getattr(typing.get_origin(annotation), "__parameters__", ())
+    return dict(zip(parameters, (filled(one, outer) for one in typing.get_args(annotation)), strict=False))
+
+
+def resolve_in_class(annotation: object, cls: type, fallbacks: Mapping[str, Any] | None = None) -> Any:
+    """Resolve one annotation in the body of `cls`. Raises NameError for an undefined name.
+
+    As in `typing.get_type_hints`, the module's names come first, so that `date: date = None` means the class.
+    """
+    module = getattr(sys.modules.get(cls.__module__), "__dict__", {})
+    fields = field_names(cls) or ()
+    body = {name: one for name, one in class_scope(vars(cls)).items() if name not in module and name not in fields}
+    try:
+        return resolve(annotation, cls, body)
+    except NameError:
+        return resolve(annotation, cls, body | dict(fallbacks or {}))
+
+
+@lru_cache(maxsize=4096)
+def has_unresolved_attributes(cls: type) -> bool:
+    """True if an annotation that is no field's cannot be resolved. msgspec would try, and fail."""
+    fields = field_names(cls) or ()
+    try:
+        for ancestor in cls.__mro__:
+            for name, annotation in annotations_of(ancestor).items():
+                if name not in fields:
+                    resolve_in_class(annotation, ancestor)
+    except Exception:  # noqa: BLE001 - an annotation may be any expression
+        return True
+    return False
+
+
+def extra_items_of(annotation: Any) -> Any:
+    """The type of a TypedDict's undeclared items: `Never` if it is closed, and `NoExtraItems` if it does not say."""
+    cls = typing.get_origin(annotation) or annotation
+    bindings = _bindings_of(annotation, {})
+    if getattr(cls, "__closed__", None):
+        return typing.Never
+    if (declared := getattr(cls, "__extra_items__", typing.NoExtraItems)) is not typing.NoExtraItems:
+        found = without_qualifiers(resolve_in_class(declared, cls, {cls.__name__: cls}))
+        return typing.Never if found is typing.NoReturn else filled(found, bindings)
+    # The bases of a TypedDict are not in its MRO, so it inherits no attributes.
+    bases = (base for base in getattr(cls, "__orig_bases__", ()) if is_typed_dict(typing.get_origin(base) or base))
+    inherited = (extra_items_of(filled(base, bindings)) for base in bases)
+    return next((one for one in inherited if one is not typing.NoExtraItems), typing.NoExtraItems)
+
+
+def without_qualifiers(annotation: Any) -> Any:
+    """The type of a TypedDict's item: `int` for `ReadOnly[NotRequired[int]]`. They may be inside an `Annotated`."""
+    origin = typing.get_origin(annotation)
+    if origin in _ITEM_QUALIFIERS:
+        return without_qualifiers(typing.get_args(annotation)[0])
+    return with_parts(annotation, without_qualifiers) if origin is typing.Annotated else annotation
+
+
+def has_qualifier(annotation: object, qualifier: object) -> bool:
+    """True if the annotation of a TypedDict's item has one such as `ReadOnly`."""
+    origin = typing.get_origin(annotation)
+    is_wrapper = origin in (*_ITEM_QUALIFIERS, typing.Annotated)
+    return origin is qualifier or (is_wrapper and has_qualifier(typing.get_args(annotation)[0], qualifier))
+
+
+def without_member(annotation: Any, member: object) -> Any:
+    """`int` for `int | MISSING` without `MISSING`. The union may be inside an alias or an `Annotated`."""
+    meant = meaning(annotation)
+    if typing.get_origin(meant) is typing.Union:
+        others = tuple(without_member(one, member) for one in typing.get_args(meant) if one is not member)
+        return typing.Union[others]  # noqa: UP007 - the members are not known here
+    is_annotated = typing.get_origin(meant) is typing.Annotated
+    return with_parts(meant, lambda inner: without_member(inner, member)) if is_annotated else annotation
 
 
 def filled(annotation: Any, given: Mapping[Any, Any]) -> Any:

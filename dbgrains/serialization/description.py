@@ -1,4 +1,8 @@
-"""Describer: converts annotations to `Type`s. The result must not depend on the version of pydantic or Python."""
+"""Describer: converts annotations to `Type`s. The result must not depend on the version of pydantic or Python.
+
+Nor may it differ from what an earlier release has recorded, or the type would seem to have changed. So inside a model,
+a frozendict is an opaque class, and a sentinel and a `ReadOnly` item are `Any`.
+"""
 
 from __future__ import annotations
 
@@ -120,7 +124,8 @@ class Describer:
             case nodes.Wrapper():
                 return inner(node.inner)
             case nodes.Union():
-                return _union_of(map(inner, node.members), is_optional=node.is_optional)
+                members = [*map(inner, node.members), *[Scalar.ANY] * _has_sentinel(node)]
+                return _union_of(members, is_optional=node.is_optional)
             case Model() if node.is_root:
                 return inner(node.fields[0].node)
             case Model() | records.Record():
@@ -129,7 +134,6 @@ class Describer:
                 return self._of_tuple(map(inner, node.items))
             case nodes.Items():
                 return Items(inner(node.items[0]), is_set=issubclass(node.cls, abc.Set))
-            # 0.11.0 has recorded a model's frozendict as an opaque class. Any other form would look like a new type.
             case nodes.Entries() if not (node.in_model and node.cls is frozendict):
                 return Entries(inner(node.key), inner(node.item))
         return self._of_leaf(node)
@@ -174,10 +178,11 @@ class Describer:
     def _of_field(self, owner: nodes.Node, field: records.Field) -> Field:
         keys = _keys_of(owner, field)
         has_alias_path = len(field.keys) > 1  # its value is nested below its first key
+        is_read_only = isinstance(owner, records.Record) and owner.in_model and owner.is_read_only(field.name)
         default = self.defaults.of_field(owner.cls, field.name)
         return Field(
             field.name,
-            Scalar.ANY if has_alias_path else self._of_node(field.node),
+            Scalar.ANY if has_alias_path or is_read_only else self._of_node(field.node),
             None if default is None else _unless_secret(field.node, default),
             aliases=() if keys == (field.name,) else keys,
         )
@@ -232,6 +237,10 @@ def _keys_of(owner: nodes.Node, field: records.Field) -> tuple[str, ...]:
 def _unless_secret(node: nodes.Node, default: Default) -> Default:
     is_secret = any(api.is_secret(one.cls) for one in node.alternatives)
     return UNKNOWN_DEFAULT if is_secret and not default.is_generated else default
+
+
+def _has_sentinel(union: nodes.Union) -> bool:
+    return any(type(one) is sentinel for one in typing.get_args(union.annotation))
 
 
 def _union_of(types: Iterable[Type], *, is_optional: bool) -> Union:

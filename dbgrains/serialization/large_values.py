@@ -137,7 +137,7 @@ def _collection(annotation: object) -> Collection | None:
     cls, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if cls in (list, dict, set, frozenset) and not arguments:  # `typing.Dict`
         return _collection(cls)
-    if cls in MAPPINGS:
+    if cls in MAPPINGS and len(arguments) == 2:
         return Collection(cls, arguments[1], arguments[0])
     if cls in (list, set, frozenset) or (cls is tuple and arguments[-1:] == (...,)):
         return Collection(cls, arguments[0])
@@ -152,17 +152,17 @@ def _collections_of(cls: type) -> Mapping[str, tuple[str, Any]]:
     """
     if hasattr(cls, "__post_init__"):
         return {}
-    fields: list[tuple[str, str, Any]] = []
-    if issubclass(cls, msgspec.Struct):
-        if not cls.__struct_config__.array_like:
-            fields = [(field.encode_name, field.name, field.type) for field in msgspec.structs.fields(cls)]
+    if issubclass(cls, msgspec.Struct) and not cls.__struct_config__.array_like:
+        keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
     elif dataclasses.is_dataclass(cls):
-        try:
-            hints = field_types(cls)
-        except NameError:  # a local class, whose annotations only msgspec can resolve
-            return {}
-        names = [field.name for field in dataclasses.fields(cls) if field.init]
-        fields = [(stored_names(cls).get(name, name), name, hints[name]) for name in names]
+        keys = {one.name: stored_names(cls).get(one.name, one.name) for one in dataclasses.fields(cls) if one.init}
+    else:
+        return {}
+    try:
+        hints = field_types(cls)
+    except NameError:  # a local class, whose annotations only msgspec can resolve
+        return {}
+    fields = [(key, attribute, hints[attribute]) for attribute, key in keys.items()]
     if any(_has_setter(cls, attribute) for _, attribute, _ in fields):
         return {}
     collections = {}

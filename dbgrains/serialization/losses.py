@@ -14,10 +14,10 @@ from typing import Any, Final
 
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.changes import Cause, changes, warn_of_changes
-from dbgrains.serialization.classes import CONTAINERS, known
+from dbgrains.serialization.classes import Form, form_of, known, reader_of_field
 from dbgrains.serialization.nodes import Node, Timestamp, Untyped, check_attributes
 from dbgrains.serialization.object_walk import PLAIN, objects_in
-from dbgrains.serialization.pydantic_api import VALIDATORS, excluded_field, is_incomplete, is_secret
+from dbgrains.serialization.pydantic_api import VALIDATORS, excluded_field, exclusion_tests, is_incomplete, is_secret
 from dbgrains.serialization.times import needs_text
 
 type TrialCheck = Callable[[object, bytes], None]
@@ -73,16 +73,31 @@ def check_objects(found: Iterable[tuple[type, list[Any]]]) -> list[Any]:
                 "holds it"
             )
         elif (name := excluded_field(cls)) is not None:
-            raise TypeError(
-                f"{cls.__name__}.{name} has `exclude=True`, but in an untyped position it would arrive as clear text "
-                f"in a dict; annotate the {cls.__name__}, or send a dict without that field"
-            )
-        elif issubclass(cls, CONTAINERS):
+            raise _revealed(cls, name, "has `exclude=True`")
+        elif (name := _hidden_by_condition(cls, objects)) is not None:
+            raise _revealed(cls, name, "is hidden by `exclude_if`")
+        elif form_of(cls) in (Form.ITEMS, Form.MAPPING):
             for one in objects:
                 check_attributes(one)
         else:
             known(objects[0])
     return times
+
+
+def _hidden_by_condition(cls: type, objects: list[Any]) -> str | None:
+    """The first field whose data `exclude_if` hides in one of the objects. A field that is None or empty has none."""
+    for name, is_excluded in exclusion_tests(cls):
+        parts = reader_of_field(cls, name)(objects)
+        if any(type(part) is not sentinel and part and is_excluded(part) for part in parts):
+            return name
+    return None
+
+
+def _revealed(cls: type, name: str, reason: str) -> TypeError:
+    return TypeError(
+        f"{cls.__name__}.{name} {reason}, but in an untyped position it would arrive as clear text in a dict; annotate "
+        f"the {cls.__name__}, or send a dict without that field"
+    )
 
 
 def check_finite(plain: object) -> None:

@@ -41,6 +41,11 @@ _AS_BASE: Final[dict[type, Callable[[Any], Any]]] = {
 FOR_WEB: Final[ContextVar[bool]] = ContextVar("dbgrains_for_web", default=False)
 """True while values are decoded for a web client."""
 
+WAS_STORED: Final[ContextVar[bool]] = ContextVar("dbgrains_was_stored", default=False)
+"""True while arguments or a result are decoded that may have been stored, as for a job. They must load although they
+violate a rule that 0.11.0 did not enforce: a constraint in a type argument, or the type of a TypedDict's extra items.
+"""
+
 _NATIVE: Final = (bytes, bytearray, memoryview, datetime.datetime, datetime.time, Ext)
 
 
@@ -149,3 +154,12 @@ def as_shown(decode: Callable[..., object], *arguments: Any) -> Any:
         return decode(*arguments)
     finally:
         FOR_WEB.reset(token)
+
+
+def as_stored[T](decode: Callable[..., T], *arguments: Any) -> T:
+    """Return `decode(*arguments)`, with `WAS_STORED`."""
+    token = WAS_STORED.set(True)
+    try:
+        return decode(*arguments)
+    finally:
+        WAS_STORED.reset(token)

@@ -84,8 +84,7 @@ def _by_keys(plain: dict[Any, Any], members: Sequence[Node]) -> Sequence[Node]:
 
 
 def _unknown_keys(plain: dict[Any, Any], member: Model | Record) -> int:
-    takes_any_key = api.config_of(member.cls).get("extra") == "allow"
-    return 0 if takes_any_key else len(plain.keys() - _known_keys(member))
+    return 0 if member.extra_items else len(plain.keys() - _known_keys(member))
 
 
 @lru_cache(maxsize=NODES_MAX)

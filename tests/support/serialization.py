@@ -7,6 +7,8 @@ from collections.abc import Callable
 from types import FrameType
 from typing import Any
 
+import pydantic
+
 from dbgrains.serialization import changes
 from dbgrains.serialization.messages import message_codec
 
@@ -38,3 +40,12 @@ def count_calls(work: Callable[[], object]) -> int:
 def reset_warnings() -> None:
     """Let the warnings that are logged once per class appear again."""
     changes._warnings._logged.clear()
+
+
+def serializer_without(*names):
+    """A model serializer that hides these fields from web clients. An untyped position accepts such a model."""
+
+    def shown(self, handler):
+        return {name: value for name, value in handler(self).items() if name not in names}
+
+    return pydantic.model_serializer(mode="wrap")(shown)

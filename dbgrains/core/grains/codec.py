@@ -25,6 +25,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from copy import copy, deepcopy
+from functools import partial
 from typing import Any, Final, Self
 
 import msgspec
@@ -33,17 +34,19 @@ from dbgrains.core.grains.method import BytesCall, InvalidValue
 from dbgrains.errors import SerializationError
 from dbgrains.errors.failure_text import summary_of
 from dbgrains.model.contract import Shape
-from dbgrains.serialization.after_decode import BrokenConstraintError
-from dbgrains.serialization.annotations import name_of
+from dbgrains.model.headers import OUTBOX_HEADER
+from dbgrains.serialization.after_decode import BrokenConstraintError, is_lax_if_stored
+from dbgrains.serialization.annotations import field_types, name_of
 from dbgrains.serialization.classes import SCALARS
 from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.serialization.plain import WAS_STORED, as_stored
 from dbgrains.serialization.pydantic_api import is_model
 from dbgrains.serialization.records import renamed_records
 from dbgrains.serialization.references import NO_CALLER, in_name_of
 from dbgrains.serialization.stable_digest import NORMALIZED_BYTES_MAX, stable_digest
 from dbgrains.serialization.times import without_zones
 from dbgrains.serialization.tree import dump, node_of
-from dbgrains.util.introspection import positional_count, type_hints
+from dbgrains.util.introspection import positional_count
 
 BARE: Final = frozenset(
     {int, str, bytes, bool, float, decimal.Decimal, uuid.UUID, datetime.date, datetime.timedelta}
@@ -100,6 +103,7 @@ class TypedArguments(_MethodCodec):
         self._decoders = {_SHORT_ARRAY + n: codec.unpack_quickly for n, codec in self._tuple_codecs.items() if n < 16}
         """Their decoders by the first byte of the payload, which in msgpack has the length of a short array."""
         self._has_gaps = any(not parameter.required for parameter in parameters[:-1])
+        self._is_lax_if_stored = any(is_lax_if_stored(codec.node) for codec in self._codecs)
         self._are_scalars = all(_is_scalar(parameter.annotation) for parameter in parameters)
 
     def shared_counts(self) -> Sequence[int]:
@@ -133,10 +137,13 @@ class TypedArguments(_MethodCodec):
         with suppress(Exception):  # decoded again, for a better error
             in_name_of(NO_CALLER, self._decoders[payload[0]], payload)
             return
-        self.unpack_for(NO_CALLER, payload)
+        self._unpack_for(NO_CALLER, payload)
 
     def unpack_for(self, caller: object, payload: bytes) -> tuple[object, ...]:
-        """Decode the arguments outside a turn. `caller` creates their grain references."""
+        """Decode stored arguments outside a turn. `caller` creates their grain references."""
+        return as_stored(self._unpack_for, caller, payload)
+
+    def _unpack_for(self, caller: object, payload: bytes) -> tuple[object, ...]:
         try:
             arguments: tuple[object, ...] = in_name_of(caller, self._unpack, payload)
         except InvalidValue as invalid:
@@ -147,8 +154,9 @@ class TypedArguments(_MethodCodec):
         payload = without_zones(payload)
         if len(payload) > NORMALIZED_BYTES_MAX:
             return payload, b""
+        unpack = partial(as_stored, self._unpack) if self._is_lax_if_stored else self._unpack  # a replay needs it
         try:
-            args = in_name_of(NO_CALLER, self._unpack, payload)
+            args = in_name_of(NO_CALLER, unpack, payload)
         except Exception:  # noqa: BLE001  the turn reports invalid arguments
             return payload, b""
         stable = b""
@@ -198,10 +206,16 @@ class TypedArguments(_MethodCodec):
             try:
                 args = decoders[payload[0]](payload)  # in msgpack, the first byte has the number of arguments
             except Exception:  # noqa: BLE001  decoded again, for a better error
-                args = self._unpack(payload)
+                args = self._unpack_in_turn(grain, payload)
             return function(grain, *args)
 
         return _with_references_bound_to_grain(invoke) if self.has_references else invoke
+
+    def _unpack_in_turn(self, grain: Any, payload: bytes) -> tuple[object, ...]:
+        """The slow path of a call's decoding, in which a job gets the tolerance of `WAS_STORED`."""
+        if self._is_lax_if_stored and not WAS_STORED.get() and OUTBOX_HEADER in grain.context.headers:
+            return as_stored(self._unpack, payload)
+        return self._unpack(payload)
 
     @property
     def decode_in_parts(self) -> Callable[[bytes], Awaitable[tuple[object, ...]]] | None:
@@ -261,7 +275,9 @@ class TypedValue(_MethodCodec):
         self.annotation = annotation
         self._method = method
         self._codec = AnnotationCodec(annotation, adds_web_form=True)
-        self._pack = self._codec.pack_quickly
+        # A reader cannot tell whether a result was stored, so it is lax. The strict check is then the sender's.
+        self._pack_slowly = self._codec.encode if (is_lax := is_lax_if_stored(self._codec.node)) else self._codec.pack
+        self._pack = self._codec.encode if is_lax else self._codec.pack_quickly
         self._unpack = self._codec.unpack_quickly
         self.has_references: Final = self._codec.has_references
         """True if it may hold references to grains: then unpack it within `in_name_of`."""
@@ -275,7 +291,7 @@ class TypedValue(_MethodCodec):
             return self._pack(value)
         except Exception:  # noqa: BLE001  the slow path handles more values, and has better errors
             try:
-                return self._codec.pack(value)
+                return self._pack_slowly(value)
             except ValueError as error:
                 raise SerializationError(f"{self._method}: its result {error}") from error
 
@@ -284,7 +300,7 @@ class TypedValue(_MethodCodec):
             return self._unpack(payload)
         except Exception:  # noqa: BLE001  the slow path handles more values, and has better errors
             try:
-                return self._codec.decode(payload)
+                return as_stored(self._codec.decode, payload)
             except ValueError as error:
                 raise SerializationError(f"{self._method}: its result: {error}") from error
 
@@ -377,7 +393,7 @@ def shape_of(annotation: object) -> Shape:
     try:
         schema = msgspec.json.schema(annotation, schema_hook=_schema_of_class)
         _apply_stored_names(schema, annotation)
-    except TypeError, ValueError, RecursionError:  # serializable, but without a JSON schema
+    except TypeError, NameError, ValueError, RecursionError:  # serializable, but without a JSON schema
         return json.dumps({"type": name_of(annotation)})
     return json.dumps(_without_prose(schema), sort_keys=True, separators=(",", ":"))
 
@@ -478,7 +494,7 @@ def length_source(annotation: object, value: str, names: dict[str, object], with
         elif not sharing_test(cls, value, {}, within):
             lengths.append("0")
         elif isinstance(cls, type) and _is_frozen(cls):
-            hints = type_hints(cls)
+            hints = field_types(cls)
             fields = (length_source(hints[name], f"{value}.{name}", names, (*within, cls)) for name in _fields_of(cls))
             if total := " + ".join(filter(None, fields)):
                 lengths.append(f"({total} if {_is_one_of([cls], value, names)} else 0)")
@@ -527,7 +543,7 @@ def _fields_test(cls: type, value: str, names: dict[str, object], within: tuple[
     if dataclasses.is_dataclass(cls) and not all(field.init for field in dataclasses.fields(cls)):
         return None  # a field with `init=False` may be unset
     try:
-        hints = type_hints(cls)
+        hints = field_types(cls)
     except NameError, TypeError:
         return None
     tests = [sharing_test(hints[name], f"{value}.{name}", names, within) for name in _fields_of(cls)]

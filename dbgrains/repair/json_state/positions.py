@@ -155,10 +155,8 @@ class Fields:
         self.classes = [one for one in nodes if isinstance(one, Model | Record)]
         self._fields = [(owner, field) for owner in self.classes for field in owner.fields]
         self._tag_keys = [one.tag_field for one in self.classes if isinstance(one, Record) and one.tag_field]
-        self._values_of_any_key = [
-            _Child(one.item if isinstance(one, Entries) else _ANY) for one in nodes if _takes_any_key(one)
-        ]
-        """The values of the mappings, and the extra fields of the models that allow them."""
+        self._values_of_any_key = [_Child(item) for one in nodes if (item := _value_of_any_key(one))]
+        """The values of the mappings, and the extra items of the classes that allow them."""
         key_nodes = [] if self.classes else [one.key for one in nodes if isinstance(one, Entries)]
         self.key_position = position_of(*key_nodes)
 
@@ -329,8 +327,10 @@ def _is_array_class(node: Node) -> bool:
     return isinstance(node, Record) and node.is_array
 
 
-def _takes_any_key(node: Node) -> bool:
-    return not isinstance(node, Model | Record) or api.config_of(node.cls).get("extra") == "allow"
+def _value_of_any_key(node: Node) -> Node | None:
+    if isinstance(node, Model | Record):
+        return node.extra_items
+    return node.item if isinstance(node, Entries) else _ANY
 
 
 def _class_of_strings_in(node: Node) -> type | None:

@@ -16,9 +16,11 @@ from uuid import UUID
 
 from dbgrains.errors import GrainError
 from dbgrains.logs.logger import get_logger
+from dbgrains.serialization.annotations import resolve_in_class
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.exceptions.failure_record import Attribute, name_of, slots_in, slots_of
-from dbgrains.util.introspection import type_hints
+from dbgrains.serialization.plain import as_stored
+from dbgrains.util.introspection import annotations_of, type_hints
 
 ATTRIBUTES_BYTES_MAX: Final = 16_000
 """The limit for all attributes of an error. The largest are omitted first."""
@@ -57,7 +59,7 @@ def restore_attributes(error: BaseException, attributes: Mapping[str, Attribute]
         if name in _RESERVED:
             continue
         with suppress(Exception):  # the writer may have had a subclass, or another version of this class
-            value = _codec(cls, name, attribute.type_name).decode(attribute.payload)
+            value = as_stored(_codec(cls, name, attribute.type_name).decode, attribute.payload)
             if name not in slots:
                 vars(error)[name] = value
             elif value is not None or not hasattr(error, name):  # an OSError would print an assigned None
@@ -87,9 +89,13 @@ def _annotations_of(cls: type) -> dict[str, object]:
     """The annotations of the constructors' parameters, and those of the class, which take precedence."""
     constructors = [vars(base)["__init__"] for base in reversed(cls.__mro__) if "__init__" in vars(base)]
     annotations: dict[str, object] = {}
-    for source in (*constructors, cls):
+    for constructor in constructors:
         with suppress(Exception):  # a name may be imported only for type checkers
-            annotations |= type_hints(source)
+            annotations |= type_hints(constructor)
+    for base in reversed(cls.__mro__):
+        for name, annotation in annotations_of(base).items():
+            with suppress(Exception):
+                annotations[name] = resolve_in_class(annotation, base)
     return annotations
 
 

@@ -38,7 +38,7 @@ from dbgrains.serialization.references import is_grain_class
 REFERENCES_MAX: Final = 20_000
 """How many references a search follows. A grain's attributes may lead to all of an application's data."""
 
-_IMMUTABLE: Final = (int, str, type(None), float, bytes, Enum, date, time, timedelta, Decimal, UUID)
+_IMMUTABLE: Final = (int, str, type(None), float, bytes, Enum, date, time, timedelta, Decimal, UUID, sentinel)
 _COLLECTIONS: Final = (*CONTAINERS, bytearray)
 RECORD_MARKERS: Final = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "__pydantic_validator__")
 

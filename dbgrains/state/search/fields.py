@@ -63,7 +63,11 @@ class FieldsCodec:
             field: Any = value
             for name in names:
                 field = field.get(name) if isinstance(field, MAPPINGS) else getattr(field, name, None)
-            data += _NONE if field is None or field != field else _VALUE + codec.encode_part(field) + _END
+            data += (
+                _NONE
+                if field is None or type(field) is sentinel or field != field
+                else _VALUE + codec.encode_part(field) + _END
+            )
         return check_length(self._what, data)
 
     def typed(self, path: str, text: str) -> object:

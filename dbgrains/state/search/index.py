@@ -194,7 +194,9 @@ def class_in(annotation: object) -> Any:
         case typing.Literal:
             return _only({type(value) for value in typing.get_args(found)} - {type(None)})
         case typing.Union:
-            return _only({class_in(part) for part in typing.get_args(found)} - {type(None)})
+            return _only(
+                {class_in(part) for part in typing.get_args(found) if type(part) is not sentinel} - {type(None)}
+            )
     return found
 
 

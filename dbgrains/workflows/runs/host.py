@@ -14,6 +14,7 @@ from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import FencedError, GrainError, IdentityRefusedError, Outcome
 from dbgrains.jobs.queue.calls import names_of_parameters
 from dbgrains.jobs.reminders.schedule import NEVER_US
+from dbgrains.serialization.plain import as_stored
 from dbgrains.serialization.references import in_name_of
 from dbgrains.workflows.records import AttemptOutcome, EndState
 from dbgrains.workflows.replay.execution import Execution, require_execution
@@ -110,7 +111,7 @@ class WorkflowHost:
                 await execution.block_forever(
                     f"it was started with the parameters {record.parameters}. Restore their order"
                 )
-            result = await self._current_invoker()(WorkflowSelf(context), method.bytes_call(arguments))
+            result = await as_stored(self._current_invoker(), WorkflowSelf(context), method.bytes_call(arguments))
             if isinstance(result, Restart):  # `return workflow.restart(...)`: encode the new arguments
                 bound: BoundWorkflow[..., object] = getattr(context._own_reference(), method.attribute)
                 return bound._request(result.args, result.kwargs)

@@ -15,6 +15,7 @@ from dbgrains.core.grains.reference import GrainCalls, GrainClient, GrainReferen
 from dbgrains.errors import ConfigError, MessageError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.model.identity import ClusterIdentity, check_name
+from dbgrains.serialization.plain import as_stored
 from dbgrains.serialization.references import in_name_of
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.replay.attempt import NO_RETRIES
@@ -121,7 +122,10 @@ class WorkflowContext(GrainCalls):
             await execution.block_forever(f"{method.full_name} is a stream. Read it inside a `workflow.step`")
         try:
             payload = method.payload_of(message)
-            method.arguments.check(payload)
+            if execution.is_live:
+                method.arguments.check(payload)
+            else:
+                as_stored(method.arguments.check, payload)
         except MessageError as error:
             await execution.block_forever(str(error))
 
@@ -131,7 +135,7 @@ class WorkflowContext(GrainCalls):
             result = in_name_of(self, method.result.unpack, ended.payload)
             if not execution.is_live:
                 check_renames(execution, method.full_name, ended.payload, result)
-            return method.reply(result)
+            return as_stored(method.reply, result)
 
         in_order, stable = method.arguments.normalized(without_zones_of_signal(method, payload))
         step = CallStep(

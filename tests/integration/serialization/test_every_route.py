@@ -5,9 +5,10 @@ import dataclasses
 import datetime as dt
 import random
 import re
+from collections.abc import Mapping
 from decimal import Decimal
 from functools import cache
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, ClassVar, Literal, NamedTuple, ReadOnly, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -131,7 +132,40 @@ def tagged_union(leaf):
     return Shape(annotation, lambda value: second(item=value, since=since[1]), lambda value: value.item)
 
 
+def item_of(annotation, create=dict, **others):
+    return Shape(annotation, lambda value: create(others, item=value), lambda value: value["item"])
+
+
+def with_missing(cls):
+    """The shape of a class whose field `absent` must arrive as MISSING."""
+    return holder(cls)._replace(unwrap=lambda value: value.item if value.absent is pydantic.MISSING else value)
+
+
+def or_missing(leaf):
+    return leaf | pydantic.MISSING, pydantic.MISSING
+
+
+def with_class_variable(leaf):
+    fields = [("item", leaf), ("log", ClassVar["OnlyForTypeCheckers"], None)]  # noqa: F821
+    return holder(dataclasses.make_dataclass("Record", fields))
+
+
+def frozen_in_model(leaf):
+    cls = model("Model", entries=(frozendict[str, leaf], ...))
+    return Shape(cls, lambda value: cls(entries=frozendict(a=value)), lambda value: value.entries["a"])
+
+
 SHAPES = {
+    "frozendict": lambda leaf: item_of(frozendict[str, leaf], frozendict),
+    "frozendict as a mapping": lambda leaf: item_of(Mapping[str, leaf], frozendict),
+    "frozendict in a model": frozen_in_model,
+    "extra items": lambda leaf: item_of(TypedDict("Open", {"name": str}, extra_items=leaf), name="a"),
+    "closed": lambda leaf: item_of(TypedDict("Closed", {"item": ReadOnly[leaf]}, closed=True)),
+    "missing in a model": lambda leaf: with_missing(model("Model", item=or_missing(leaf), absent=or_missing(leaf))),
+    "missing in a dataclass": lambda leaf: with_missing(
+        dataclasses.make_dataclass("Record", [("item", *or_missing(leaf)), ("absent", *or_missing(leaf))])
+    ),
+    "class variable": with_class_variable,
     "bare": lambda leaf: Shape(leaf, lambda value: value, lambda value: value),
     "list": lambda leaf: Shape(list[leaf | None], lambda value: [None, value], lambda value: value[1]),
     "dict": lambda leaf: Shape(dict[str, leaf], lambda value: {"a": value}, lambda value: value["a"]),
@@ -147,6 +181,8 @@ SHAPES = {
 REFUSAL = re.compile("would|cannot be encoded|depends on|whole number|not registered")
 
 BARE = ("bare", "topic")
+
+MAPPINGS = ("dict", "frozendict", "frozendict as a mapping", "extra items", "closed")
 
 ROUTES = ("argument", "result", "state", "map", "job", "step", "signal", "topic")
 
@@ -262,7 +298,7 @@ def expected_of(drawn, shape_name, route):
     is_subclass = isinstance(value, pendulum.DateTime)
     if is_subclass and ((is_untyped and is_stored and "model" not in shape_name) or (shape_name, route) == BARE):
         return None
-    if isinstance(value, pydantic.SecretStr) and (shape_name, route) == ("dict", "signal"):  # a signal has no type
+    if isinstance(value, pydantic.SecretStr) and shape_name in MAPPINGS and route == "signal":  # it has no type
         return None
     if not is_untyped:
         return meaning_of(value)

@@ -31,7 +31,7 @@ from dbgrains.serialization.message_copy import copied
 from dbgrains.serialization.plain import as_shown
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.support import sample_values as zoo
-from tests.support.serialization import model_as_json, model_from_json, reset_warnings
+from tests.support.serialization import model_as_json, model_from_json, reset_warnings, serializer_without
 
 T = TypeVar("T")
 
@@ -209,7 +209,8 @@ def test_web_view_honors_subclass_masking():
 
 class Remark(BaseModel):
     text: str = "fine"
-    note: str = Field("s3", exclude_if=bool)
+    note: str = "s3"
+    shown = serializer_without("note")
 
 
 def test_models_in_extras_round_trip_and_hide_excluded_fields():

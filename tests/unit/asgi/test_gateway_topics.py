@@ -23,6 +23,7 @@ from dbgrains.errors import ConfigError
 from dbgrains.pubsub.persistence import replay
 from dbgrains.remote.serializer import EncodedMessage
 from dbgrains.testing.cluster_fixture import cluster_of
+from tests.support.serialization import serializer_without
 from tests.unit.asgi.server import a_server
 
 
@@ -68,7 +69,8 @@ async def events(url: str, count: int, last: str | None = None) -> list[tuple[st
 async def test_remote_message_hides_excluded_field_in_untyped_field():
     class User(pydantic.BaseModel):
         name: str = "ada"
-        note: str = pydantic.Field("pays late", exclude_if=bool)
+        note: str = "pays late"
+        shown = serializer_without("note")
 
     class Joined(pydantic.BaseModel, extra="forbid"):
         text: dict[str, Any]

@@ -184,12 +184,62 @@ LAYERS = {
 }
 
 
+def _frozen_subclass(annotation, value):
+    cls = _class((frozendict[str, annotation],), {})
+    return cls, cls(a=value)
+
+
+def _extra_items(*, inherits):
+    def layer(annotation, value):
+        cls = _class((typing.TypedDict, Generic[T]), {"name": str}, extra_items=typing.ReadOnly[T])[annotation]
+        return _class((cls,), {}) if inherits else cls, {"name": "a", "more": value}
+
+    return layer
+
+
+def _or_missing(*bases, decorator=lambda cls: cls):
+    def layer(annotation, value):
+        optional = typing.Union[annotation, pydantic.MISSING]  # noqa: UP007  not all types have `|`
+        names = ("item", "absent")
+        cls = decorator(_class(bases, dict.fromkeys(names, optional), dict.fromkeys(names, pydantic.MISSING)))
+        return cls, cls(item=value)
+
+    return layer
+
+
+def _beside_class_variable(*bases, decorator=lambda cls: cls):
+    def layer(annotation, value):
+        cls = decorator(_class(bases, {"item": annotation, "log": typing.ClassVar["OnlyForTypeCheckers"]}))  # noqa: F821
+        return cls, cls(item=value)
+
+    return layer
+
+
+NEW_LAYERS = {
+    "frozendict": lambda kind, value: (frozendict[str, kind], frozendict(a=value)),
+    "frozendict_as_key": lambda kind, value: (dict[frozendict[str, kind], int], {frozendict(a=value): 1}),
+    "own_frozendict": _frozen_subclass,
+    "read_only": lambda kind, value: (typing.TypedDict("Fixed", {"a": typing.ReadOnly[kind]}), {"a": value}),
+    "closed": lambda kind, value: (
+        typing.TypedDict("Closed", {"a": kind, "b": int}, closed=True),
+        {"a": value, "b": 1},
+    ),
+    "extra_items": _extra_items(inherits=False),
+    "inherited_extra_items": _extra_items(inherits=True),
+    "missing_in_model": _or_missing(Model),
+    "missing_in_dataclass": _or_missing(decorator=dataclasses.dataclass),
+    "class_variable": _beside_class_variable(decorator=dataclasses.dataclass),
+    "class_variable_of_struct": _beside_class_variable(msgspec.Struct),
+}
+"""They are apart from `LAYERS`, whose bytes are compared with those of releases that lack these types."""
+
+
 def built(leaf, *layers):
     """An annotation and a value of it, the innermost layer first. None if Python or a library has no such type."""
     annotation, value = LEAVES[leaf]
     try:
         for layer in layers:
-            annotation, value = LAYERS[layer](annotation, value)
+            annotation, value = (LAYERS | NEW_LAYERS)[layer](annotation, value)
     except Exception:  # noqa: BLE001  each library has its own errors
         return None
     return annotation, value
@@ -201,11 +251,11 @@ def seen(value, *, offsets=True):
     if isinstance(value, BaseModel):
         parts = [*(getattr(value, name) for name in cls.model_fields), sorted(value.model_fields_set)]
     elif names := getattr(cls, "__struct_fields__", None) or getattr(cls, "__dataclass_fields__", None):
-        parts = [getattr(value, name) for name in names]
+        parts = [getattr(value, name, None) for name in names]  # a `ClassVar` is among them
     elif attrs.has(cls):
         parts = attrs.astuple(value, recurse=False)
-    elif isinstance(value, list | tuple | frozenset | deque | dict):
-        parts = value.items() if isinstance(value, dict) else value
+    elif isinstance(value, list | tuple | frozenset | deque | Mapping):
+        parts = value.items() if isinstance(value, Mapping) else value
     elif isinstance(value, datetime.datetime):
         return cls, value, offsets and value.utcoffset()
     else:

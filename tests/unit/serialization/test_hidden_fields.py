@@ -19,6 +19,7 @@ from dbgrains.json_api.method import to_json
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown
+from tests.support.serialization import serializer_without
 
 T = TypeVar("T")
 
@@ -103,11 +104,17 @@ def way(cls, annotation=None):
 
 Stored = user_with(str)
 
+
+class ByOmission(Stored):
+    shown = serializer_without("word")
+
+
 WAYS = {
     "secret": way(user_with(SecretStr)),
     "secret in a union with str": (either := user_with(str | SecretStr), either(name=PUBLIC, word=SecretStr(SECRET))),
     "exclude": way(user_with(str, Field(exclude=True))),
     "exclude_if": way(user_with(str, Field(exclude_if=bool))),
+    "omitting serializer": way(ByOmission),
     "annotated serializer": way(user_with(Masked)),
     "field serializer": way(ByFieldSerializer),
     "model serializer": way(ByModelSerializer),
@@ -161,7 +168,7 @@ def positions(annotation, value):
     }
 
 
-REFUSED = {"secret", "secret in a union with str", "exclude", "pydantic dataclass, exclude"}
+REFUSED = {"exclude_if", "secret", "secret in a union with str", "exclude", "pydantic dataclass, exclude"}
 UNTYPED = list(positions(int, 1))[9:]
 """The positions in which those ways are refused."""
 
@@ -240,7 +247,7 @@ async def test_gateway_shows_no_more_than_fastapi(name):
 @pytest.mark.parametrize("codec", ["msgpack", "json"])
 @pytest.mark.parametrize("holder", [in_dataclass, in_model])
 def test_grain_receives_hidden_fields(holder, codec):
-    cls, message = holder(Any, WAYS["exclude_if"][1])
+    cls, message = holder(Any, WAYS["omitting serializer"][1])
     serializers = Serializers()
     serializers.register(cls, codec=codec)
 
@@ -291,7 +298,7 @@ def test_revealing_array_message_is_rejected():
     serializers.register(Pair)
 
     with pytest.raises(SerializationError, match="cannot hide secrets"):
-        serializers.encode(Pair(WAYS["exclude_if"][1]))
+        serializers.encode(Pair(WAYS["omitting serializer"][1]))
 
 
 @pytest.mark.parametrize("name", WAYS)
@@ -314,7 +321,7 @@ def test_list_message_hides_what_pydantic_hides(name):
 
 
 def test_list_message_is_plain_json_for_older_members():
-    message = pydantic.RootModel[list[Any]]([1, WAYS["exclude_if"][1]])
+    message = pydantic.RootModel[list[Any]]([1, WAYS["omitting serializer"][1]])
     older_payload = b'[1,{"name":"ada","word":"hunter2"}]'
     serializers = Serializers()
     serializers.register(type(message))
@@ -343,7 +350,7 @@ def test_computed_fields_do_not_enlarge_list_message():
     serializers.register(lines)
 
     _, payload = serializers.encode(lines([Line(cents=50), {"more": [Line(cents=1)]}]))
-    with_secret = as_topic_message(lines([Line(cents=50), WAYS["exclude_if"][1]]), "json")
+    with_secret = as_topic_message(lines([Line(cents=50), WAYS["omitting serializer"][1]]), "json")
 
     assert payload == b'[{"cents":50},{"more":[{"cents":1}]}]'
     assert set(with_secret) == {'[{"cents":50,"euros":0.5},{"name":"ada"}]'}

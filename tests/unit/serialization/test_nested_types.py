@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import DbgrainsError
 from tests.support.serialization import reset_warnings
-from tests.unit.serialization.nested_types import LAYERS, LEAVES, as_message, as_result, built, seen
+from tests.unit.serialization.nested_types import LAYERS, LEAVES, NEW_LAYERS, as_message, as_result, built, seen
 
 
 def outcome(way, *names):
@@ -30,7 +30,8 @@ def outcome(way, *names):
 @pytest.mark.parametrize("way", [as_result, as_message])
 def test_random_types_never_change_silently(seed, way):
     draw, count = random.Random(seed), 300
-    shapes = [(draw.choice(list(LEAVES)), *draw.choices(list(LAYERS), k=draw.randint(1, 3))) for _ in range(count)]
+    layers = [*LAYERS, *NEW_LAYERS]
+    shapes = [(draw.choice(list(LEAVES)), *draw.choices(layers, k=draw.randint(1, 3))) for _ in range(count)]
 
     outcomes = {shape: outcome(way, *shape) for shape in shapes}
 

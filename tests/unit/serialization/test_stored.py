@@ -22,6 +22,7 @@ from dbgrains import Cluster, Grain, GrainError, State, transaction
 from dbgrains.errors import StorageCorruptError
 from dbgrains.remote.serializer import Serializers
 from dbgrains.serialization.codec import AnnotationCodec
+from dbgrains.serialization.plain import as_stored
 from dbgrains.serialization.web import json_reader
 from dbgrains.state.encoding.codec import StateCodec
 from tests.support import sample_values as zoo
@@ -67,13 +68,11 @@ def state(annotation):
 
 @pytest.mark.parametrize(("annotation", "value"), [(Box[PositiveInt], Box(0)), (Stock, {"count": 0})])
 def test_constraint_that_old_data_may_break_is_enforced_for_new_data(annotation, value):
-    reset_warnings()
-    with capture_logs() as logs:
-        stored = AnnotationCodec(annotation).encode(value)  # as the arguments of a job
-        AnnotationCodec(annotation).encode(value)
+    stored = msgspec.msgpack.encode(value)
 
-    assert ["constraint" in one["event"] for one in logs] == [True]
-    assert state(annotation).decode(stored) == value
+    assert state(annotation).decode(stored) == as_stored(AnnotationCodec(annotation).decode, stored) == value
+    with pytest.raises(ValueError, match="greater than 0"):
+        AnnotationCodec(annotation).encode(value)
     with pytest.raises(TypeError, match="greater than 0"):
         state(annotation).encode(value)
     with pytest.raises(ValueError, match="greater than 0"):

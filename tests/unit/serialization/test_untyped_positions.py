@@ -17,7 +17,9 @@ from dbgrains.json_api.method import to_json
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.plain import as_shown
 from dbgrains.state.encoding.codec import StateCodec
-from tests.support.serialization import count_calls
+from dbgrains.workflows.signal_type import SignalType
+from dbgrains.workflows.signal_value import pack_signal
+from tests.support.serialization import count_calls, serializer_without
 
 T = TypeVar("T")
 
@@ -29,8 +31,9 @@ class Order(pydantic.BaseModel):
 
 class User(pydantic.BaseModel):
     name: str
-    note: str = pydantic.Field(default="pays late", exclude_if=bool)
+    note: str = "pays late"
     orders: list[Order] = []
+    shown = serializer_without("note")
 
 
 class Event(pydantic.BaseModel):
@@ -214,8 +217,9 @@ async def test_large_result_with_hidden_field_is_decoded_for_display():
 
 
 class Login(pydantic.BaseModel):
-    password: str = pydantic.Field(exclude_if=bool)
-    digest: str = pydantic.Field(exclude_if=bool)
+    password: str
+    digest: str
+    shown = serializer_without("password", "digest")
 
 
 class Page(pydantic.BaseModel, Generic[T]):
@@ -325,3 +329,32 @@ def test_json_data_runs_no_python_code_for_each_object(step):
         return count_calls(lambda: encode(rows))
 
     assert calls_for(1000) == calls_for(100)
+
+
+@pydantic.dataclasses.dataclass
+class Remark:
+    text: str | None = pydantic.Field(exclude_if=lambda text: text is None or text.startswith("internal"))
+
+
+class Remarks(pydantic.BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Remark]
+
+
+def test_exclude_if_is_refused_only_where_it_hides_data():
+    codec = AnnotationCodec(dict[str, Any])
+
+    came = codec.decode(codec.pack({"remarks": [Remark("fine"), Remark(None)]}))
+
+    assert came == {"remarks": [{"text": "fine"}, {"text": None}]}
+    with pytest.raises(ValueError, match=r"Remark\.text is hidden by `exclude_if`"):
+        codec.pack({"remarks": [Remark("fine"), Remark("internal: late")]})
+
+
+def test_exclude_if_is_accepted_in_typed_extra_fields_and_in_a_signal():
+    remark, codec = Remark("internal: late"), AnnotationCodec(Remarks, adds_web_form=True)
+
+    payload = codec.pack(Remarks(first=remark))
+
+    assert codec.decode(payload).first == remark
+    assert b"internal" not in to_json(as_shown(codec.decode, payload))
+    assert SignalType("remark", Remark).decode(pack_signal(remark), None) == remark

@@ -18,7 +18,6 @@ from dbgrains.state.checks.mistakes import SUBCLASS, UNSTORED_ATTRIBUTE
 @dataclass
 class Card:
     worth: int = 50
-    is_blocked = False
 
     def __post_init__(self):
         self.unspent, self.lock, self.itself = self.worth, threading.Lock(), self
@@ -102,7 +101,7 @@ async def test_a_difference_is_reported_once(reported, annotation, value, mistak
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [
-        (Card, changed(Card(), label="cached", is_blocked=False)),
+        (Card, changed(Card(), label="cached", unspent=50)),
         (Hand, Hand([Card(), Card()])),
         (list[Duration], [Duration(), Duration()]),
         (Sequence[Price], [Price(1)] * 2),

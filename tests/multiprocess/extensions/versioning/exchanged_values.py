@@ -63,7 +63,11 @@ VALUES: list[tuple[Any, Any]] = [
 @pydantic.dataclasses.dataclass
 class Login:
     name: str
-    password: str = pydantic.Field(exclude_if=bool)
+    password: str
+
+    @pydantic.model_serializer
+    def shown(self) -> dict[str, str]:
+        return {"name": self.name}
 
 
 class Joined(pydantic.BaseModel, extra="forbid"):
