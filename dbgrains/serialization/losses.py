@@ -58,7 +58,7 @@ def check_untyped(plain: object) -> list[Any]:
     return check_objects(objects_in(plain))
 
 
-def check_objects(found: Iterable[tuple[type, list[Any]]]) -> list[Any]:
+def check_objects(found: Iterable[tuple[Any, list[Any]]]) -> list[Any]:
     """Raise TypeError if an object that remains in a plain form would leak or lose data. No annotation has named it.
 
     Returns the datetimes and times of which msgspec would drop the zone or the fold.

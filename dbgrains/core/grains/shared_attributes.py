@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections import deque
+from contextlib import suppress
 from typing import Final
 
 from dbgrains.errors import ConfigError
+from dbgrains.serialization.annotations import resolve_in_class
 from dbgrains.util.introspection import annotations_of
 
 _MUTABLE: Final = (list, dict, set, bytearray, deque)
@@ -31,6 +33,12 @@ def _is_shared_on_purpose(cls: type, owner: type, name: str) -> bool:
     """True for a constant, a declared class variable, and the special attributes of Python and libraries."""
     if name.removeprefix(f"_{owner.__name__.lstrip('_')}__").isupper() or name.startswith("__"):
         return True
-    # Annotations are compared as strings, because they may have names that are not defined yet.
-    annotations = (str(annotations_of(base).get(name)) for base in cls.__mro__)
-    return any(re.search(r"\b(ClassVar|Final)\b", annotation) for annotation in annotations)
+    return any(_declares_constant(base, annotations_of(base).get(name)) for base in cls.__mro__)
+
+
+def _declares_constant(cls: type, annotation: object) -> bool:
+    """Annotations are compared as strings, because they may have names that are not defined yet."""
+    text = str(annotation)
+    with suppress(Exception):  # a string annotation may begin with an alias, as after `import ClassVar as Shared`
+        text += f" {resolve_in_class(text.partition('[')[0], cls)}" if isinstance(annotation, str) else ""
+    return bool(re.search(r"\b(ClassVar|Final)\b", text))

@@ -166,6 +166,14 @@ async def test_a_class_variable_may_name_an_import_for_type_checkers(cls):
         assert await cluster.grain(Shelf, "a").swap(cls([])) == large
 
 
+def test_a_grain_may_have_a_class_variable_under_another_name():
+    class Shelf(Grain):
+        __annotations__ = {"logs": "Shared[list[Logger]]"}  # as with `from __future__ import annotations`
+        logs = []  # noqa: RUF012
+
+    assert Shelf.logs == []
+
+
 async def test_a_class_variable_for_type_checkers_does_not_drop_the_attributes_of_an_error():
     class Rejected(GrainError, keep_class=True):
         log: ClassVar[Logger | None] = None
