@@ -24,11 +24,15 @@ from dbgrains.errors import DbgrainsError, MovedError, StorageUnavailableError
 from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from dbgrains.actor.mailbox import Queued
+    from dbgrains.actor.process import Headers, Sender
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.protocols import ActivationHost
     from dbgrains.core.activation.view import ActivationView
     from dbgrains.core.grains.kind import ClusterKind
+    from dbgrains.core.grains.method import CallMessage
 
 BACKOFF_MIN_S: Final = 0.2
 
@@ -85,6 +89,8 @@ class HostedKind:
         self.turn_limits: dict[str, TurnLimit] = {}
         """For the methods that have recently failed after a nested timeout."""
         self.checks = CallChecks()
+        self.check_fields: Callable[[CallMessage, Sender, Headers | None], DbgrainsError | None] | None = None
+        """Returns the error for a call that needs a newer member. Set only while there is one with other code."""
         self.states_saved_later: set[str] = set()
         """The storage keys of the values on which a grain has called `save_later`."""
         self.success_began_at = defaultdict[str, float](lambda: -inf)

@@ -73,6 +73,9 @@ class NodePlugin:
     def start(self, dispatcher: Dispatcher) -> None:
         """Called when the node can serve calls, before other members know of it."""
 
+    async def introduce(self) -> None:
+        """Called when the other members have accepted this one. The application waits for it."""
+
     def joined(self) -> None:
         """Called when the node has joined the cluster."""
 

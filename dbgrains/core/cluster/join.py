@@ -76,6 +76,8 @@ class JoinProcedure:
             await node.compatibility.wait_until_accepted()
         else:
             await self._become_member()
+            for plugin in node.plugins:
+                await plugin.introduce()
         return dispatcher
 
     async def _become_member(self) -> None:

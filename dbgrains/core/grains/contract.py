@@ -124,15 +124,15 @@ class GrainContract:
     @cached_property
     def shape(self) -> ContractShape:
         """The signatures as plain data, which `differences` compares."""
-        return replace(self._schemas, types=_types_of(self.methods.values()))
+        return replace(self.schemas, types=_types_of(self.methods.values()))
 
     @cached_property
     def fingerprint(self) -> str:
         """A hash of `shape`, which is the same in every process."""
-        return self._schemas.fingerprint
+        return self.schemas.fingerprint
 
     @cached_property
-    def _schemas(self) -> ContractShape:
+    def schemas(self) -> ContractShape:
         """`shape` without its types, which a member does not need in order to start."""
         return self._schemas_of(self.methods.values())
 

@@ -76,14 +76,17 @@ class _Comparison:
     differences: tuple[str, ...]
     missing: frozenset[str]
     """Methods that only this process has."""
+    theirs: ContractShape
 
 
 class ContractCheck:
     """Compares contracts for one incarnation."""
 
-    def __init__(self, node: Node, contracts: Callable[[], Iterable[GrainContract]]) -> None:
+    def __init__(
+        self, node: Node, contracts: Callable[[], Iterable[GrainContract]], on_checked: Callable[[], None]
+    ) -> None:
         """`contracts` returns the contracts of the kinds that this process hosts or calls."""
-        self._node = node
+        self._node, self._on_checked = node, on_checked
         self._contracts = contracts
         self._known: dict[_Mismatch, _Comparison] = {}
         self._reported: set[tuple[str, _Mismatch]] = set()
@@ -118,6 +121,7 @@ class ContractCheck:
         mismatches = self._mismatches()
         self._track_mixed_versions({mismatch.kind for _, mismatch in mismatches}.intersection(self._node.kinds))
         self._track_rollback()
+        self._on_checked()
         self._reported.intersection_update(mismatches)
         for member_id, mismatch in mismatches:
             found = self._known.get(mismatch)
@@ -202,15 +206,24 @@ class ContractCheck:
 
     def members_without(self, method: GrainMethod) -> frozenset[str]:
         """The members that host the method's kind, and are known to lack the method."""
-        kind, mine = method.kind, self._contract(method.kind)
-        if mine is None:
-            return frozenset()
-        found = {
-            member.id: self._known.get(_Mismatch(kind, fingerprint, mine.fingerprint))
-            for member in self._node.topology.hosting(kind)
-            if (fingerprint := self._node.fingerprints_of(member.id).get(kind)) is not None
-        }
+        found = {host.id: self._comparison(host.id, method.kind) for host in self._node.topology.hosting(method.kind)}
         return frozenset(id for id, known in found.items() if known is not None and method.name in known.missing)
+
+    def members_like(self, member_ids: Iterable[str], kind: str) -> frozenset[str]:
+        """The members that are known to have the same contract for a kind as one of these."""
+        node = self._node
+        fingerprints = {node.fingerprints_of(member_id).get(kind) for member_id in member_ids} - {None}
+        hosts = node.topology.hosting(kind)
+        return frozenset(host.id for host in hosts if node.fingerprints_of(host.id).get(kind) in fingerprints)
+
+    def shape_on(self, member_id: str, kind: str) -> ContractShape | None:
+        """A member's contract for a kind, if it differs from this process's and has been fetched."""
+        known = self._comparison(member_id, kind)
+        return None if known is None else known.theirs
+
+    def _comparison(self, member_id: str, kind: str) -> _Comparison | None:
+        mine, theirs = self._contract(kind), self._node.fingerprints_of(member_id).get(kind)
+        return None if mine is None or theirs is None else self._known.get(_Mismatch(kind, theirs, mine.fingerprint))
 
     def _contract(self, kind: str) -> GrainContract | None:
         return next((contract for contract in self._contracts() if contract.kind == kind), None)
@@ -273,7 +286,7 @@ class ContractCheck:
             found = differences(mine.shape, theirs)
             if mine.is_interface:
                 found += decorator_differences(kind, mine.decorators, description.get("decorators", {}))
-            return _Comparison(found, frozenset(missing))
+            return _Comparison(found, frozenset(missing), theirs)
         except (DbgrainsError, ValueError, TypeError, KeyError) as error:
             log.info(
                 "contract not received", cluster=node.cluster_name, member=node.member.id, peer=member_id, kind=kind,

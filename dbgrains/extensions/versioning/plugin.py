@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.core.cluster.internals import internals
 from dbgrains.extensions.versioning.contract_check import ContractCheck
+from dbgrains.extensions.versioning.field_check import FieldChecks
 from dbgrains.extensions.versioning.version_moves import VersionMoves
 
 if TYPE_CHECKING:
@@ -16,15 +17,21 @@ if TYPE_CHECKING:
 
 class Versioning(NodePlugin):
     def __init__(self, node: Node) -> None:
-        self.contracts = ContractCheck(node, internals(node.cluster).contracts.by_kind.values)
+        self._fields = FieldChecks(node, lambda member_id, kind: self.contracts.shape_on(member_id, kind))
+        self.contracts = ContractCheck(node, internals(node.cluster).contracts.by_kind.values, self._fields.update)
         self._moves = VersionMoves(node)
 
     def start(self, dispatcher: Dispatcher) -> None:
         self.contracts.start()
+        self._fields.start()
         self._moves.start(dispatcher, self.contracts)
+
+    async def introduce(self) -> None:
+        await self._fields.introduce()
 
     def contracts_changed(self) -> None:
         self.contracts.recheck()
 
     async def stop(self) -> None:
+        self._fields.stop()
         await self.contracts.stop()

@@ -1,7 +1,7 @@
 """Sends a call to a newer member when the member that received it is too old for it.
 
-During a rolling upgrade, a caller may use a method, an argument or a message type that the receiving member does not
-have yet. That member rejects the call before it runs. The call is then placed as if its grain were inactive, and
+During a rolling upgrade, a caller may use a method, an argument, a field or a message type that the receiving member
+lacks. That member rejects the call before it runs. The call is then placed as if its grain were inactive, and
 carries the rejecting members in the `REJECTED_BY_HEADER`. If the grain is still active on one of them, the new member
 takes it over (`version_moves`). If no member can decode the call, it waits for one until its deadline. Other calls to
 the same grain do not wait for it.
@@ -68,10 +68,11 @@ class Rerouting:
     def _is_version_mismatch(self, call: ClusterCall, error: DbgrainsError, member_id: str) -> bool:
         """False if the call itself is invalid, so that a member of any version would reject it."""
         message = call.message
-        is_unknown = isinstance(error, UnknownMessageTypeError)
+        if isinstance(error, UnknownMessageTypeError):
+            return True
         if not isinstance(message, CallMessage):
-            return is_unknown
-        return not self._contracts.agrees(member_id, message.method) and (is_unknown or message.method.reads(message))
+            return False
+        return not self._contracts.agrees(member_id, message.method) and message.method.reads(message)
 
     async def _wait_for_member(self, call: ClusterCall, members: tuple[str, ...]) -> Member:
         """Wait for a member whose version of the application may support a call that other members have rejected.
@@ -104,13 +105,15 @@ class Rerouting:
         """Choose a member as if the grain were inactive. None if all members are too old for the call.
 
         Members that started after the last rejecting one are preferred, because only they may take the grain from it.
+        Among those, one with the same old code comes last: if it is the newest, it would ignore a new field.
         """
         too_old = frozenset(members)
         if isinstance(call.message, CallMessage):
             too_old |= self._contracts.members_without(call.message.method)
         hosts = self._dispatcher.members.topology.hosting(call.kind)
         not_newer = {host.id for host in hosts if not is_older(members[-1], host.id)}
-        for avoid in (too_old | not_newer, too_old):
+        alike = self._contracts.members_like(members, call.kind)
+        for avoid in dict.fromkeys((too_old | not_newer | alike, too_old | not_newer, too_old)):
             member = await self._dispatcher.lookup.locate(ClusterIdentity(call.kind, call.identity), avoid)
             if member is not None and member.id not in avoid:
                 return member

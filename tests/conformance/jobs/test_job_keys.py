@@ -6,7 +6,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from dbgrains import Grain, GrainError, NonRetryableError, State, StateMap, group_commit, reentrant, transaction
-from dbgrains.jobs.queue.job_entries import parse_job_id
+from dbgrains.jobs.queue.job_entries import find_job, parse_job_id
+from dbgrains.state.session import StateSession
 from tests.conformance.support.databases import DATABASES, member_on, server_of
 from tests.support.waiting import until
 
@@ -289,6 +290,28 @@ class TestRerun:
         assert await article.edit_until_job_ends("final") == job
 
         assert await finish(job) == ["draft", "final"]
+
+    async def test_the_attempt_may_start_during_the_write(self, cluster, article, work, finish, monkeypatch):
+        busy = asyncio.ensure_future(cluster.grain(Search, "main").index("busy"))
+        await work.wait_for(1)
+        job, send = await article.edit("draft"), StateSession._send
+
+        async def send_when_started(session, changes):
+            if session.context.kind == "article":
+                work.gate.release()
+                await work.wait_for(2)
+            await send(session, changes)
+
+        async def is_replaced():
+            return not await find_job(cluster.reminders.store, parse_job_id(job))
+
+        with monkeypatch.context() as patch:
+            patch.setattr(StateSession, "_send", send_when_started)
+            await article.edit("final")
+        await until(is_replaced, 30)
+
+        assert await finish(job) == ["busy", "draft", "final"]
+        await busy
 
     async def test_a_failed_rerun_is_found_by_its_id(self, cluster, article, work):
         async def has_failed():

@@ -3,6 +3,7 @@
 import asyncio
 from functools import wraps
 
+import httpx
 import pytest
 
 from dbgrains import (
@@ -19,6 +20,7 @@ from dbgrains import (
     transaction,
     workflow,
 )
+from dbgrains.asgi import gateway
 from dbgrains.testing import Simulation, Stage, virtual_clock
 from dbgrains.testing.simulation.storm import quiet
 from tests.support.simulation import start_with_client
@@ -308,6 +310,21 @@ def test_a_call_with_the_derived_key_is_applied_once_despite_a_crash():
         assert await client.process.run(stock.read()) == 9
 
     simulate(scenario)
+
+
+async def test_the_gateways_key_has_the_rule_and_derives_one_key_per_user():
+    async with Cluster("shop", kinds=[Stock, Clerk], extensions=[Topics()]) as cluster:
+        app = gateway(cluster, kinds=[Clerk], caller=lambda request: request.headers["user"])
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as http:
+
+            async def post(user, method):
+                headers = {"user": user, "Idempotency-Key": "order-1"}
+                return (await http.post(f"/clerk/ann/{method}", json={}, headers=headers)).status_code
+
+            assert await post("ada", "call") == 500
+            assert [await post(user, "read_and_call_with_key") for user in ("ada", "ben", "ada")] == [200] * 3
+
+        assert await cluster.grain(Stock, "tea").read() == 8
 
 
 def test_the_derived_key_belongs_to_one_call():

@@ -51,7 +51,7 @@ class Meter(Grain, transactional=False):
         await self.outbox.call(self.context.grain(Meter, receiver).add)
 
     async def call_other(self) -> None:
-        await self.context.grain(Meter, "other").add()
+        await self.context.grain(Meter, "other", idempotency_key=self.context.idempotency_key).add()
 
     @readonly
     async def read_slowly(self) -> None:
