@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Final, Protocol
 
 from dbgrains.interfaces.capabilities import capability
@@ -20,6 +20,9 @@ class SchemaStore(Protocol):
 
     async def has_grains(self, kind: str) -> bool:
         """True if any grain of this kind has stored state. Finding out that none has may take long."""
+
+    def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        """The grains of this kind that may have stored state, in `key_form`. It may yield duplicates."""
 
 
 class _StoresSchemas(Protocol):

@@ -22,7 +22,7 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.migration.schemas.edits import StateRemoved, edits_of
 from dbgrains.migration.schemas.history import Recorded
 from dbgrains.migration.schemas.program_review import ProgramReview
-from dbgrains.migration.schemas.record import Record
+from dbgrains.migration.schemas.record import Record, without_members
 from dbgrains.migration.schemas.schema import Role, Schema
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import by_age
@@ -113,7 +113,7 @@ class NewerFields:
     async def _read(self) -> None:
         with suppress(DbgrainsError):
             while self._joins_read < (joins := self._joins):
-                if (entries := dict(await self._store.read())) != self._entries:
+                if (entries := without_members(await self._store.read())) != self._entries:
                     self._recorded = await in_new_thread(partial(self._fields_in, entries), "dbgrains record")
                 self._entries, self._joins_read = entries, joins
 
@@ -126,10 +126,11 @@ class NewerFields:
 
 def _removed_keys(record: Record, own: Schema) -> set[str]:
     """The keys of the fields that earlier deployments had, unless a deployment after this one has them too."""
-    others = record.histories[own.kind].others(own)  # this member's start has marked all later ones as rolled back
-    earlier = _fields_lacking(own, (entry for entry in others if not entry.is_rolled_back))
-    later = _fields_lacking(own, (entry for entry in others if entry.rolled_back_to == own.digest))
-    return earlier.keys() - later.keys()
+    history = record.histories[own.kind]
+    entry = history.find(own)
+    assert entry is not None  # the member's review has added it
+    earlier = _fields_lacking(own, (one for one in history.before(entry) if not one.is_rolled_back))
+    return earlier.keys() - _fields_lacking(own, history.after(entry)).keys()
 
 
 def _fields_lacking(own: Schema, entries: Iterable[Recorded]) -> _Fields:

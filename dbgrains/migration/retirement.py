@@ -16,7 +16,7 @@ def record_acceptance(check: ProgramCheck, record: Record) -> None:
     """Remember in `record` what the operator has passed to `--accept`, so that members neither refuse nor warn."""
     for risk in check.review.risks:
         if check.acceptance.covers(risk):
-            record.histories[risk.subject.kind].accept(risk.id, check.review.schemas[risk.subject.kind])
+            record.histories[risk.subject.kind].accept(risk, check.review.schemas[risk.subject.kind])
     for old_kind, new_kind in list(check.review.record.renamed_kinds.items()):
         if check.acceptance.covers(risk := renamed_kind(old_kind, new_kind)):
             record.renamed_kinds.pop(old_kind, None)
@@ -35,7 +35,7 @@ def retire_schemas(check: ProgramCheck) -> None:
 def _accept(risk: Risk, review: ProgramReview) -> None:
     """Mark a risk as accepted in the history of its kind."""
     kind = risk.subject.kind
-    review.record.histories[kind].accept(risk.id, review.schemas[kind])
+    review.record.histories[kind].accept(risk, review.schemas[kind])
 
 
 def _accept_risks_without_data(check: ProgramCheck) -> None:

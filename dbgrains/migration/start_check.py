@@ -1,7 +1,7 @@
 """Checks a member's schemas when it starts, and records them. `doctor` and `migrate --check` repeat that check.
 
-The member refuses to start if its code would begin to lose stored values, and warns of the other risks. It cannot
-afford to scan the data. It looks only for signs that a risk has no data at all.
+The member refuses to start if its code would lose stored values, and warns of the other risks. `schemas/admission` says
+which losses count. This module searches the database for their data, mostly only for any grain of the kind.
 """
 
 from __future__ import annotations
@@ -16,20 +16,25 @@ from dbgrains.concurrency.daemon_threads import in_new_thread
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.interfaces.capabilities import capability
-from dbgrains.interfaces.schema_store import SchemaStore
+from dbgrains.interfaces.full_state_store import FullStateStore
+from dbgrains.interfaces.schema_store import SchemaStore, schema_store_of
 from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.jobs.queue.store import ListedReminders, ReminderStore, StoredReminder
 from dbgrains.logs.logger import get_logger
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.report import Report
 from dbgrains.migration.checks.work_check import WorkCheck
+from dbgrains.migration.schemas.admission import Refusal
 from dbgrains.migration.schemas.program import describe
 from dbgrains.migration.schemas.program_review import ProgramReview
 from dbgrains.migration.schemas.record import Record
+from dbgrains.migration.schemas.renamed_kinds import renamed_kind
 from dbgrains.migration.schemas.risks import Cause, Risk
 from dbgrains.migration.schemas.schema import Role, Subject
 from dbgrains.migration.schemas.varying_defaults import varying_defaults
+from dbgrains.migration.value_search import ValueSearch
 from dbgrains.pubsub.persistence.retention import KEEP_LABEL
+from dbgrains.state.store_selection import declared_state_store
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
@@ -38,7 +43,7 @@ SEARCH_S: Final = 1.0
 """The time for the search for grains, and again for jobs. After it, a member warns as if there were some."""
 
 LOSS_SEARCH_S: Final = 10.0
-"""The time for the search for jobs that would lose values. Most methods have none, so only a found job refuses."""
+"""The time for the search for values that would be lost, and again for jobs. Only a job that is found refuses."""
 
 _CONCURRENCY: Final = 20
 
@@ -54,11 +59,12 @@ class Verdict(NamedTuple):
 
 async def check_at_start(cluster: CoreCluster, store: SchemaStore) -> tuple[ProgramReview, Verdict]:
     """Compare the member's code with the recorded schemas. The review's record is yet to be saved."""
+    states, reminders = declared_state_store(cluster), reminders_of(cluster)
     review = await review_of(cluster, await Record.read(store))
-    verdict = await verdict_of(cluster, review, store, reminders_of(cluster))
+    verdict = await verdict_of(cluster, review, states, reminders)
     if verdict.refusals:  # a member with the same code may have found no grain, and stored the first one since
         review = await review_of(cluster, await Record.read(store))
-        verdict = await verdict_of(cluster, review, store, reminders_of(cluster))
+        verdict = await verdict_of(cluster, review, states, reminders)
     _mark_old_schemas_as_empty(review, verdict.empty_kinds)
     return review, verdict
 
@@ -83,9 +89,9 @@ def _refusal_of(cluster: str, risks: list[Risk]) -> str:
 
 
 def _mark_old_schemas_as_empty(review: ProgramReview, empty_kinds: set[str]) -> None:
-    """Record that the earlier schemas of the `empty_kinds` have no data, because no grain is stored yet.
+    """Record that the other schemas of the `empty_kinds` have no data so far, because no grain is stored.
 
-    Without this mark, the next start would find the grains that this code stores, and take them for old data.
+    Without this mark, the next start would find the grains that this code stores, and warn of them as old data.
     """
     for kind in empty_kinds & review.schemas.keys():
         for entry in review.record.histories[kind].others(review.schemas[kind]):
@@ -104,10 +110,12 @@ def reminders_of(cluster: CoreCluster) -> ReminderStore | None:
 
 
 async def verdict_of(
-    program: CoreCluster, review: ProgramReview, store: SchemaStore, reminders: ReminderStore | None
+    program: CoreCluster, review: ProgramReview, states: FullStateStore, reminders: ReminderStore | None
 ) -> Verdict:
     """The risks of the `review` to refuse or to warn of: all but those for which a search shows that no data exists."""
-    losses = review.new_losses
+    store = schema_store_of(states)
+    assert store is not None  # the review's record is from there
+    losses = await _without_second_services(review, store)
     if any(risk.cause is Cause.DEFAULT for risk in losses):
         varying = varying_defaults(program)  # they change with each restart of the same code
         losses = [risk for risk in losses if risk.cause is not Cause.DEFAULT or risk.path not in varying]
@@ -124,11 +132,25 @@ async def verdict_of(
     # A kind without data is never refused, however long the search in a large Redis takes.
     decisive_kinds = {kind for risk in losses for kind in _kinds_storing(risk.subject)}
     other_kinds = {kind for risk in risks for kind in _kinds_storing(risk.subject)} - decisive_kinds
-    empty_kinds = await _kinds_without_grains(store, decisive_kinds, None)
-    empty_kinds |= await _kinds_without_grains(store, other_kinds, SEARCH_S)
+    empty_kinds = await kinds_without_grains(store, decisive_kinds, None)
+    empty_kinds |= await kinds_without_grains(store, other_kinds, SEARCH_S)
     risks = [risk for risk in risks if not (kinds := _kinds_storing(risk.subject)) or not kinds <= empty_kinds]
+
+    doubtful = [risk for risk in risks if risk in losses and review.losses[risk] is not Refusal.ALWAYS]
+    search = await ValueSearch(ProgramCheck(program, review), store, states).run(doubtful, LOSS_SEARCH_S)
+    unconfirmed = [risk for risk in doubtful if risk not in search.confirmed]
+    if search.has_seen_all:
+        risks = [risk for risk in risks if risk not in unconfirmed]
+    losses = [risk for risk in losses if risk not in unconfirmed or review.losses[risk] is Refusal.UNLESS_DISPROVED]
     refusals = [risk for risk in risks if risk in losses]
     return Verdict(refusals, [risk for risk in risks if risk not in losses], empty_kinds)
+
+
+async def _without_second_services(review: ProgramReview, store: SchemaStore) -> list[Risk]:
+    """The review's losses, except a renamed class whose new kind has grains. That may be another service's restart."""
+    renames = {renamed_kind(old, new): new for old, new in review.returning_kinds.items()}
+    empty_kinds = await kinds_without_grains(store, set(renames.values()), None)
+    return [risk for risk in review.losses if risk not in renames or renames[risk] in empty_kinds]
 
 
 def _roles_stored_only_in_jobs(program: CoreCluster) -> tuple[Role, ...]:
@@ -147,7 +169,7 @@ def _kinds_storing(subject: Subject) -> set[str]:
     return {subject.kind} if subject.role is Role.STATE else set()
 
 
-async def _kinds_without_grains(store: SchemaStore, kinds: Collection[str], limit_s: float | None) -> set[str]:
+async def kinds_without_grains(store: SchemaStore, kinds: Collection[str], limit_s: float | None) -> set[str]:
     """The `kinds` that have no stored grain, as far as a search can tell in that time."""
     empty = set()
     with suppress(TimeoutError, DbgrainsError):  # for example without permission to SCAN

@@ -99,11 +99,17 @@ class Site:
         async with reading(backend_for(self.address(), "")) as backend:
             await schemas_in(backend).write(dict.fromkeys(await schemas_in(backend).read()))
 
+    async def record(self):
+        async with reading(backend_for(self.address(), "")) as backend:
+            return await schemas_in(backend).read()
+
     async def deploy_unchecked(self, *kinds):
         """Record these kinds as deployed, whatever they lose, as a member of 0.10.0 does."""
         address = self.address(*kinds)
         async with reading(backend_for(address, "")) as backend:
             record = await Record.read(schemas_in(backend))
+            for history in record.histories.values():
+                history.running = None
             await ProgramReview(describe(address.program), record).record.save(schemas_in(backend))
 
     async def check(self, *kinds, accept=()):

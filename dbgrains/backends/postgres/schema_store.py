@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.interfaces.schema_store import SCHEMA_KIND
@@ -27,7 +27,8 @@ SELECT EXISTS (SELECT FROM dbgrains_grains WHERE cluster = $1 AND left(grain, le
 
 
 class PostgresSchemaStore:
-    def __init__(self, pool: PostgresPool, cluster: str) -> None:
+    def __init__(self, pool: PostgresPool, cluster: str, grains: Callable[[str], AsyncIterator[Sequence[str]]]) -> None:
+        self._grains = grains
         self._pool, self._cluster = pool, cluster
         self._key = cluster, f"{SCHEMA_KIND}/record"
 
@@ -43,3 +44,6 @@ class PostgresSchemaStore:
 
     async def has_grains(self, kind: str) -> bool:
         return bool(await self._pool.fetchval(_HAS_GRAINS, self._cluster, f"{encoded(kind)}/"))
+
+    def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        return self._grains(kind)

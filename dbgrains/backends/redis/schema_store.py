@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 
 from dbgrains.backends.redis.client.client import ScriptClient, as_text, hash_fields
 from dbgrains.backends.redis.reminders import scan_keys
@@ -26,7 +26,10 @@ class RedisSchemaStore:
             await self._client.command("HDEL", self._key, *removed)
 
     async def has_grains(self, kind: str) -> bool:
-        async for grains in scan_keys(self._client, self._cluster, "S", f"{encoded(kind)}/*"):
+        async for grains in self.grains(kind):
             if grains:
                 return True
         return False
+
+    def grains(self, kind: str) -> AsyncIterator[Sequence[str]]:
+        return scan_keys(self._client, self._cluster, "S", f"{encoded(kind)}/*")

@@ -6,8 +6,20 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from dbgrains.migration.schemas.schema import Form, Layout, Role, Schema, Subject
-from dbgrains.model.type_edits import Edit, FieldAdded, FieldRemoved, KeyChanged, edits_between
-from dbgrains.model.types import UNKNOWN_DEFAULT, Default, Field, Scalar, Type, without_limits
+from dbgrains.model.type_edits import Edit, FieldAdded, FieldRemoved, KeyChanged, TypeChanged, edits_between
+from dbgrains.model.types import (
+    UNKNOWN_DEFAULT,
+    Default,
+    Entries,
+    Field,
+    Items,
+    Object,
+    Scalar,
+    Type,
+    TypeGraph,
+    members_of,
+    without_limits,
+)
 
 type Edits = Mapping[Subject, Sequence[Edit]]
 
@@ -139,13 +151,37 @@ def _of_types(subject: Subject, old: Schema, new: Schema) -> Iterator[Edit]:
     """
     before, after = old.layouts[subject], new.layouts[subject]
     written_type = old.graph_of(subject)
-    edits_to_decoded = edits_between(written_type, new.reader_graph_of(subject, before.version))
+    decoded_type = new.reader_graph_of(subject, before.version)
+    edits_to_decoded = edits_between(written_type, decoded_type)
+    has_upgrade = after.first_upgrade(before.version) is not None
+    if has_upgrade:
+        edits_to_decoded = [one for one in edits_to_decoded if not _takes_plain_data(one, written_type, decoded_type)]
     # A new key is a risk because old code would miss the field. But old code refuses a value of a newer version.
     has_newer_version = after.version > before.version
     yield from (edit for edit in edits_to_decoded if not (has_newer_version and isinstance(edit, KeyChanged)))
-    if after.first_upgrade(before.version) is not None:
+    if has_upgrade:
         edits_to_upgraded = edits_between(written_type, new.graph_of(subject))
         yield from _made_by_upgrade(edits_to_upgraded, edits_to_decoded)
+
+
+def _takes_plain_data(edit: Edit, written: TypeGraph, taken: TypeGraph) -> bool:
+    """True if an upgrade function takes an object as the dict or list that is stored, and so gets all its fields."""
+    if not isinstance(edit, TypeChanged) or edit.whole_types is None:
+        return False
+    if not isinstance(stored := written.resolve(edit.old), Object):
+        return False
+
+    def reads_all_fields(item: Type) -> bool:
+        reader = TypeGraph(item, taken.classes)
+        return not any(edits_between(TypeGraph(field.type, written.classes), reader) for field in stored.fields)
+
+    for member in members_of(edit.whole_types[1]):
+        match without_limits(member):
+            case Entries(key=Scalar.STR | Scalar.ANY, value=item) if not stored.is_positional:
+                return reads_all_fields(item)
+            case Items(is_set=False, item=item) if stored.is_positional:
+                return reads_all_fields(item)
+    return False
 
 
 def _made_by_upgrade(edits_to_upgraded: Sequence[Edit], edits_to_decoded: Sequence[Edit]) -> Iterator[Edit]:

@@ -1,14 +1,16 @@
-"""History: the recorded schemas of one kind, in the order of their first deployments."""
+"""History: the recorded schemas of one kind, in the order of their first deployments, and which of them run."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from copy import copy
 from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final
 
 from dbgrains.migration.schemas.edits import StateDefaultChanged, edits_of
-from dbgrains.migration.schemas.schema import Layout, Role, Schema, Subject
+from dbgrains.migration.schemas.risks import Cause, Risk
+from dbgrains.migration.schemas.schema import Layout, Schema, Subject
 from dbgrains.model.type_edits import DefaultChanged, DefaultRemoved, FieldAdded
 
 RECENT: Final = 4
@@ -24,29 +26,34 @@ class Recorded:
 
     schema: Schema
     accepted: set[str] = field(default_factory=set)
-    """The ids of the risks to its data that need no more warning."""
+    """The ids of the risks to its data that need no more warning, and the paths of its values that were given up."""
     retired: set[Subject] = field(default_factory=set)
-    """The subjects whose values a migration has all brought to another schema."""
+    """The subjects for which it has no values, as after a migration."""
     oldest_versions: dict[str, int] = field(default_factory=dict)
     """By state, the oldest version of the values that it stands for. That is 1 for a state that is not listed."""
     rolled_back_to: str = ""
-    """The digest of the earlier schema that was started after it, if any."""
+    """The digest of the earlier schema that has outlasted it, if any. Its values may still be stored."""
     had_no_state: bool = False
-    """True if no grain of the kind was stored when another schema was started."""
+    """True if no grain of the kind was stored when another schema was started. It may have stored some since."""
+    is_canary: bool = False
+    """True while it has only run together with earlier schemas."""
 
     @property
     def is_rolled_back(self) -> bool:
         return bool(self.rolled_back_to)
 
+    @property
+    def state_subjects(self) -> set[Subject]:
+        return {layout.subject for layout in self.schema.states.values()}
+
+    def has_accepted(self, risk: Risk) -> bool:
+        is_given_up = risk.cause is Cause.RENAMED and risk.path in self.accepted
+        return is_given_up or (bool(self.accepted) and risk.id in self.accepted)
+
     def resume(self) -> None:
         """Code with this schema runs again, so it may store new values for any subject."""
         self.retired = set()
-        self.rolled_back_to = ""
         self.had_no_state = False
-
-    def may_have_values_of(self, subject: Subject) -> bool:
-        """False if this deployment was rolled back, or if `subject` is a state and it has stored no grain."""
-        return not self.is_rolled_back and not (self.had_no_state and subject.role is Role.STATE)
 
     def merge(self, other: Recorded) -> None:
         """Make this entry stand for the data of `other` too, which has the same schema.
@@ -65,6 +72,14 @@ class History:
         self.entries = list(entries)
         self.lineage: list[str] = []
         """The digests of the schemas in their order, as of the last time that one was dropped, and including it."""
+        self.running: set[str] | None = None
+        """The digests of the schemas that members run, or ran last. None if unknown, as beside members of 0.11.0."""
+
+    def copy(self) -> History:
+        """Later starts do not change the copy."""
+        copied = History(map(copy, self.entries))
+        copied.running = self.running
+        return copied
 
     @property
     def state_layouts(self) -> list[Layout]:
@@ -74,15 +89,30 @@ class History:
     def find(self, schema: Schema) -> Recorded | None:
         return next((entry for entry in self.entries if entry.schema.digest == schema.digest), None)
 
-    @property
-    def latest(self) -> Recorded | None:
-        """The deployment that was started last."""
-        return next((entry for entry in reversed(self.entries) if not entry.is_rolled_back), None)
+    def is_running(self, entry: Recorded) -> bool:
+        return entry.schema.digest in (self.running or ())
 
-    def successor_of(self, entry: Recorded) -> Recorded | None:
-        """The deployment that has replaced `entry`, if any. One that was rolled back has replaced nothing."""
-        restored = (one for one in self.entries if one.schema.digest == entry.rolled_back_to)
-        return next(chain(restored, (later for later in self._after(entry) if not later.is_rolled_back)), None)
+    @property
+    def deployed(self) -> list[Recorded]:
+        """The schemas that run. If that is unknown, the one that was started last."""
+        running = list(filter(self.is_running, self.entries))
+        return running or [entry for entry in self.entries if not entry.is_rolled_back][-1:]
+
+    @property
+    def stopped_as_empty(self) -> list[Recorded]:
+        """The schemas that no longer run, and that may have stored no grain."""
+        stopped = (entry for entry in self.entries if self.running and not self.is_running(entry))
+        return [entry for entry in stopped if entry.had_no_state and not entry.state_subjects <= entry.retired]
+
+    def successor_of(self, entry: Recorded, current: Schema) -> Recorded | None:
+        """The deployment that has replaced `entry` on the way to `current`, and has removed what it lacks on purpose.
+
+        None if `entry` still runs, or was rolled back. A deployment that was itself rolled back has replaced nothing.
+        """
+        if entry.is_rolled_back or self.is_running(entry):
+            return None
+        own = self.find(current)
+        return next((later for later in self.after(entry) if later is own or not later.is_rolled_back), None)
 
     def layouts_of(self, subject: Subject) -> Iterator[tuple[Layout, int]]:
         """Each layout in which values of `subject` may be stored, with the oldest version of those values."""
@@ -99,15 +129,36 @@ class History:
 
     def add(self, schema: Schema) -> Recorded:
         """Record that code with this schema starts. It may have been deployed before."""
+        running = list(filter(self.is_running, self.entries))
         entry = self.find(schema)
         if entry is None:
-            entry = Recorded(schema, oldest_versions=self._first_versions_of(schema))
+            if running:
+                self._roll_back_to(running[-1])  # any later schema was recorded, but its member has never joined
+            entry = Recorded(schema, oldest_versions=self._first_versions_of(schema), is_canary=bool(running))
             self.entries.append(entry)
         entry.resume()
-        for later in self._after(entry):  # starting an earlier schema again is a rollback of all later ones
-            if not later.is_rolled_back:
-                later.rolled_back_to = schema.digest
+        if not any(later in running for later in self.after(entry)):  # otherwise an old member has only restarted
+            self._roll_back_to(entry)
         return entry
+
+    def observe(self, digests: Collection[str] | None) -> None:
+        """Record that the members of the kind now run exactly these schemas. None if some member's is unknown."""
+        running = [entry for entry in self.entries if entry.schema.digest in (digests or ())]
+        if digests is None or len(running) < len(digests):  # `restate` has changed a digest, or the record was lost
+            self.running = None
+            return
+        for entry in running:
+            if entry is running[-1] or not self.is_running(entry):
+                entry.resume()
+        self.running = set(digests)
+        if running:
+            running[0].is_canary = False
+            self._roll_back_to(running[-1])
+
+    def _roll_back_to(self, newest: Recorded) -> None:
+        newest.rolled_back_to = ""
+        for later in self.after(newest):
+            later.rolled_back_to = later.rolled_back_to or newest.schema.digest
 
     def restore(self, schema: Schema, digest: str) -> None:
         """Put a dropped schema, which the `lineage` has as `digest`, back before the ones that have followed it."""
@@ -121,6 +172,8 @@ class History:
         """Give a deployment another description of the same code, as after one of its defaults has become a setting."""
         old, entry.schema = entry.schema.digest, schema
         self.lineage = [schema.digest if digest == old else digest for digest in self.lineage]
+        if self.running:
+            self.running = {schema.digest if digest == old else digest for digest in self.running}
         for later in self.entries:
             if later.rolled_back_to == old:
                 later.rolled_back_to = schema.digest
@@ -148,9 +201,11 @@ class History:
             if (ours := self.find(theirs.schema)) is not None:
                 ours.merge(theirs)
 
-    def accept(self, risk_id: str, current: Schema) -> None:
+    def accept(self, risk: Risk, current: Schema) -> None:
         for entry in self.others(current):
-            entry.accepted.add(risk_id)
+            entry.accepted.add(risk.id)
+            if entry.is_rolled_back and risk.cause is Cause.RENAMED:  # each later addition would give it another id
+                entry.accepted.add(risk.path)
 
     def retire(self, subject: Subject, current: Schema) -> None:
         """Record that all values of `subject` have the `current` schema, or that it has none."""
@@ -167,7 +222,7 @@ class History:
             for entry in self.others(current)
             if not entry.retired >= entry.schema.layouts.keys() | current.layouts.keys()
         ]
-        needed = {self.find(current), *with_data, *map(self.successor_of, with_data)}
+        needed = {self.find(current), *with_data, *(self.successor_of(entry, current) for entry in with_data)}
         self._keep_only([entry for entry in self.entries if entry in needed])
 
     def drop_redundant(self) -> None:
@@ -177,7 +232,7 @@ class History:
         first, *middle = self.entries[:-RECENT]
         kept = [first]
         for entry in middle:
-            if not _is_redundant(kept[-1], entry, self._after(entry)[0]):
+            if self.is_running(entry) or not _is_redundant(kept[-1], entry, self.after(entry)[0]):
                 kept.append(entry)
         self._keep_only(kept + self.entries[-RECENT:])
 
@@ -192,7 +247,10 @@ class History:
     def others(self, current: Schema) -> list[Recorded]:
         return [entry for entry in self.entries if entry.schema.digest != current.digest]
 
-    def _after(self, entry: Recorded) -> list[Recorded]:
+    def before(self, entry: Recorded) -> list[Recorded]:
+        return self.entries[: self.entries.index(entry)]
+
+    def after(self, entry: Recorded) -> list[Recorded]:
         return self.entries[self.entries.index(entry) + 1 :]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dbgrains.migration.schemas.admission import Refusal, losses_at, start_of
 from dbgrains.migration.schemas.history import History
 from dbgrains.migration.schemas.program import Description, with_settings
 from dbgrains.migration.schemas.record import Record
@@ -24,45 +25,49 @@ class ProgramReview:
         self.unrecorded_kinds = {
             kind for kind, one in self.schemas.items() if one.states and not record.has_states(kind)
         }
-        new_kinds = [kind for kind, schema in description.schemas.items() if not self._recognize(schema)]
-        previous = {kind: record.histories[kind].latest for kind in self.schemas}
-        self.is_deployed = all(
-            latest is None or latest.schema.digest == self.schemas[kind].digest for kind, latest in previous.items()
-        )
-        """False if another schema of some kind was started last, or if this code seems to rename a class."""
-        known_renames = set(record.renamed_kinds.items())
+        for schema in description.schemas.values():
+            self._recognize(schema)
+        previous = {kind: record.histories[kind].copy() for kind in self.schemas}
+        self.returning_kinds = {old: new for old, new in record.renamed_kinds.items() if self._returns(old, new)}
+        """The kinds whose class this code seemed to rename before, and that have outlasted it, with the new names."""
+        settled_renames = record.renamed_kinds.items() - self.returning_kinds.items()
         record.add(self.schemas)
         self.by_kind = {kind: Review(record.histories[kind], schema) for kind, schema in self.schemas.items()}
-        self.new_losses = [renamed_kind(*pair) for pair in sorted(record.renamed_kinds.items() - known_renames)]
-        """The losses that begin with this code. A restart and a rollback have none."""
-        self.is_deployed &= not self.new_losses
-        for kind in new_kinds:
-            self.new_losses += self._losses_since_previous(kind)
+        renames = sorted(record.renamed_kinds.items() - settled_renames)
+        self.losses = {renamed_kind(*pair): Refusal.ALWAYS for pair in renames}
+        """The losses that may refuse a member with this code. A restart and a rollback have none."""
+        for kind, schema in self.schemas.items():
+            self._add_losses(schema, previous[kind])
+        self.is_deployed = not renames and all(
+            not history.deployed or history.find(self.schemas[kind]) in history.deployed
+            for kind, history in previous.items()
+        )
+        """False if only other schemas of some kind are deployed, or if this code seems to rename a class."""
 
-    def _recognize(self, described: Schema) -> bool:
-        """True if code with this schema has started before. The history then has it, as `self.schemas` describes it."""
+    def _recognize(self, described: Schema) -> None:
+        """If code with this schema has started before, make the history have it as `self.schemas` describes it."""
         schema, settings = self.schemas[described.kind], self.record.settings
         history = self.record.histories[described.kind]
         if history.find(schema) is not None:
-            return True
+            return
         for entry in reversed(history.entries):
             if with_settings(entry.schema, settings).digest == schema.digest:
                 history.restate(entry, schema)
-                return True
+                return
         for digest in (schema.digest, described.digest):
             if digest in history.lineage:
                 history.restore(schema, digest)
-                return True
-        return False
+                return
 
-    def _losses_since_previous(self, kind: str) -> list[Risk]:
-        """Refusing a loss that the previous deployment already has would save nothing, and might block a fix."""
-        losses = [risk for risk in self.by_kind[kind].warnings if risk.is_loss]
-        before = History(self.record.histories[kind].others(self.schemas[kind]))
-        if not losses or before.latest is None:
-            return losses
-        inherited = {risk.id for risk in Review(before, before.latest.schema).warnings}
-        return [risk for risk in losses if risk.id not in inherited]
+    def _returns(self, old: str, new: str) -> bool:
+        return new in self.schemas and old not in self.schemas and self.record.histories[new].running == set()
+
+    def _add_losses(self, schema: Schema, previous: History) -> None:
+        review = self.by_kind[schema.kind]
+        losses = list(losses_at(start_of(previous, schema), review, previous, schema))
+        for risk, refusal in losses:  # several schemas may have the same risk
+            self.losses[risk] = max(refusal, self.losses.get(risk, refusal))
+        review.also_check(risk for risk, _ in losses)
 
     @property
     def risks(self) -> list[Risk]:

@@ -26,11 +26,14 @@ _KIND: Final = "kind "
 _CLASS: Final = "class "
 _SETTING: Final = "setting "
 _ABANDONED: Final = "abandoned "
-_RENAMED: Final = "renamed "
+RENAMED: Final = "renamed "
 _LINEAGE: Final = "lineage "
 _CONVERTED: Final = "converted"
+RUNNING: Final = "running "
+MEMBER: Final = "member "
+"""These entries belong to `running_schemas`. A Record neither reads nor writes them."""
 
-_REMOVABLE: Final = (_KIND, _CLASS, _ABANDONED, _RENAMED, _CONVERTED, OLD_SCHEMA)
+_REMOVABLE: Final = (_KIND, _CLASS, _ABANDONED, RENAMED, _CONVERTED, RUNNING, OLD_SCHEMA)
 """Any other entry may belong to a later release."""
 
 
@@ -47,6 +50,7 @@ class _StoredSchema(msgspec.Struct, omit_defaults=True):
     oldest_versions: dict[str, int] = {}
     rolled_back_to: str = ""
     had_no_state: bool = False
+    is_canary: bool = False
 
     @classmethod
     def of(cls, entry: Recorded, position: int) -> Self:
@@ -60,6 +64,7 @@ class _StoredSchema(msgspec.Struct, omit_defaults=True):
             oldest_versions=entry.oldest_versions,
             rolled_back_to=entry.rolled_back_to,
             had_no_state=entry.had_no_state,
+            is_canary=entry.is_canary,
         )
 
     def to_recorded(self, classes_by_digest: Mapping[str, Object]) -> Recorded:
@@ -71,6 +76,7 @@ class _StoredSchema(msgspec.Struct, omit_defaults=True):
             oldest_versions=self.oldest_versions,
             rolled_back_to=self.rolled_back_to,
             had_no_state=self.had_no_state,
+            is_canary=self.is_canary,
         )
 
 
@@ -83,18 +89,20 @@ class Record:
 
     def __init__(self, entries: Mapping[str, bytes]) -> None:
         self._saved = dict(entries)
-        self.settings = set(_with_prefix(entries, _SETTING))
+        self.settings = set(with_prefix(entries, _SETTING))
         """The paths of the defaults that may change without acceptance."""
-        self.abandoned = set(_with_prefix(entries, _ABANDONED))
+        self.abandoned = set(with_prefix(entries, _ABANDONED))
         """The paths that only stored values have, and that are known to be neither renamed nor moved."""
-        self.renamed_kinds = {old: new.decode() for old, new in _with_prefix(entries, _RENAMED).items()}
+        self.renamed_kinds = {old: new.decode() for old, new in with_prefix(entries, RENAMED).items()}
         """The kinds whose class seems to have been renamed, each with its new name."""
         self.histories = defaultdict[str, History](History)
         self._positions: dict[Recorded, int] = {}
         self._read_histories(entries)
-        for kind, digests in _with_prefix(entries, _LINEAGE).items():
+        for kind, digests in with_prefix(entries, _LINEAGE).items():
             self.histories[kind].lineage = digests.decode().split()
-        old_record = OldRecord(_with_prefix(entries, OLD_SCHEMA))
+        for kind, digests in with_prefix(entries, RUNNING).items():
+            self.histories[kind].running = set(digests.decode().split())
+        old_record = OldRecord(with_prefix(entries, OLD_SCHEMA))
         if old_record.entries and old_record.digest.encode() != entries.get(_CONVERTED):
             self._convert(old_record)
 
@@ -149,11 +157,13 @@ class Record:
     def entries(self) -> dict[str, bytes]:
         """The whole record as the store holds it. The prefix of each name says what the entry is."""
         entries = {_SETTING + path: b"" for path in self.settings} | {_ABANDONED + path: b"" for path in self.abandoned}
-        entries |= {_RENAMED + old: new.encode() for old, new in self.renamed_kinds.items()}
+        entries |= {RENAMED + old: new.encode() for old, new in self.renamed_kinds.items()}
         for kind, history in self.histories.items():
             entries |= self._entries_of(history)
             if history.lineage:
                 entries[_LINEAGE + kind] = " ".join(history.lineage).encode()
+            if history.running is not None:
+                entries[RUNNING + kind] = " ".join(sorted(history.running)).encode()
         return entries
 
     def _convert(self, old_record: OldRecord) -> None:
@@ -167,11 +177,11 @@ class Record:
         """Decode the stored schemas, and append each to the history of its kind."""
         classes_by_digest = {
             digest: decode_stored(_CLASS_DECODER, data, f"the recorded class {digest}")
-            for digest, data in _with_prefix(entries, _CLASS).items()
+            for digest, data in with_prefix(entries, _CLASS).items()
         }
         stored_schemas = [
             decode_stored(_SCHEMA_DECODER, data, f"the recorded schema {digest}")
-            for digest, data in sorted(_with_prefix(entries, _KIND).items())
+            for digest, data in sorted(with_prefix(entries, _KIND).items())
         ]
         for stored in sorted(stored_schemas, key=lambda stored: stored.position):
             # A class is missing if one member has deleted it as unused just when another has used it again.
@@ -193,5 +203,9 @@ class Record:
             yield _KIND + entry.schema.digest, msgspec.json.encode(stored)
 
 
-def _with_prefix(entries: Mapping[str, bytes], prefix: str) -> dict[str, bytes]:
+def without_members(entries: Mapping[str, bytes]) -> dict[str, bytes]:
+    return {name: data for name, data in entries.items() if not name.startswith(MEMBER)}
+
+
+def with_prefix(entries: Mapping[str, bytes], prefix: str) -> dict[str, bytes]:
     return {name.removeprefix(prefix): data for name, data in entries.items() if name.startswith(prefix)}

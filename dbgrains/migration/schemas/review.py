@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator
-from functools import cached_property
+from collections.abc import Collection, Iterable, Iterator
+from itertools import chain
 
 from dbgrains.migration.schemas.edits import (
     Edits,
@@ -43,33 +43,45 @@ class Review:
         self.removed_paths = {edit.path for _, edit in edits if isinstance(edit, FieldRemoved)}
         self.rekeyed_subjects = {subject for subject, edit in edits if isinstance(edit, KeyChanged)}
         """The subjects with a field that some recorded schema would not find under its current key."""
+        own = history.find(current)
+        self._later = [] if own is None else history.after(own)
+        """The schemas that were first deployed after the current one, which is then a rollback."""
         self._risks = {entry: self._open_risks_to(entry) for entry in self._edits}
-
-    @cached_property
-    def risks(self) -> list[Risk]:
-        """Code that was rolled back may have stored nothing, so its risks count only where data can confirm them."""
-        return _distinct(
+        self.risks = _distinct(
             risk
             for entry, risks in self._risks.items()
             for risk in risks
-            if not entry.is_rolled_back or risk.cause in _VISIBLE_IN_DATA
+            if self._is_predecessor(entry) or risk.cause in _VISIBLE_IN_DATA
         )
+        """What a check of the data looks for."""
 
     @property
     def warnings(self) -> list[Risk]:
-        """The risks that a starting member logs, before any data is checked. Questions are left to the check."""
+        """The risks that a starting member logs, because they probably have data. Questions are left to the check."""
         return _distinct(
             risk
             for entry, risks in self._risks.items()
+            if self._is_predecessor(entry)
             for risk in risks
-            if not risk.is_question and entry.may_have_values_of(risk.subject)
+            if not risk.is_question and not (entry.had_no_state and risk.subject.role is Role.STATE)
         )
 
     def notes(self) -> Iterator[str]:
         """What to know for a rolling deployment from the last other schema."""
-        deployed = [entry for entry in self._edits if not entry.is_rolled_back]
+        deployed = [entry for entry in self._edits if self._is_predecessor(entry)]
         if deployed:
             yield from new_choice_notes(deployed[-1].schema, self._current, skipped=deployed[-1].retired)
+
+    def losses_of(self, other: Schema) -> list[Risk]:
+        """How the current code would silently ignore or change the values of another schema, if that has stored any."""
+        entry = self._history.find(other)
+        return [] if entry is None else [risk for risk in self._risks.get(entry, ()) if risk.is_loss]
+
+    def also_check(self, risks: Iterable[Risk]) -> None:
+        self.risks = _distinct(chain(self.risks, risks))
+
+    def _is_predecessor(self, entry: Recorded) -> bool:
+        return not entry.is_rolled_back and entry not in self._later
 
     def _edits_since(self, entry: Recorded) -> Edits:
         """The edits from a recorded schema to the current one, for the subjects that may still have its values."""
@@ -84,9 +96,9 @@ class Review:
         }
         if not any(edits.values()):
             return []
-        successor = self._history.successor_of(entry)
+        successor = None if entry in self._later else self._history.successor_of(entry, self._current)
         risks = risks_of(edits, entry.schema, self._current if successor is None else successor.schema)
-        return [risk for risk in risks if not entry.accepted or risk.id not in entry.accepted]
+        return [risk for risk in risks if not entry.has_accepted(risk)]
 
     def _may_meet_data(self, subject: Subject, edit: Edit) -> bool:
         """False if the history shows that no stored value can be affected."""

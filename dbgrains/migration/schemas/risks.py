@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from functools import partial
 from typing import Final
@@ -62,7 +62,7 @@ class Risk:
     advice: str
     last_version: int | None = None
     """Values of later versions are not affected."""
-    default: Default | None = None
+    default: Default | None = field(default=None, hash=False)
     """The new default, for a risk that is about one."""
     consequence_in_id: str = ""
     """For a consequence that names several candidates: its wording with only the first."""

@@ -22,12 +22,15 @@ TAIL = """
 KINDS = [one for one in list(globals().values()) if isinstance(one, type) and Grain in one.__bases__]
 cluster = Cluster("shop", kinds=KINDS, redis={url!r}, remote=RemoteConfig.bind_to_localhost())
 
+async def fill(identity):
+    for kind in KINDS if identity else ():
+        await cluster.grain(kind, identity, timeout=45).fill()
+
 async def main(identity):
     async with cluster:
-        for kind in KINDS if identity else ():
-            await cluster.grain(kind, identity, timeout=45).fill()
+        await fill(identity)
         print("ready", flush=True)
-        await asyncio.to_thread(sys.stdin.read)
+        await fill(await asyncio.to_thread(sys.stdin.read))
 
 if __name__ == "__main__":
     asyncio.run(main(sys.argv[1]))
@@ -41,7 +44,7 @@ class Application:
         self._folder, self.url, self._count = folder, url, 0
 
     @contextmanager
-    def running(self, source, fills="", environment=None):
+    def running(self, source, fills="", environment=None, fills_at_end=""):
         """Yields the lines that the member has logged while it started."""
         command = [sys.executable, self._file_of(source), fills]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
@@ -53,7 +56,7 @@ class Application:
             try:
                 yield lines
             finally:
-                member.communicate("")
+                member.communicate(fills_at_end)
 
     def start(self, source, fills="", environment=None):
         """Start and stop a member. Returns its warnings about stored data."""

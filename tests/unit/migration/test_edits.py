@@ -142,6 +142,8 @@ def deploy_random_edits(rng):
         data = class_of(fields, is_model=rng.random() < 0.5)
         cls = grain_with(data=State(nest(data)))
         check, warnings = deploy(record, cls)
+        if record.histories["account"].entries[-1].is_rolled_back:
+            return  # undoing an addition is a rollback, after which another addition may be its rename
         findings = findings_in(check, cls, shown)
         if any(
             not is_same(before, load(payload)) or load(payload) != load(payload) for payload, before in shown.items()

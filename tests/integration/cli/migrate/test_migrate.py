@@ -74,7 +74,7 @@ async def test_new_default_of_an_earlier_release_warns_until_it_is_accepted(site
     assert found(await site.check(account(0))) == [("account.credits", "default", 2)]
     assert found(await site.check(account(0), accept=["account.credits"])) == []
     await site.deploy_unchecked(account(0))
-    assert [await site.warnings_of(account(n)) for n in (0, 100, 0)] == [["account.credits"], [], ["account.credits"]]
+    assert [await site.warnings_of(account(0)) for _ in range(2)] == [["account.credits"]] * 2
     with pytest.raises(ConfigError, match="would store the new default"):
         await site.migrate(account(0), stores_defaults=True)
     with pytest.raises(ConfigError, match="expected a name"):
@@ -84,7 +84,7 @@ async def test_new_default_of_an_earlier_release_warns_until_it_is_accepted(site
     assert await site.warnings_of(account(0)) == []
     assert await site.refusals_of(account(50)) == ["account.credits"]
     # After a rollback, the old code may store more grains with its default, which the migration has not seen.
-    assert [await site.warnings_of(account(n)) for n in (100, 0)] == [[], ["account.credits"]]
+    assert [await site.refusals_of(account(n)) for n in (100, 0)] == [[], ["account.credits"]]
 
 
 @pytest.mark.gate

@@ -3,14 +3,18 @@
 import enum
 from dataclasses import make_dataclass
 from datetime import UTC, datetime
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 import msgspec
 import pytest
 
 from dbgrains import ActivationFailedError, ConfigError, State, StateList, StateMap
+from dbgrains.core.cluster.internals import internals
+from dbgrains.migration import running_schemas, start_check
 from tests.support.migration import found, grain_with, inside
 from tests.support.parameters import thorough_after_first
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -195,3 +199,190 @@ async def test_value_that_does_not_load_fails_only_its_grain(site):
 
     with pytest.raises(ActivationFailedError, match="upgrade="):
         await read(site, account(way=State(card | coins)), "way")
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("stored", "taken", "is_refused"),
+    [
+        (data_with(x=1, y=2)(), dict, False),
+        (data_with(x=1, y=2)(), None | dict[str, int], False),
+        (data_with(x=1, at=data_with(y=2)())(), dict[str, Any], False),
+        (data_with(x=1, at=data_with(y=2)())(), make_dataclass("Old", [("x", int), ("at", dict)]), False),
+        (Point(1, 2), list, False),
+        (data_with(x=1, y=2.5)(), dict[str, int], True),
+        (Point(1, 2), dict, True),
+    ],
+)
+async def test_upgrade_function_may_take_plain_data(site, stored, taken, is_refused):
+    def upgrade(old: taken) -> str:
+        return repr(old)
+
+    async with site.running(old := account(data=State(type(stored)))) as cluster:
+        await inside(cluster, old, "a", lambda grain: grain.data.save(stored))
+    new = account(data=State(str, upgrade=upgrade))
+
+    assert await site.refusals_of(new) == ["account.data"] * is_refused
+    assert bool(found(await site.check(new))) == is_refused
+    assert is_refused or "2" in await read(site, new, "data")
+
+
+# --- histories that `test_histories.py` does not generate --------------------------------------------------
+
+
+async def save_after_canary(site, old, canary, action=lambda grain: grain.owner.save("Ada")):
+    async with site.running(old) as cluster:
+        assert await site.refusals_of(canary) == []
+        await until(lambda: len(cluster.members) == 1)
+        await inside(cluster, old, "a", action)
+
+
+@pytest.mark.gate
+async def test_default_of_a_canary_on_an_empty_kind_is_refused_later(site):
+    await save_after_canary(site, with_credits(0), with_credits(100))
+
+    assert await site.refusals_of(with_credits(100)) == ["account.credits"]
+    await site.migrate(with_credits(100), accept=["account.credits"])
+    assert await read(site, with_credits(100), "credits") == 100
+
+
+@pytest.mark.gate
+async def test_canary_is_no_rollback_after_a_later_deployment(site):
+    canary = account(credits=State(int))
+    await save_after_canary(site, account(balance=State(int)), canary, lambda grain: grain.balance.save(500))
+    await store(site, account(balance=State(int), note=State(str)))
+
+    assert await site.refusals_of(canary) == ["account.balance"]
+
+
+@pytest.mark.gate
+async def test_only_a_finished_deployment_is_a_rollback_target(site):
+    first, canary, second, third = account(), *(account(**{name: State(int)}) for name in ("bonus", "stars", "points"))
+    async with site.running(first):
+        await site.warnings_of(canary)
+    for cls in (second, third, first):
+        await site.warnings_of(cls)
+    async with site.running(third) as cluster:
+        await inside(cluster, third, "a", lambda grain: grain.points.save(5))
+
+    assert [await site.refusals_of(cls) for cls in (canary, second)] == [["account.points"], []]
+
+
+@pytest.mark.gate
+async def test_map_of_a_canary_is_refused_only_once_it_has_entries(site):
+    old, new = account(paid=StateMap(str, int)), account(bills=StateMap(str, int))
+
+    await save_after_canary(site, old, new)
+    await save_after_canary(site, old, new, lambda grain: grain.paid.put("first", 5))
+
+    assert await site.refusals_of(new) == ["account.paid"]
+
+
+@pytest.mark.gate
+async def test_renamed_class_of_a_canary_is_refused_later(site):
+    wallet, purse = account("wallet"), account("purse")
+    await save_after_canary(site, wallet, purse)
+
+    assert await site.refusals_of(purse) == ["wallet"]
+    await site.migrate(purse, accept=["wallet"])
+    assert await site.refusals_of(purse) == []
+
+
+@pytest.mark.gate
+async def test_second_service_with_a_similar_kind_can_restart(site):
+    wallet, voucher = account("wallet"), account("voucher")
+    async with site.running(wallet) as cluster:
+        await store(site, voucher)
+        await inside(cluster, wallet, "a", lambda grain: grain.owner.save("Ada"))
+
+        assert await site.refusals_of(voucher) == []
+
+
+@pytest.mark.gate
+async def test_restart_of_an_old_member_does_not_hide_a_default(site):
+    await store(site, with_credits(0))
+    await site.migrate(with_credits(100), accept=["account.credits"])
+    async with site.running(with_credits(100)):
+        await site.warnings_of(with_credits(0))
+
+    assert await site.refusals_of(account(credits=State(int, default=0), note=State(str))) == ["account.credits"]
+
+
+@pytest.mark.gate
+async def test_canary_that_removes_a_state_does_not_hide_its_rename(site):
+    old = account(balance=State(int))
+    await save_after_canary(site, old, account(), lambda grain: grain.balance.save(500))
+
+    assert await site.refusals_of(account(credits=State(int))) == ["account.balance"]
+
+
+@pytest.mark.gate
+async def test_state_of_a_rolled_back_release_is_given_up_once(site):
+    await store(site, account())
+    async with site.running(canary := account(points=State(int))) as cluster:
+        await inside(cluster, canary, "a", lambda grain: grain.points.save(5))
+    await store(site, account())
+    visits = account(visits=State(int))
+
+    assert await site.refusals_of(visits) == ["account.points"]
+    await site.migrate(visits, accept=["account.points"])
+    assert [await site.refusals_of(cls) for cls in (visits, account(visits=State(int), age=State(int)))] == [[], []]
+
+
+@pytest.mark.slow
+async def test_crashed_canary_does_not_count_as_running(site):
+    old, new = account(balance=State(int)), account(credits=State(int))
+
+    async def count_running():
+        return len((await site.record())["running account"].split())
+
+    async with site.running(old) as cluster:
+        async with site.running(new) as canary:
+            await until(lambda: len(cluster.members) == 2)
+            assert await count_running() == 2
+            await internals(canary).abandon()
+        while await count_running() == 2:
+            await cluster.member_list.settled(0.1, 1)
+        await inside(cluster, old, "a", lambda grain: grain.balance.save(500))
+
+        assert await site.refusals_of(new) == ["account.balance"]
+
+
+@pytest.mark.gate
+async def test_incomplete_search_refuses_a_new_loss_but_no_harmless_edit(site, monkeypatch):
+    old, new = account(balance=State(int)), account(credits=State(int))
+    await save_after_canary(site, old, new)
+    monkeypatch.setattr(start_check, "LOSS_SEARCH_S", 0)
+
+    assert await site.refusals_of(new) == ["account.balance"]
+    assert await site.refusals_of(account(balance=State(int), note=State(str))) == []
+
+
+@pytest.mark.gate
+async def test_edit_before_the_first_grain_needs_no_later_search(site, monkeypatch):
+    await site.warnings_of(account(balance=State(int)))
+    await store(site, account(credits=State(int)))
+    monkeypatch.setattr(start_check, "LOSS_SEARCH_S", 0)
+
+    assert await site.warnings_of(account(credits=State(int), note=State(str))) == []
+
+
+@pytest.mark.gate
+async def test_entries_of_members_do_not_stay(site, monkeypatch):
+    async def members():
+        return [name for name in await site.record() if name.startswith("member ")]
+
+    with monkeypatch.context() as patch:  # as after a crash
+        patch.setattr(running_schemas.RunningSchemas, "_leave", lambda self: self._tasks.close())
+        await store(site, account())
+    assert len(await members()) == 1
+    monkeypatch.setattr(running_schemas, "JOIN_S_MAX", 0)
+
+    await store(site, account())
+
+    assert await members() == []

@@ -39,7 +39,7 @@ async def test_gathered_states_are_a_finding_until_each_is_accepted(site):
     assert found(await site.check(gathered)) == both
     assert await site.refusals_of(gathered) == ["account.status", "account.tenant"]
     await site.deploy_unchecked(gathered)
-    assert [await site.warnings_of(cls) for cls in (gathered, later)] == [["account.status", "account.tenant"]] * 2
+    assert await site.warnings_of(gathered) == await site.refusals_of(later) == ["account.status", "account.tenant"]
     assert found(await site.migrate(later)) == both
     with pytest.raises(ConfigError, match=r"moved to account\.data"):
         await site.migrate(later, erases=True)
