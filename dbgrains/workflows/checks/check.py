@@ -67,6 +67,8 @@ class RunChecker:
             return Prediction(run.name.id, "missing")
         if isinstance(run, UnreadableRun):
             return Prediction(run.name.id, "unreadable", run.reason)
+        if run.record.has_diverged:
+            return Prediction(run.name.id, "stays_blocked", run.record.problem)
         return await call_outside_task(asyncio.get_running_loop(), lambda: self._replay(run, now_us))
 
     def _replay(self, run: RunCopy, now_us: int) -> Prediction:

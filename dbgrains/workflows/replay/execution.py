@@ -39,6 +39,7 @@ from dbgrains.workflows.records import (
 from dbgrains.workflows.replay import cpython
 from dbgrains.workflows.replay.attempt import Action, Attempt
 from dbgrains.workflows.replay.claims import ENCLOSING, Claim, Claims
+from dbgrains.workflows.replay.code_digest import CodeDigest
 from dbgrains.workflows.replay.cpython import is_in_unordered_loop, is_unfinished
 from dbgrains.workflows.replay.findings import Finding, Findings
 from dbgrains.workflows.replay.journal_usage import WARNING_FULLNESS, JournalUsage
@@ -121,6 +122,10 @@ class Execution:
         """The exception that has escaped from the method."""
         self.findings = Findings()
         self.write_watch: WriteWatch | None = None
+        self.code: CodeDigest | None = None
+        """None if a replay should take changed arguments for an edit."""
+        self.accepted_entries = 0
+        """See `Record.accepted_entries`."""
         self.signals = Signals(self.findings)
         self.abandoned_watches: list[tuple[str, str]] = []
         """The run id and the token of each wait for a result that a new input has cancelled. The driver takes them."""
@@ -330,6 +335,8 @@ class Execution:
             if request.task is not None and is_in_unordered_loop(request.task.get_coro()):
                 self.findings.add(Finding("unordered_loop", request.action.signature.name))
         new_ids = iter(self._ids_of_new_steps(requests))
+        if recorded is None and self.code is not None:
+            self._decision.code = self.code.value
         for request in requests:
             attempt_id = request.id = request.id or next(new_ids)  # a retry already has its id
             signature = request.action.signature
@@ -356,11 +363,18 @@ class Execution:
         new_steps = [request.action.signature for request in requests if request.id is None]
         if (recorded := self._recorded) is None:
             return self._matcher.number(new_steps)
-        ids = self._matcher.match(new_steps, [one for one in recorded.started if one.id.attempt == 1])
+        first_attempts = [one for one in recorded.started if one.id.attempt == 1]
+        ids = self._matcher.match(new_steps, first_attempts, self._is_recorded_by_same_code)
         recorded_retries = (_as_retry(one.id) for one in recorded.started if one.id.attempt > 1)
         check_same(recorded_retries, (_as_retry(request.id) for request in requests if request.id is not None))
         check_compensation(recorded, self._decision)
         return ids
+
+    def _is_recorded_by_same_code(self) -> bool:
+        """True if this code has made the decision that is being replayed, and no operator has accepted a difference."""
+        if self.code is None or self._recorded is None or not self._recorded.code:
+            return False
+        return self._entry >= self.accepted_entries and self.code.is_unchanged_since(self._recorded.code)
 
     async def _supervise(self, method: WorkflowTask) -> None:
         """Wait for the method, end the tasks and async generators that it has left, and set `ending` or `restart`."""

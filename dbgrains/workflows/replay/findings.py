@@ -1,7 +1,7 @@
 """Findings: likely mistakes in a workflow's method. They do not block its run, because the code may be right.
 
-- A replay gives a step other values. Digests of its arguments, and of the scalars in its closure, show that. They miss
-  other objects in closures, and the closures in entries of 0.4.0.
+- A replay of edited code gives a step other values. Digests of its arguments, and of the scalars in its closure, show
+  that. They miss other objects in closures, and the closures in entries of 0.4.0.
 - A loop over a set starts steps. The set's iterator in the task that requests the step shows that. A list made from a
   set is missed, until a replay differs.
 - A `gather` fails before its other branches end. The callback that ends it shows that.
@@ -27,8 +27,8 @@ FINDINGS_MAX: Final = 100
 
 _MESSAGES: Final[dict[FindingKind, str]] = {
     "changed_arguments": (
-        "a replay gave a workflow step other values than it ran with. Compute ids, times, prices and the order of a "
-        "set in a step"
+        "a replay gave a workflow step other values than it ran with. Unless you have edited them, compute ids, "
+        "times, prices and the order of a set in a step"
     ),
     "changed_wait": (
         "a replay may have changed the outcome of a wait that dbgrains 0.4.0 has recorded. Check the run, and restore "

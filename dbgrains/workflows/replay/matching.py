@@ -3,20 +3,21 @@
 A step is identified by its name and a count. The order in which concurrent tasks reach their steps differs between
 Python versions. So steps with one name that start after the same input are matched by their arguments.
 
-A step whose name occurs once in its run may change its arguments, which is only reported. With a repeated name, such a
-change cannot be distinguished from a loop that runs in another order, which would get the results of other items.
+An edit may change the arguments of a step whose name occurs once in its run, which is only reported. With a repeated
+name, such a change cannot be distinguished from a loop that runs in another order, which would get the results of other
+items. Unchanged code may change no arguments, because the run would continue with other values than it has sent.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from operator import attrgetter
 from typing import Final
 
-from dbgrains.workflows.records import AttemptId, Decision, Started, StepKind
+from dbgrains.workflows.records import DIVERGED, AttemptId, Decision, Started, StepKind
 from dbgrains.workflows.replay.findings import Finding, Findings
 
 NAMES_SHOWN_MAX: Final = 5
@@ -68,21 +69,33 @@ class StepMatcher:
                 )
         return [AttemptId(step.name, self._count_or_raise(step.name), 1) for step in steps]
 
-    def match(self, steps: Sequence[Signature], recorded: Sequence[Started]) -> list[AttemptId]:
+    def match(
+        self, steps: Sequence[Signature], recorded: Sequence[Started], is_same_code: Callable[[], bool]
+    ) -> list[AttemptId]:
         """Give each step of a replay the id of the `recorded` step with the same name and arguments.
 
-        Changed arguments get only a warning if the name is unique in the run. With a repeated name, as in a loop, the
-        step might get the result of another item, so that raises MismatchError, as a changed name does.
+        After an edit, changed arguments get only a warning if the name is unique in the run. Any other difference
+        raises MismatchError. `is_same_code` may take milliseconds, so it is called only for a difference.
         """
         check_same((one.id.name for one in recorded), (step.name for step in steps))
         matched = _match_by_arguments(steps, recorded)
-        closures = {one.id: one.closure_digest for one in recorded}  # hashes of captured variables, or empty
+        by_id = {one.id: one for one in recorded}
         ids = []
         for index, step in enumerate(steps):
             recorded_id = matched.get(index)
-            if recorded_id is None:
+            started = None if recorded_id is None else by_id[recorded_id]
+            has_other_values = started is None or started.closure_digest not in (b"", step.closure_digest)
+            # Only the stable digest covers the generated defaults of a model. An edit of its class changes it too.
+            has_other_defaults = started is not None and b"" != started.stable_digest != step.stable_digest != b""
+            if (has_other_values or has_other_defaults) and is_same_code():
+                raise MismatchError(
+                    f"{DIVERGED} gave step {step.name!r} other values than it has sent, so later steps would not match "
+                    "it. Use `workflow.uuid()` and `workflow.now()`, sort sets, and compute other values that change "
+                    "in a step. To continue this run with the new values, call `retry()`"
+                )
+            if started is None:
                 self._changed.add(step.name)
-            if recorded_id is None or closures[recorded_id] not in (b"", step.closure_digest):
+            if has_other_values:
                 self._findings.add(Finding("changed_arguments", step.name))
             count = self._count_or_raise(step.name)  # raises if a name in `_changed` occurs more than once
             ids.append(recorded_id or AttemptId(step.name, count, attempt=1))

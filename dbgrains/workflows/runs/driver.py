@@ -219,9 +219,9 @@ class Driver:
 
     @property
     def is_blocked_by_other_deployment(self) -> bool:
-        """True if the run was blocked by another deployment, whose code may differ from this member's."""
+        """True if the run was blocked by another deployment, and this member's code may have fixed that."""
         record = self._store.record
-        return record.state == "blocked" and record.blocked_in != self._host.deployment
+        return record.state == "blocked" and record.blocked_in != self._host.deployment and not record.has_diverged
 
     @property
     def has_attempts(self) -> bool:
@@ -512,8 +512,10 @@ class Driver:
     @contextmanager
     def _open_dry_run(self) -> Iterator[Execution]:
         """Yield a temporary execution that starts no step. `Rewind` uses it to check if a failed run can resume."""
+        execution = self._open_execution(self._store.record)
+        execution.code = None  # if the run diverges, its real replay blocks it, which `retry()` can resolve
         try:
-            yield self._open_execution(self._store.record)
+            yield execution
         finally:
             self._unload()
 

@@ -17,6 +17,7 @@ from dbgrains.jobs.reminders.schedule import NEVER_US
 from dbgrains.serialization.plain import as_stored
 from dbgrains.serialization.references import in_name_of
 from dbgrains.workflows.records import AttemptOutcome, EndState
+from dbgrains.workflows.replay.code_digest import CodeDigest
 from dbgrains.workflows.replay.execution import Execution, require_execution
 from dbgrains.workflows.runs.member_limits import MemberLimits, WorkflowLimits
 from dbgrains.workflows.runs.restart import NOT_RETURNED, Restart
@@ -78,6 +79,7 @@ class WorkflowHost:
     ) -> None:
         self.kind, self.function, self.method = kind, function, method
         self._invoke = self._invoker_of(function)
+        self._code = CodeDigest(kind._base, method.attribute)
         self._keep, self._keep_failed = keep, keep_failed
         self.deployment = deployment
         """Identifies this start of the member. A run that is blocked under another ID may find fixed code here."""
@@ -126,6 +128,7 @@ class WorkflowHost:
 
         replay = Execution(record.seed, body)
         replay.earlier_problem = record.problem
+        replay.code, replay.accepted_entries = self._code, record.accepted_entries
         replay.write_watch = self.write_watch
         return replay
 

@@ -41,7 +41,7 @@ def next_round(store: RunStore, last: Change, execution: Execution, request: Sta
     """
     record = last.record
     now_us = max(store.now_us, record.updated_us)
-    record = replace(record, entries=0, journal_bytes=0, exempt=NO_ENTRIES)  # an empty journal
+    record = replace(record, entries=0, journal_bytes=0, exempt=NO_ENTRIES, accepted_entries=0)  # an empty journal
     record = replace(record, is_running=True, timer_us=None, losses=0)  # due now, with no crashes counted
     record = replace(
         record,

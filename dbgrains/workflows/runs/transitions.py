@@ -72,4 +72,6 @@ def without_queued_tickets(record: Record) -> Record:
 
 
 def unblocked(record: Record) -> Record:
-    return replace(record, problem="", is_running=True, losses=0, paused_until_us=None)
+    """For a run that has diverged, this accepts other arguments for the steps so far, in all later replays too."""
+    accepted = record.entries if record.has_diverged else record.accepted_entries
+    return replace(record, problem="", is_running=True, losses=0, paused_until_us=None, accepted_entries=accepted)

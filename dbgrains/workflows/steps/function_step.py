@@ -195,7 +195,7 @@ def _signature_of(name: str, call: partial[object]) -> Signature:
 
     In `step("pay", charge, client, 25)`, only 25 is data that can be hashed. The `id`s of `charge` and `client` are
     collected in `opaque` during the encoding. They are never stored, and only reveal concurrent steps that differ
-    although their hashes are equal. The variables that a lambda captures get a separate hash, for a warning.
+    although their hashes are equal. The variables that a lambda captures get a separate hash.
     """
     function = call.func
     opaque = [id(function.__self__), id(function.__func__)] if isinstance(function, MethodType) else [id(function)]
@@ -239,7 +239,7 @@ def _encoded(arguments: list[object], *, uses_stand_ins: bool = True) -> tuple[b
 def _closure_digest(function: object) -> bytes:
     """Hash the immutable values that a lambda or a nested function captures. They serve as its arguments.
 
-    A replay with another hash only logs a warning, so it is acceptable to miss a change, such as two swapped values.
+    The hash does not match steps with their results, so it is acceptable to miss a change, such as two swapped values.
     """
     if not isinstance(function, FunctionType) or "<locals>" not in function.__qualname__:
         return b""

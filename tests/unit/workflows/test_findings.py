@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import suppress
-from uuid import uuid4
 
 import pytest
 from structlog.testing import capture_logs
@@ -28,24 +27,6 @@ async def warnings_of(cluster, before_replay):
     return [one for one in lines if one.get("run") == run.id and one["event"] != "workflow step failed"]
 
 
-async def random_argument(_):
-    await workflow.step("book", note, str(uuid4()))
-
-
-async def random_closure(_):
-    booking = uuid4()
-    await workflow.step("book", lambda: note(str(booking)))
-
-
-async def random_default(_):
-    booking = uuid4().hex
-    await workflow.step("book", lambda booking=booking: note(booking))
-
-
-async def random_call(order):
-    await order.set_status(str(uuid4()))
-
-
 async def loop_over_set(_):
     for _, name in enumerate(set("abc")):
         await workflow.step("book", note, name)
@@ -59,10 +40,6 @@ async def failed_gather(_, **options):
 @pytest.mark.parametrize(
     ("script", "text", "step"),
     [
-        (random_argument, "other values", "book"),
-        (random_closure, "other values", "book"),
-        (random_default, "other values", "book"),
-        (random_call, "other values", "order/17.set_status"),
         (loop_over_set, "loop over a set", "book"),
         (failed_gather, "TaskGroup", None),
     ],
