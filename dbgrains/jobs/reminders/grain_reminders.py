@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
@@ -145,6 +145,8 @@ class GrainReminders:
         has finished, so a grain can set it at each activation. With `at`, the schedule is the same if `at` is one of
         its due times. Any other change, even of `attempts`, restarts the schedule and drops a pending due time.
 
+        `on_started` does not postpone a reminder that is due, because its call may have caused the activation.
+
         A finished reminder stays finished if `on_started` sets it, and restarts if a method sets it. To restart it
         during its last call, `cancel` it first. If the class has `on_started`, a finished reminder with `times` or
         `until` stays stored until it is cancelled.
@@ -201,26 +203,22 @@ class GrainReminders:
         is_over = plan.until_us and (first_us > plan.until_us or (is_starting and now_us > plan.until_us))
         is_bounded = any(one is not None for one in (at, until, times))
         must_compare = is_recurring and (is_bounded or block is not None)  # otherwise the store's `keep` does that
-        current = None
-        if must_compare:
-            current = await self._current(block, name)
-            if current is not None and current.plan == plan_text:
-                is_same = is_unchanged(
-                    *current.read(), current.due_us, None if at is None else first_us, is_starting=is_starting
-                )
-                if is_same or is_over:
-                    self._on_set(self._grain)
-                    return reminder_of(current)
+        current = await self._current(block, name) if must_compare or (is_starting and not is_recurring) else None
+        if must_compare and current is not None and current.plan == plan_text:
+            is_same = is_unchanged(
+                *current.read(), current.due_us, None if at is None else first_us, is_starting=is_starting
+            )
+            if is_same or is_over:
+                self._on_set(self._grain)
+                return reminder_of(current)
         if is_over:
             if not is_starting:
                 raise ConfigError(f"{what}: it would never be due: its first due time would be after {until}")
             await self.cancel(name)
             return Reminder(name, plan.method, from_us(plan.until_us), over=True)
         if is_starting and current is not None and await self._is_due(current, plan.method):
-            # Its call may have caused this activation. A new first time would skip that call, in every period.
+            # Its call may have caused this activation. A new first time would skip that call, at each activation.
             due_us = first_us = current.due_us
-        if is_starting and not is_recurring:
-            await self._warn_if_due(block, name, plan.method, is_postponed=first_us > now_us)
         progress = self._first_progress(plan, is_starting=is_starting).as_text()
         grain = self._grain
         if block is not None:
@@ -238,31 +236,11 @@ class GrainReminders:
         return reminder_of(stored)
 
     async def _is_due(self, current: StoredReminder, method: str) -> bool:
-        """True if a stored reminder is recurring, and waits for its call of `method`."""
+        """True if a stored reminder waits for its call of `method`."""
         plan, progress = current.read()
-        if plan.schedule is None or plan.method != method or progress.over or progress.failed:
+        if plan.method != method or progress.over or progress.failed:
             return False
         return current.due_us <= await resending(self._context, partial(latest_us, self._store, self._grain))
-
-    async def _warn_if_due(self, block: OpenTransaction | None, name: str, method: str, *, is_postponed: bool) -> None:
-        """Warn if `on_started` replaces a due one-time reminder, whose own call may have caused this activation."""
-        context, current = self._context, None
-        if not is_postponed:
-            return  # the outdated call is skipped, and the new one follows immediately
-        with suppress(StorageUnavailableError):  # a check must not fail the activation
-            current = await self._current(block, name)
-        context.check_fence()
-        if current is None or current.due_us > self._store.now_us:
-            return
-        plan, progress = current.read()
-        if not (progress.failed or plan.every_us or plan.cron):
-            advice = "its call is skipped. Set it in a method, or only if `reminders.list()` lacks it"
-            context.system.summary.warning_once(
-                "on_started replaces a one-time reminder that is due",
-                {"identity": context.identity, "reminder": name, "help": advice},
-                kind=context.kind,
-                method=method,
-            )
 
     def _first_progress(self, plan: Plan, *, is_starting: bool) -> Progress:
         """The progress of a new reminder. If `on_started` may set it again, it stays stored after its last call."""
