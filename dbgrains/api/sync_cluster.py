@@ -29,7 +29,7 @@ from dbgrains.config.checks import UrlObject
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.core.grains.reference import GrainReference, attribute_of, bind_headers, contract_of
-from dbgrains.core.grains.search import Page, StateOf, ValuePage
+from dbgrains.core.grains.search import Loops, Page, Search, StateOf, ValuePage
 from dbgrains.core.grains.streams import buffered_items
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StreamLostError
 from dbgrains.extensions.django.hooks import headers_of_blocking_call
@@ -419,18 +419,20 @@ class _Items(Iterator[Any]):
 class SyncSearch[T](_Items):
     """The results of `SyncCluster.find` or `runs`. Iterate with `for`, or call `page` or `count`."""
 
+    def __init__(self, thread: ClusterThread, search: Search[Any], read: Callable[[Any], T]) -> None:
+        super().__init__(thread, search._reader, read)  # each batch would count as a loop over the search itself
+        self._search, self._loops = search, Loops()
+
     def __iter__(self) -> Iterator[T]:
-        """Never restarts: a second loop looks like the next `islice(search, 100)`, which would then never end."""
-        if self._is_over and self._has_begun and self._error is None:
-            self._thread.cluster.system.summary.warning_once(
-                "a loop over a finished search finds nothing",
-                {},
-                help="call find(...) again, or keep list(search); this is harmless after the last of several batches",
-            )
+        self._loops.start()
         return self
 
     def __next__(self) -> T:
-        item: T = super().__next__()
+        try:
+            item: T = super().__next__()
+        except StopIteration:
+            self._loops.finish()
+            raise
         return item
 
     @overload
@@ -441,10 +443,10 @@ class SyncSearch[T](_Items):
 
     def page(self, size: int, *, after: str | None = None, values: StateOf[Any] | None = None) -> Page[T]:
         """Return up to `size` items, at most 1,000. For `after` and `values`, see `Search.page`."""
-        page: Page[Any] = self._thread.run(self._stream.page(size, after=after, values=values))
+        page: Page[Any] = self._thread.run(self._search.page(size, after=after, values=values))
         return replace(page, items=[self._read(item) for item in page.items])
 
     def count(self) -> int:
         """Return the number of matching items, up to the `limit` of the search."""
-        total: int = self._thread.run(self._stream.count())
+        total: int = self._thread.run(self._search.count())
         return total

@@ -58,11 +58,43 @@ class StateOf[V](Protocol):
 type _ValuesOf = Callable[[object], Callable[[Sequence[bytes]], Awaitable[list[tuple[str, Any]]]]]
 
 
+class Loops:
+    """Counts the loops over one search. After a `break`, the next loop resumes, and may rightly find nothing."""
+
+    def __init__(self) -> None:
+        self._started = self._finished = 0
+
+    def start(self) -> None:
+        """Raise ConfigError if every earlier loop has run to the end of the results."""
+        if self._finished and self._finished >= self._started:
+            raise ConfigError(
+                "an earlier loop has read this search to its end, so this one would find nothing. Search again, or "
+                "keep the results in a list. For batches, use `page` or `itertools.batched`"
+            )
+        self._started += 1
+
+    def finish(self) -> None:
+        self._finished += 1
+
+
+class SearchReader[G](PageReader[G]):
+    def __init__(self, kind: str, pages: AsyncGenerator[Sequence[G]]) -> None:
+        super().__init__(f"search for {kind}", pages)
+        self.loops = Loops()
+
+    async def __anext__(self) -> G:
+        try:
+            return await super().__anext__()
+        except StopAsyncIteration:
+            self.loops.finish()
+            raise
+
+
 class Search[G](AsyncIterator[G]):
     """The grains that `cluster.find` matches. Iterate with `async for`, or call `page` or `count`.
 
     A search is an iterator, so loops share one position: they resume after a `break` or a timeout, and concurrent loops
-    divide the results. To read the results again, call `find` again.
+    divide the results. Once all loops have run to the end, another one raises ConfigError, so call `find` again.
     """
 
     def __init__(
@@ -81,6 +113,7 @@ class Search[G](AsyncIterator[G]):
         self._reader = self._new_reader()
 
     def __aiter__(self) -> AsyncIterator[G]:
+        self._reader.loops.start()
         return self._reader
 
     async def __anext__(self) -> G:
@@ -90,9 +123,9 @@ class Search[G](AsyncIterator[G]):
         """Stop reading. `anext` then returns no more items."""
         await self._reader.aclose()
 
-    def _new_reader(self) -> PageReader[G]:
+    def _new_reader(self) -> SearchReader[G]:
         batches = read_batches(self._run, self._query, self._limit, self._grain_at)
-        return PageReader(f"search for {self._query.kind}", batches)
+        return SearchReader(self._query.kind, batches)
 
     @overload
     async def page(self, size: int, *, after: str | None = None, values: None = None) -> Page[G]: ...

@@ -10,8 +10,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import Final
 
-from dbgrains.core.grains.page_reader import PageReader
-from dbgrains.core.grains.search import Search, read_batches
+from dbgrains.core.grains.search import Search, SearchReader, read_batches
 from dbgrains.interfaces.state_index import END_OF_VALUE, identity_in
 from dbgrains.workflows.runs.state_index import TIME_MARK
 
@@ -20,9 +19,9 @@ REMEMBERED_MAX: Final = 1_000_000
 
 
 class RunSearch[G](Search[G]):
-    def _new_reader(self) -> PageReader[G]:
+    def _new_reader(self) -> SearchReader[G]:
         batches = read_batches(self._run, self._query, self._limit, bytes)
-        return PageReader(f"search for {self._query.kind}", _without_repeats(batches, self._grain_at))
+        return SearchReader(self._query.kind, _without_repeats(batches, self._grain_at))
 
 
 async def _without_repeats[G](

@@ -7,7 +7,7 @@ import random
 import re
 from base64 import urlsafe_b64encode
 from dataclasses import dataclass
-from itertools import islice
+from itertools import batched, islice
 from typing import Any
 
 import pytest
@@ -287,25 +287,44 @@ async def test_failed_upgrade_names_grain():
             await cluster.find(Broken, Broken.active > 0).count()
 
 
-async def test_repeated_loop_is_empty():
+@pytest.mark.parametrize("stored", [{}, {"a": 1}])
+async def test_second_loop_raises(stored):
     async with Cluster("chats", kinds=[Chat]) as cluster:
-        await touch_all(cluster, {"a": 1})
+        await touch_all(cluster, stored)
+        search = cluster.find(Chat, Chat.active > 0)
+        assert names([chat async for chat in search]) == list(stored)
+
+        with pytest.raises(ConfigError, match="Search again"):
+            async for _ in search:
+                pass
+        assert await search.count() == len(stored)
+
+
+@pytest.mark.parametrize("stored", [{}, {"a": 1, "b": 2}])
+async def test_workers_share_a_search(stored):
+    async def work():
+        return [chat async for chat in search]
+
+    async with Cluster("chats", kinds=[Chat]) as cluster:
+        await touch_all(cluster, stored)
         search = cluster.find(Chat, Chat.active > 0)
 
-        found = [names([chat async for chat in search]) for _ in range(3)]
+        found = await asyncio.gather(*(work() for _ in range(4)))
 
-    assert found == [["a"], [], []]
+        assert sorted(names(chat for part in found for chat in part)) == list(stored)
+        with pytest.raises(ConfigError, match="Search again"):
+            await work()
 
 
-async def test_while_condition_reads_once():
+async def test_late_worker_finds_nothing_while_another_is_busy():
     async with Cluster("chats", kinds=[Chat]) as cluster:
-        await touch_all(cluster, {"a": 1})
-        search, found = cluster.find(Chat, Chat.active > 0), []
+        await touch_all(cluster, {"a": 1, "b": 2})
+        search = cluster.find(Chat, Chat.active > 0)
 
-        while len(found) < 3 and (batch := [chat async for chat in search]):
-            found += batch
+        async for _ in search:
+            others = [names([chat async for chat in search]) for _ in range(2)]
 
-    assert names(found) == ["a"]
+    assert others == [["b"], []]
 
 
 async def test_chunked_read_terminates():
@@ -318,7 +337,7 @@ async def test_chunked_read_terminates():
         assert names([chat async for chat in search]) == []
 
 
-@pytest.mark.parametrize(("size", "lengths"), [(2, [2, 1, 0]), (3, [3, 0, 0]), (100, [3, 0, 0])])
+@pytest.mark.parametrize(("size", "lengths"), [(2, [2, 1, 0]), (3, [3, 0, 0])])
 def test_sync_batches_terminate(size, lengths):
     with SyncCluster("chats", kinds=[Chat]) as cluster:
         for name in "abc":
@@ -326,6 +345,20 @@ def test_sync_batches_terminate(size, lengths):
         search = cluster.find(Chat, Chat.active > 0)
 
         assert [len(list(islice(search, size))) for _ in lengths] == lengths
+
+
+@pytest.mark.parametrize(
+    "read",
+    [list, lambda search: sorted(str(one) for one in search), lambda search: next(batched(search, 9, strict=False))],
+)
+def test_second_sync_loop_raises(read):
+    with SyncCluster("chats", kinds=[Chat]) as cluster:
+        cluster.grain(Chat, "a").touch(1)
+        search = cluster.find(Chat, Chat.active > 0)
+        assert len(read(search)) == 1
+
+        with pytest.raises(ConfigError, match="Search again"):
+            read(search)
 
 
 @pytest.mark.parametrize(
