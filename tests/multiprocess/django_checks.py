@@ -86,10 +86,13 @@ class Connections(TransactionTestCase):
                 pid = getattr(self.clerk, name)()
                 asyncio.run(until(lambda pid=pid: asyncio.to_thread(is_closed, pid)))
 
-    def test_turns_reuse_connections_without_conn_max_age(self):
+    def test_turns_reuse_connections_only_with_conn_max_age(self):
+        assert len({self.clerk.in_method() for _ in range(20)}) == 20
+        self.keep_connections()
         assert len({self.clerk.in_method() for _ in range(20)}) < 10
 
     def test_connection_that_broke_in_the_pool_is_replaced(self):
+        self.keep_connections()
         pid = self.clerk.in_method()
 
         query("SELECT pg_terminate_backend(%s, 10000)", pid)

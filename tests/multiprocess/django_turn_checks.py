@@ -11,7 +11,7 @@ from uuid import uuid4
 
 from asgiref.sync import async_to_sync, sync_to_async
 from django.core.management import BaseCommand, call_command
-from django.db import DatabaseError, InternalError, close_old_connections, connection, connections, transaction
+from django.db import DatabaseError, InternalError, connection, connections, transaction
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_save
 from django.http import HttpResponse
@@ -196,7 +196,11 @@ class Hooked(Grain):
 
 
 class Case(TransactionTestCase):
+    max_age = 60
+    """Most tests are about reused connections."""
+
     def setUp(self):
+        self.enterContext(patch.dict(connection.settings_dict, CONN_MAX_AGE=self.max_age))
         gate.__init__()
         self.shop = self.enterContext(SyncCluster("test", kinds=[Worker, Hooked]))
         self.addCleanup(gate.opened.set)
@@ -247,7 +251,6 @@ def create_tenants(test):
 class Turns(Case):
     def setUp(self):
         create_tenants(self)
-        self.addCleanup(connection.settings_dict.update, CONN_MAX_AGE=0)
         super().setUp()
 
     def count_open_connections(self):
@@ -299,13 +302,20 @@ class Turns(Case):
         assert tuple(self.shop.grain(Worker, "one").read_in_steps()) == TENANTS
 
     def test_persistent_connection_is_reused(self):
-        connection.settings_dict["CONN_MAX_AGE"] = 60
         worker = self.shop.grain(Worker, "one")
 
         assert len({worker.sql("SELECT pg_backend_pid()") for _ in range(20)}) < 10
 
+    def test_by_default_each_turn_has_a_new_session(self):
+        connection.settings_dict["CONN_MAX_AGE"] = 0
+        worker = self.shop.grain(Worker, "one")
+
+        for _ in range(10):
+            worker.sql("SELECT set_config('app.tenant', 'north', true)")
+            assert worker.sql("SELECT current_setting('app.tenant', true)") is None
+        assert len({worker.sql("SELECT pg_backend_pid()") for _ in range(10)}) == 10
+
     def test_setting_does_not_reach_later_turns(self):
-        connection.settings_dict["CONN_MAX_AGE"] = 60
         worker = self.shop.grain(Worker, "one")
 
         for sql in ("SET app.tenant = north", "SELECT set_config('app.tenant', 'north', false)"):
@@ -369,13 +379,11 @@ class Turns(Case):
         assert len(gate.arrived) == SLOTS + 1
 
     def test_tenant_of_a_library_does_not_reach_later_turns(self):
-        connection.settings_dict["CONN_MAX_AGE"] = 60
         worker = self.shop.grain(Worker, "one")
 
         assert [worker.swap_tenant("north") for _ in range(10)] == [""] * 10
 
     def test_reused_connection_is_set_up_like_a_new_one(self):
-        connection.settings_dict["CONN_MAX_AGE"] = 60
         self.run_on_connect("SET statement_timeout = '7min'")
         worker = self.shop.grain(Worker, "one")
 
@@ -616,13 +624,13 @@ class Turns(Case):
         assert [worker.sql("EXECUTE seven") for _ in range(10)] == [7] * 10
 
     def test_closed_connection_is_reset_and_reused(self):
-        def like_channels():
+        def close_and_query():
             query("SET search_path = north")
-            close_old_connections()
+            connection.close()
             assert query("SELECT current_schema()") == "public"
             return query("SELECT pg_backend_pid()")
 
-        assert len({self.run_in_turn(like_channels) for _ in range(20)}) < 10
+        assert len({self.run_in_turn(close_and_query) for _ in range(20)}) < 10
 
     def test_connection_that_refused_a_write_is_not_reused(self):
         def write():
@@ -791,6 +799,16 @@ class PgBouncer(Case):
 
 
 class DjangosPool(Case):
+    max_age = 0  # Django's pool allows no other
+
+    def test_connection_is_reset_and_reused(self):
+        def swap_path():
+            assert query("SHOW search_path") != "north"
+            query("SET search_path = north")
+            return query("SELECT pg_backend_pid()")
+
+        assert len({self.run_in_turn(swap_path) for _ in range(20)}) < 10
+
     def test_steps_that_empty_the_pool_do_not_block_calls(self):
         connection.close()
         runs = [self.shop.grain(Worker, str(number)).report_in_step.start() for number in range(20)]

@@ -8,7 +8,8 @@ calls go first, then calls, then jobs and steps. Turns that wait with a connecti
 its size every 50 ms, so that others still get one. `sessions` has the exceptions that prevent deadlocks. At the
 database's connection limit, code without a deadline waits for 30 seconds.
 
-PostgreSQL's reset leaves a custom setting such as `app.tenant` as `''`, where a new session has NULL. A connection is
-closed instead if it has had an error, is in a transaction, listens on a channel or has a statement of `PREPARE`, or if
-the application has kept the driver's connection or a cursor. Other databases have no reset, so theirs are all closed.
+PostgreSQL's reset leaves a custom setting such as `app.tenant` as `''`, where a new session has NULL. So a connection
+is reused only where Django's own settings would. Even then it is closed if it has had an error, is in a transaction,
+listens on a channel or has a statement of `PREPARE`, or if the application has kept the driver's connection or a
+cursor. Other databases have no reset, so theirs are all closed.
 """

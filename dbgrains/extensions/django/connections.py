@@ -132,9 +132,8 @@ class _Borrower:
             self._warn_of_limit()
             time.sleep(RETRY_S)
             return None
-        max_age = wrapper.settings_dict["CONN_MAX_AGE"]
-        is_djangos_own = open_new.__module__.startswith("django.")  # others may connect differently for each tenant
-        expires_at = math.inf if max_age is None or (is_djangos_own and not max_age) else time.monotonic() + max_age
+        max_age = wrapper.settings_dict["CONN_MAX_AGE"]  # by default 0, so the connection is closed after its turn
+        expires_at = math.inf if max_age is None else time.monotonic() + max_age
         level = getattr(wrapper, "isolation_level", None)
         return Pooled(driver, wrapper.alias, parameters, level, _modes_of(driver), expires_at)
 
