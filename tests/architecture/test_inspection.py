@@ -31,6 +31,7 @@ READS = {
     "workflows/replay/cpython": (
         "The frames of asyncio, the application's function that sets a timer, and loops over sets"
     ),
+    "workflows/replay/code_names": "The instructions of a workflow and its helpers, and the names that they use",
     "workflows/replay/cleanup": "The cleanup blocks around a step",
     "workflows/replay/legacy_cleanup": "The cleanup blocks around a step",
     "workflows/replay/unwinding": "The suspended coroutines of a run that leaves memory",

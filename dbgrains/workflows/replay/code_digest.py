@@ -38,7 +38,7 @@ from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.contract import WorkflowDeclaration
 from dbgrains.serialization.annotations import field_names
 from dbgrains.util.introspection import annotations_of, captured_values, module_of, type_hints
-from dbgrains.workflows.replay.code_names import STEP, Import, Path, names_in
+from dbgrains.workflows.replay.code_names import STEP, Import, Path, names_in, own_code_of
 
 OBJECTS_MAX: Final = 100_000
 """Limits the time for huge constants. The objects that are furthest from the method are omitted."""
@@ -181,7 +181,7 @@ class _Walk:
 
     def _add_function(self, function: FunctionType) -> None:
         variables = captured_values(function)
-        code = function.__code__
+        code = own_code_of(function)
         if code.co_argcount and any(_defines(base, function) for base in self._cls.__mro__):
             variables[code.co_varnames[0]] = self._cls  # it stands for `self`
         self._pending += (function.__defaults__, function.__kwdefaults__, _annotations_of(function))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dis
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from types import CodeType
+from types import CodeType, FunctionType
 from typing import Final, NamedTuple
 
 STEP: Final = "step"
@@ -40,6 +40,11 @@ class CodeNames(NamedTuple):
     """The global and nonlocal variables that it assigns to."""
 
 
+def own_code_of(function: FunctionType) -> CodeType:
+    """For a decorator's wrapper, that is not the code of the function that it wraps."""
+    return function.__code__
+
+
 @lru_cache(maxsize=4096)
 def names_in(code: CodeType) -> CodeNames:
     instructions = [one for one in dis.get_instructions(code) if one.opname not in ("NOP", "NOT_TAKEN", "EXTENDED_ARG")]
@@ -53,7 +58,7 @@ def names_in(code: CodeType) -> CodeNames:
 
 def _text_of(instruction: dis.Instruction) -> str:
     argument = instruction.argval
-    if instruction.jump_target is not None or isinstance(argument, CodeType):
+    if instruction.opcode in dis.hasjump or isinstance(argument, CodeType):
         return instruction.opname
     if isinstance(argument, frozenset):  # its order differs between processes
         argument = sorted(map(repr, argument))
