@@ -37,13 +37,14 @@ it is encoded. Prefer that error to a new special case.
     writer_source                   generates the function that writes the fields of a record or model
     after_decode                    checks constraints outside models, and fills in dataclass defaults
     losses, changes                 refuse a value by the classes in it; compare it with its round trip
-    object_walk                     finds the objects in a value, by class
-    type_check                      recognizes the models and JSON data that need no such comparison
+    open_positions, object_walk     find the parts of a value that need those checks; the objects in them, by class
+    type_check                      recognizes the values that need neither
     redaction                       removes input values from validation errors
     nesting                         the limit on nested lists and dicts
     stable_digest                   recognizes equal arguments across processes and deployments
     json_trailer                    carries the web form of a message that has no keys
     web                             hides secrets from web clients, and reads and writes their JSON
+    transcoding                     writes the JSON of plain models without creating them
     annotations, pydantic_api       helpers for `typing` and pydantic
     plain, references               scalars and msgpack extensions; grain references
     times                           offsets, zones and folds

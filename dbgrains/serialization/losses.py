@@ -55,7 +55,7 @@ def has_untyped(node: Node) -> bool:
 
 def check_untyped(plain: object) -> list[Any]:
     """`check_objects` for all objects in a plain form."""
-    return check_objects(objects_in(plain))
+    return check_objects(objects_in([plain]))
 
 
 def check_objects(found: Iterable[tuple[Any, list[Any]]]) -> list[Any]:
@@ -102,7 +102,7 @@ def _revealed(cls: type, name: str, reason: str) -> TypeError:
 
 def check_finite(plain: object) -> None:
     """Raise TypeError for infinity and NaN, which msgspec writes to JSON as null."""
-    for cls, objects in objects_in(plain, PLAIN - {float}):
+    for cls, objects in objects_in([plain], PLAIN - {float}):
         if cls is float and not all(map(math.isfinite, objects)):
             raise TypeError("JSON has no infinity or NaN; register the class without codec='json'")
 
@@ -130,7 +130,7 @@ def trial_check(node: Node, decode: Callable[[bytes], Any], *, is_result: bool =
         if is_untried and len(payload) <= _TRIAL_BYTES_MAX:
             is_untried = False
         elif not any(map(type.__subclasses__, named)) or not any(
-            adds_fields(cls) and cls not in reported for cls, _ in objects_in(value)
+            adds_fields(cls) and cls not in reported for cls, _ in objects_in([value])
         ):
             return
         try:

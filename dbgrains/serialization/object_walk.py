@@ -8,7 +8,7 @@ from __future__ import annotations
 import datetime
 from collections import deque
 from collections.abc import Iterable, Iterator
-from itertools import compress
+from itertools import chain, compress
 from operator import attrgetter
 from typing import Any, Final
 
@@ -23,15 +23,17 @@ PLAIN: Final = _CONTAINERS | SCALAR_TYPES - {datetime.datetime, datetime.time}
 
 _BUILT_IN: Final = frozenset(cls for cls in PLAIN if cls.__module__ == "builtins")
 
-_JSON: Final = frozenset({type(None), bool, int, float, str, bytes, list, dict})
+_JSON_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+
+_JSON: Final = _JSON_SCALARS | {list, dict}
 
 _UNCHECKED_LEVELS: Final = 20
 """Below this depth, containers are deduplicated too. A serializer may have hidden a cycle from the encoder."""
 
 
-def objects_in(value: object, skipped: frozenset[type] = PLAIN) -> Iterator[tuple[type, list[Any]]]:
-    """Yield the objects in `value` that are not of a `skipped` class, grouped by depth and class."""
-    level, depth = [value], 0
+def objects_in(values: list[Any], skipped: frozenset[type] = PLAIN) -> Iterator[tuple[type, list[Any]]]:
+    """Yield the objects in `values` that are not of a `skipped` class, grouped by depth and class."""
+    level, depth = values, 0
     seen: set[int] = set()
     while level:
         if (depth := depth + 1) > _UNCHECKED_LEVELS:
@@ -49,15 +51,23 @@ def objects_in(value: object, skipped: frozenset[type] = PLAIN) -> Iterator[tupl
         level = parts
 
 
-def is_json(value: object) -> bool:
-    """True if `value` has only lists, dicts, bytes and the scalars of JSON, and is too shallow to fail a decoder."""
-    level = [value]
+def is_json(values: list[object]) -> bool:
+    """True for only lists, dicts, bytes and the scalars of JSON, if they are too shallow to fail a decoder."""
+    level = values
     for _ in range(_UNCHECKED_LEVELS):
-        if not _JSON.issuperset(map(type, level)):
-            return False
-        if not (level := items_in(level)):
+        if _JSON_SCALARS.issuperset(classes := set(map(type, level))):
             return True
+        if not classes <= _JSON:
+            return False
+        level = items_in(level)
     return False
+
+
+def are_json_objects(dicts: list[Any]) -> bool:
+    """`is_json` for dicts whose keys must be strings."""
+    parts = items_in(dicts)
+    has_only_values = len(parts) == sum(map(len, dicts))  # `items_in` omits the keys only if all of them are strings
+    return (has_only_values or {str}.issuperset(map(type, chain.from_iterable(dicts)))) and is_json(parts)
 
 
 def _containers_in(level: list[Any], classes: set[type]) -> Iterable[object]:

@@ -75,8 +75,8 @@ def _replaced(value: Any) -> Any:
         new_keys, new_items = _replaced_items(keys), _replaced_items(items)
         if new_keys is keys and new_items is items:
             return value
-        entries = zip(new_keys, new_items, strict=True)
-        return dict(entries) if isinstance(value, dict) else frozendict(entries)  # it may be a key itself
+        entries = zip(new_keys, new_items, strict=True)  # a frozendict stays one, because it may be a key itself
+        return dict(entries) if isinstance(value, dict) else frozendict(entries)  # pyright: ignore[reportCallIssue]
     if isinstance(value, set | frozenset):
         new_items = _replaced_items(value)
         return value if new_items is value else frozenset(new_items)

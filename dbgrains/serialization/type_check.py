@@ -1,7 +1,7 @@
-"""Recognizes the models, dataclasses and JSON data that certainly round-trip, so that a write needs no trial decode.
+"""Recognizes the values that certainly round-trip, so that a write needs no trial decode and no search for losses.
 
 A value passes if each part has exactly its declared class, and its field's rules leave it unchanged. For models, the
-check is generated from pydantic's schema, which shows everything that validation would do. Dataclasses get a schema of
+check is generated from pydantic's schema, which shows everything that validation would do. Other types get a schema of
 the same form. A false pass would store a value that does not load, so any part of a schema that is not listed here
 fails the check. That rejects nothing: the caller then makes the trial, which alone produces errors and warnings.
 """
@@ -17,7 +17,6 @@ import typing
 import uuid
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from itertools import chain
 from typing import Any, Final
 
 from dbgrains.serialization import pydantic_api as api
@@ -25,10 +24,11 @@ from dbgrains.serialization.losses import runs_own_code
 from dbgrains.serialization.message_copy import is_row
 from dbgrains.serialization.model_reader import PydanticRoot
 from dbgrains.serialization.models import METADATA, Model, distinct_members
-from dbgrains.serialization.nodes import Entries, Items, Leaf, Node, Union, Untyped
-from dbgrains.serialization.object_walk import is_json
+from dbgrains.serialization.nodes import Container, Entries, Items, Leaf, Node, Union, Untyped
+from dbgrains.serialization.object_walk import are_json_objects, is_json
 from dbgrains.serialization.records import Record
 from dbgrains.serialization.times import with_zone
+from dbgrains.serialization.writer_source import is_plain_name
 
 type TypeCheck = Callable[[object], bool]
 
@@ -75,9 +75,13 @@ _OPTIONS: Final = {
     "model": {"cls", "schema", "config", "generic_origin", "frozen"},
     "model-fields": {"fields", "model_name", "computed_fields"},
     "record": {"node"},
+    "items": {"items_schema"},
+    "untyped": set(),
+    "untyped-dict": set(),
+    "json-object": set(),
     "model-field": {"schema", "validation_alias", "serialization_alias", "serialization_exclude", "frozen"},
 }
-"""The further keys that the check understands, by the type of a schema."""
+"""The further keys that the check understands, by the type of a schema. `items` is a `tuple[T, ...]`."""
 
 _SETTINGS: Final = frozenset({
     "title", "from_attributes", "populate_by_name", "validate_by_name", "validate_by_alias", "serialize_by_alias",
@@ -91,31 +95,34 @@ def type_check(node: Node) -> TypeCheck | None:
     """The check for the values of `node`. None if it has no model, or if no value can pass."""
     with suppress(Exception):  # an unresolved name, or a schema of an unknown form
         nodes = list(node.walk())
-        if any(isinstance(one, Model) for one in nodes) and all(map(_is_written_as_it_is, nodes)):
+        if any(isinstance(one, Model) for one in nodes) and all(map(is_written_as_it_is, nodes)):
             source = _Source(has_distinct_unions=all(_is_distinct(one) for one in nodes if isinstance(one, Union)))
-            lines = source.lines(api.adapter(node.annotation).core_schema, "value")
-            return None if lines == _FAIL else _without_errors(source.function(lines))
+            return source.check(api.adapter(node.annotation).core_schema)
     return None
 
 
-def dataclass_check(node: Node) -> TypeCheck | None:
-    """The check for dataclasses outside models. None if `node` has no record, or if no value can pass."""
-    if not node.contains(Record):
-        return None
-    source = _Source(has_distinct_unions=False)
-    lines = source.lines(_schema_of(node), "value")
-    return None if lines == _FAIL else _without_errors(source.function(lines))
+def check_without_models(node: Node) -> TypeCheck | None:
+    """The check for records, collections and untyped data. None for a scalar, or if no value can pass.
+
+    Encode the value before it, which rejects a cycle.
+    """
+    is_scalar = not node.contains(Record | Container | Untyped)
+    return None if is_scalar else _Source(has_distinct_unions=False).check(_schema_of(node))
 
 
 def _schema_of(node: Node) -> _Schema:
     """What pydantic's schema would be for a node that msgspec reads."""
+    if type(node) is Untyped:
+        return {"type": "untyped"}
     if isinstance(node, Record):
         return {"type": "record", "node": node}
     if isinstance(node, Union) and len(node.members) == 1:
         return {"type": "nullable", "schema": _schema_of(node.members[0])}
-    if isinstance(node, Items) and node.cls is list:
-        return {"type": "list", "items_schema": _schema_of(node.items[0])}
+    if isinstance(node, Items) and node.cls in (list, tuple) and not node.is_fixed:
+        return {"type": "list" if node.cls is list else "items", "items_schema": _schema_of(node.items[0])}
     if isinstance(node, Entries) and node.cls is dict:
+        if type(node.item) is Untyped and node.key.annotation in (str, Any):
+            return {"type": "json-object" if node.key.annotation is str else "untyped-dict"}
         return {"type": "dict", "keys_schema": _schema_of(node.key), "values_schema": _schema_of(node.item)}
     if node.cls is typing.Literal:
         return {"type": "literal", "expected": typing.get_args(node.annotation)}
@@ -124,34 +131,7 @@ def _schema_of(node: Node) -> _Schema:
     return {"type": node.cls.__name__.lower() if node.cls in _SCALAR_CLASSES else "unknown"}
 
 
-def json_check(node: Node) -> TypeCheck | None:
-    """The check for untyped data in lists and dicts, as in `list[dict[str, Any]]`. Encode the value before it."""
-    levels: list[tuple[type, type | None]] = []  # the class of each typed container, and that of its keys
-    while type(node) is not Untyped:
-        if isinstance(node, Items) and node.cls is list:
-            levels.append((list, None))
-            node = node.items[0]
-        elif isinstance(node, Entries) and node.cls is dict and node.key.annotation in (str, int, Any):
-            levels.append((dict, None if node.key.annotation is Any else node.key.cls))
-            node = node.item
-        else:
-            return None
-
-    def passes(value: object) -> bool:
-        column: Any = [value]
-        for cls, key in levels:
-            column = list(column)
-            if not {cls}.issuperset(map(type, column)):
-                return False
-            if key is not None and not {key}.issuperset(map(type, chain.from_iterable(column))):
-                return False
-            column = chain.from_iterable(column if cls is list else map(dict.values, column))
-        return is_json(value)
-
-    return passes
-
-
-def _is_written_as_it_is(node: Node) -> bool:
+def is_written_as_it_is(node: Node) -> bool:
     """False where the type tree converts a value, which pydantic's schema does not show."""
     if isinstance(node, PydanticRoot):
         return api.is_model(node.cls)
@@ -169,18 +149,11 @@ def _is_distinct(union: Union) -> bool:
     return is_decided and not any(map(runs_own_code, union.walk()))
 
 
-def _without_errors(check: TypeCheck) -> TypeCheck:
-    def passes(value: object) -> bool:
-        try:
-            return check(value)
-        except Exception:  # noqa: BLE001 - a missing field or a broken rule, which the trial reports
-            return False
-
-    return passes
-
-
 class _Source:
-    """Generates statements that return False unless a variable passes. Each class gets its own function."""
+    """Generates statements that return False unless a variable passes. Each class gets its own function.
+
+    They only collect the untyped data, in the lists `untyped` and `objects`. One walk checks all of it at the end.
+    """
 
     def __init__(self, *, has_distinct_unions: bool) -> None:
         self._has_distinct_unions = has_distinct_unions
@@ -192,18 +165,34 @@ class _Source:
         self._checks: dict[int, str | None] = {}
         """The function of each class, by the id of its schema or node. None if no instance can pass."""
 
-    def function(self, lines: list[str]) -> TypeCheck:
-        source = "\n".join(["def check(value):", *_indented([*lines, "return True"])])
+    def check(self, schema: _Schema) -> TypeCheck | None:
+        if (lines := self.lines(schema, "value")) == _FAIL:
+            return None
+        check_typed_parts = self._function(lines)
+
+        def passes(value: object) -> bool:
+            untyped: list[object] = []
+            objects: list[object] = []
+            try:
+                if not check_typed_parts(value, untyped, objects):
+                    return False
+            except Exception:  # noqa: BLE001 - a missing field or a broken rule, which the trial reports
+                return False
+            return (not untyped or is_json(untyped)) and (not objects or are_json_objects(objects))
+
+        return passes
+
+    def _function(self, lines: list[str]) -> Callable[[object, list[object], list[object]], bool]:
+        source = "\n".join(["def check(value, untyped, objects):", *_indented([*lines, "return True"])])
         exec(compile(source, "<dbgrains type check>", "exec"), self._scope)
-        check: TypeCheck = self._scope.pop("check")
-        return check
+        return self._scope.pop("check")  # type: ignore[no-any-return]
 
     def _constant(self, value: object) -> str:
         self._scope[name := f"constant_{len(self._scope)}"] = value
         return name
 
     def lines(self, schema: _Schema, name: str) -> list[str]:
-        if not _is_understood(schema):
+        if not is_understood(schema):
             return self._scalar_with_rules(schema, name)
         match schema["type"]:
             case "definitions":
@@ -217,7 +206,13 @@ class _Source:
                 return [f"if {name} is not None:", *_indented(self.lines(schema["schema"], name))]
             case "union" | "tagged-union":
                 return self._union(schema, name)
-            case "list" | "dict":
+            case "untyped":
+                return [f"untyped += ({name},)"]
+            case "untyped-dict":
+                return [*_require(f"type({name}) is dict"), f"untyped += ({name},)"]
+            case "json-object":
+                return [*_require(f"type({name}) is dict"), f"objects += ({name},)"]
+            case "list" | "items" | "dict":
                 return self._collection(schema, name)
             case "literal" | "enum":
                 return self._choice(schema, name)
@@ -245,17 +240,22 @@ class _Source:
         members = [self.lines(choice, "value") for choice in choices]
         if _FAIL in members:
             return _FAIL
-        return _require(" or ".join(f"{self._constant(self.function(lines))}({name})" for lines in members))
+        return _require(
+            " or ".join(f"{self._constant(self._function(lines))}({name}, untyped, objects)" for lines in members)
+        )
 
     def _collection(self, schema: _Schema, name: str) -> list[str]:
-        lines, item = _require(f"type({name}) is {schema['type']}"), f"{name}_item"
+        cls = "tuple" if schema["type"] == "items" else schema["type"]
+        lines, item = _require(f"type({name}) is {cls}"), f"{name}_item"
         for limit, sign in (("min_length", ">="), ("max_length", "<=")):
             if schema.get(limit) is not None:
                 lines += _require(f"len({name}) {sign} {self._constant(schema[limit])}")
-        if schema["type"] == "list":
+        if cls != "dict" and schema["items_schema"]["type"] == "json-object":  # the usual form of much untyped data
+            return [*lines, *_require(f"{{dict}}.issuperset(map(type, {name}))"), f"objects += {name}"]
+        if cls != "dict":
             return [*lines, f"for {item} in {name}:", *_indented(self.lines(schema["items_schema"], item))]
         keys, body = schema["keys_schema"], _FAIL
-        if keys["type"] in ("str", "int") and _is_understood(keys):
+        if keys["type"] in ("str", "int") and is_understood(keys):
             body = _require(f"type(key) is {keys['type']} and key not in METADATA")
             body += self.lines(schema["values_schema"], item)
         return [*lines, f"for key, {item} in {name}.items():", *_indented(body)]
@@ -272,21 +272,21 @@ class _Source:
         return _require(f"type({name}) is {cls} and {name} in {allowed}")
 
     def _model(self, schema: _Schema, name: str) -> list[str]:
-        if not _is_plain_model(schema):
+        if not is_plain_model(schema):
             return _FAIL
         return self._call(schema, name, lambda: self._fields(schema["cls"], schema["schema"]["fields"]))
 
     def _record(self, node: Record, name: str) -> list[str]:
-        return self._call(node, name, lambda: self._attributes(node)) if _is_plain_dataclass(node) else _FAIL
+        return self._call(node, name, lambda: self._attributes(node)) if _is_plain_record(node) else _FAIL
 
     def _call(self, described: object, name: str, body: Callable[[], list[str] | None]) -> list[str]:
         """Call the function of a class, which is generated from `body` at its first use."""
         if id(described) not in self._checks:
             self._checks[id(described)] = None  # so a recursion fails, because decoders limit their depth
             if lines := body():
-                self._checks[id(described)] = self._constant(self.function(lines))
+                self._checks[id(described)] = self._constant(self._function(lines))
         check = self._checks[id(described)]
-        return _FAIL if check is None else _require(f"{check}({name})")
+        return _FAIL if check is None else _require(f"{check}({name}, untyped, objects)")
 
     def _attributes(self, node: Record) -> list[str] | None:
         lines = _require(f"type(value) is {self._constant(node.cls)}")
@@ -297,29 +297,31 @@ class _Source:
             if (check := self.lines(_schema_of(field.node), "part")) == _FAIL:
                 return None
             key = self._constant(field.name)
-            lines += [f"part = values[{key}]" if has_dict else f"part = getattr(value, {key})", *check]
+            slot = f"value.{field.name}" if is_plain_name(field.name) else f"getattr(value, {key})"
+            lines += [f"part = values[{key}]" if has_dict else f"part = {slot}", *check]
         return lines
 
     def _fields(self, cls: type, fields: Mapping[str, _Schema]) -> list[str] | None:
         lines = _require(f"type(value) is {self._constant(cls)} and not value.{api.EXTRA}")
         lines.append("values = value.__dict__")
         for name, field in fields.items():
-            if not _is_understood(field) or (check := self.lines(field["schema"], "part")) == _FAIL:
+            if not is_understood(field) or (check := self.lines(field["schema"], "part")) == _FAIL:
                 return None
             lines += [f"part = values[{self._constant(name)}]", *check]
         return lines
 
 
-def _is_understood(schema: _Schema) -> bool:
+def is_understood(schema: _Schema) -> bool:
+    """True if this module knows the type of the schema, and each of its options."""
     options = {key for key, value in schema.items() if value is not None and not (value is False and key in _FLAGS)}
     is_known = schema["type"] in _OPTIONS or schema["type"] in _SCALARS
     return is_known and options - _INERT <= _OPTIONS.get(schema["type"], set())
 
 
-def _is_plain_model(schema: _Schema) -> bool:
+def is_plain_model(schema: _Schema) -> bool:
     """True if only the schemas of its fields decide how the model loads, and each field has a key of its own."""
     cls, inner = schema["cls"], schema["schema"]
-    if inner["type"] != "model-fields" or not _is_understood(inner) or not schema.get("config", {}).keys() <= _SETTINGS:
+    if inner["type"] != "model-fields" or not is_understood(inner) or not schema.get("config", {}).keys() <= _SETTINGS:
         return False
     if api.has_own_validate(cls) or is_row(cls) or api.config_of(cls).get("extra") == "allow":
         return False
@@ -333,9 +335,11 @@ def _is_plain_model(schema: _Schema) -> bool:
     return are_separate and bool(are_read) and len(set(aliases.values()) - METADATA) == len(aliases)
 
 
-def _is_plain_dataclass(node: Record) -> bool:
+def _is_plain_record(node: Record) -> bool:
     """True if loading only sets the fields, and runs none of the application's code."""
     cls = node.cls
+    if node.struct is not None:
+        return not (node.needs_read or cls.__dictoffset__ or hasattr(cls, "__post_init__"))
     if not hasattr(cls, "__dataclass_fields__") or node.needs_read or api.is_pydantic_dataclass(cls):
         return False
     has_descriptors = any(hasattr(getattr(cls, name, None), "__set__") for name in node.names) and cls.__dictoffset__

@@ -12,6 +12,7 @@ from __future__ import annotations
 import datetime
 from collections.abc import Callable
 from copy import copy
+from keyword import iskeyword
 from typing import Any, Final
 
 import msgspec
@@ -62,6 +63,11 @@ class WriterSource:
         exec(compile(source, f"<dbgrains writer of {cls.__qualname__!r}>", "exec"), self._scope)
         write: Callable[[Any], Any] = self._scope["write"]
         return write
+
+
+def is_plain_name(name: str) -> bool:
+    """True if source code can have `name` after a dot."""
+    return name.isascii() and name.isidentifier() and not iskeyword(name)
 
 
 def put(plain: Any, keys: tuple[str | int, ...], value: object) -> None:

@@ -34,6 +34,7 @@ from dbgrains.serialization.protobuf import ProtobufNode, submessages
 from dbgrains.serialization.pydantic_api import EXTRA, config_of, is_model
 from dbgrains.serialization.records import Record
 from dbgrains.serialization.references import is_grain_class
+from dbgrains.util.introspection import items_in
 
 REFERENCES_MAX: Final = 20_000
 """How many references a search follows. A grain's attributes may lead to all of an application's data."""
@@ -115,7 +116,7 @@ def _find_suspects(node: Node, root: list[object], root_count: int) -> tuple[dic
         expected = root_count if column is root else _ONLY_PARENT
         classes = set(map(type, column))
         for cls, parts in ((classes.pop(), column),) if len(classes) == 1 else _by_class(column, classes):
-            if (steps := _steps_from(position, cls)) is None:
+            if (steps := _steps_from(position, cls, node.is_native)) is None:
                 continue
             if max(map(sys.getrefcount, parts)) > expected:
                 parts[:] = _without_repeats(parts, suspects, counts)
@@ -146,13 +147,18 @@ def _without_repeats(parts: list[Any], suspects: dict[int, object], counts: dict
 
 
 @lru_cache(maxsize=4096)
-def _steps_from(position: Node | None, cls: type) -> Sequence[_Step] | None:
-    """How to find the children that may be mutable. None if an object of this class is no part."""
+def _steps_from(position: Node | None, cls: type, is_native: bool) -> Sequence[_Step] | None:
+    """How to find the children that may be mutable. None if an object of this class is no part.
+
+    If the whole type `is_native`, no validator restores untyped data. So a save accepts only plain data there.
+    """
     if not _is_part(cls) or (position is not None and not may_be_mutable(position)):
         return None
     matching = [] if position is None else position.alternatives
     matching = [one for one in matching if isinstance(one.cls, type) and _is_subclass(cls, one)]
     node = matching[0] if len(matching) == 1 else None
+    if is_native and cls in (list, dict) and (untyped := _untyped_items(position if node is None else node)):
+        return [_Step(untyped, _containers_in, is_last=False)]
     steps: list[tuple[Node | None, Callable[[list[Any]], Iterable[object]]]] = []
     if issubclass(cls, MAPPINGS):
         steps = [(node.item if isinstance(node, Entries) else None, reader_of_values(cls))]
@@ -164,6 +170,20 @@ def _steps_from(position: Node | None, cls: type) -> Sequence[_Step] | None:
     elif issubclass(cls, list | tuple | deque):  # the items of a set are hashable, and so taken to be immutable
         steps = [(node.items[0] if isinstance(node, Items) and not node.is_fixed else None, chain.from_iterable)]
     return [_Step(inner, find, _is_last(inner)) for inner, find in steps if inner is None or may_be_mutable(inner)]
+
+
+def _untyped_items(node: Node | None) -> Node | None:
+    """The position of the items of `Any`, `list[Any]` or `dict[str, Any]`. None for other types."""
+    if isinstance(node, Entries) and (node.key.cls is str or type(node.key) is Untyped):
+        node = node.item
+    elif isinstance(node, Items) and not node.is_fixed:
+        node = node.items[0]
+    return node if type(node) is Untyped else None
+
+
+def _containers_in(plain: list[Any]) -> Iterable[object]:
+    """The garbage collector tracks every list and dict, and no scalar. That test is faster than one of the class."""
+    return filter(gc.is_tracked, items_in(plain))
 
 
 def _is_last(position: Node | None) -> bool:

@@ -15,8 +15,10 @@ from dbgrains.util.introspection import annotations_of
 
 def check_class_attributes(what: str, tree: Node) -> None:
     """Raise ConfigError if a dataclass in the type of the state `what` has such an attribute."""
-    classes = (node.cls for node in known_nodes(tree) if isinstance(node.cls, type))
-    for cls in filter(dataclasses.is_dataclass, classes):
+    classes = (
+        node.cls for node in known_nodes(tree) if isinstance(node.cls, type) and dataclasses.is_dataclass(node.cls)
+    )
+    for cls in classes:
         for name, value in _unannotated_attributes(cls):
             raise ConfigError(
                 f"{what}: {cls.__qualname__}.{name} has no annotation, so it is no field, and a value assigned to it "

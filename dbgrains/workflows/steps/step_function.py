@@ -43,6 +43,8 @@ class _Traits(NamedTuple):
     needs_thread: bool
     parameters: inspect.Signature | None = None
     """None unless the function's own `def` determines which arguments it takes."""
+    checked_counts: set[int] | None = None
+    """The numbers of positional arguments that `parameters` has accepted without any keywords."""
 
 
 _TRAITS: Final = WeakKeyDictionary[FunctionType, _Traits]()
@@ -63,21 +65,26 @@ class StepFunction:
             traits = _traits_of(function, what)._replace(needs_thread=False)
         elif type(plain) is FunctionType:
             traits = _TRAITS.get(plain) or _TRAITS.setdefault(
-                plain, _traits_of(function, what)._replace(parameters=_parameters_of(plain))
+                plain, _traits_of(function, what)._replace(parameters=_parameters_of(plain), checked_counts=set())
             )
         else:
             traits = _traits_of(function, what)
-        self.name, self.result_type, self.needs_thread, self._parameters = traits
+        self.name, self.result_type, self.needs_thread, self._parameters, self._checked_counts = traits
 
     def check_arguments(self, what: str) -> None:
         """Raise ConfigError if the function cannot take them. In an attempt, that would look like a transient error."""
         call = self._call
         if self._parameters is not None and call.func is self._function:
             owner = (self._owner,) if type(self._function) is MethodType else ()
+            count, checked = len(owner + call.args), None if call.keywords else self._checked_counts
+            if checked is not None and count in checked:
+                return
             try:
                 self._parameters.bind(*owner, *call.args, **call.keywords)
             except TypeError as error:
                 raise ConfigError(f"{what} cannot call {self.name}: {error}. Fix its arguments") from None
+            if checked is not None:
+                checked.add(count)
 
     async def run(self) -> Any:
         result = await self.call()

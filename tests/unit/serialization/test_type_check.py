@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import msgspec
 import pydantic
 import pytest
 from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, PlainSerializer, create_model
@@ -136,10 +137,19 @@ def test_check_agrees_with_the_trial(first_seed):
     assert 200 < passed < 1500
 
 
+OBJECTS = [{}, {"a": [1, {2: None}]}, {1: "a"}, {Text("a"): 1}, {"a": (1,)}, {"a": [NOON]}, {(1,): 2}]
+UNTYPED = [(Any, [1, NOON, *OBJECTS]), (dict[str, Any], OBJECTS), (dict, OBJECTS)]
+
+
 def random_dataclass(rng, depth):
     types = {name: random_field(rng, depth) for name in rng.sample(["a", "b", "_c"], rng.randint(1, 3))}
-    cls = make_dataclass("Record", [(name, one[0]) for name, one in types.items()], slots=rng.random() < 0.3)
-    subclass = make_dataclass("Sub", [("more", int, 1)], bases=(cls,))
+    fields = [(name, one[0]) for name, one in types.items()]
+    if rng.random() < 0.3:
+        cls = msgspec.defstruct("Record", fields, array_like=rng.random() < 0.3)
+        subclass = msgspec.defstruct("Sub", [("more", int, 1)], bases=(cls,))
+    else:
+        cls = make_dataclass("Record", fields, slots=rng.random() < 0.3)
+        subclass = make_dataclass("Sub", [("more", int, 1)], bases=(cls,))
     return cls, lambda: (subclass if rng.random() < 0.05 else cls)(*(make() for _, make in types.values()))
 
 
@@ -148,13 +158,14 @@ def random_field(rng, depth):
     if shape == "dataclass":
         return random_dataclass(rng, depth - 1)
     if shape == "scalar":
-        annotation, values = rng.choice([*SCALARS[:14], (Labelled, list(Labelled)), (Any, [1, NOON])])
+        annotation, values = rng.choice([*SCALARS[:14], (Labelled, list(Labelled)), *UNTYPED])
         return annotation, lambda: rng.choice(STRAYS if rng.random() < 0.05 else values)
     inner, make = random_field(rng, depth - 1)
     if shape == "optional":
         return inner | None, lambda: rng.choice([None, make()])
     if shape == "list":
-        return list[inner], lambda: rng.choice([list] * 9 + [tuple])(make() for _ in range(rng.randrange(3)))
+        annotation, cls, other = rng.choice([(list[inner], list, tuple), (tuple[inner, ...], tuple, list)])
+        return annotation, lambda: rng.choice([cls] * 9 + [other])(make() for _ in range(rng.randrange(3)))
     key, keys = rng.choice([(str, STRINGS), (int, INTS)])
     return dict[key, inner], lambda: {rng.choice([*keys, True]): make()}
 

@@ -70,12 +70,23 @@ def test_constants_are_not_mutable(constant):
 @pytest.mark.parametrize("cls", [Plain, Model, Packed, Frozen])
 def test_reference_to_a_nested_part_is_found(cls, is_typed):
     holder = SimpleNamespace(value={"a": (cls(),), "b": None})
-    annotation = dict[str, tuple[cls, ...] | None] if is_typed else Any
+    annotation = dict[str, tuple[cls, ...] | None] if is_typed else object
 
     part = holder.value["a"][0].users
     assert parts_of(holder, annotation) == ({id(part)}, False)
     del part
     assert parts_of(holder, annotation) == (set(), False)
+
+
+@pytest.mark.parametrize("annotation", [Any, list, list[dict[str, Any]], list[dict]])
+def test_parts_of_json_data_are_found(annotation):
+    holder = SimpleNamespace(value=[{"id": 1, "rows": [{}, "a", []]}, {"id": 2}])
+
+    empty_dict, _, empty_list = holder.value[0]["rows"]
+    assert parts_of(holder, annotation) == ({id(empty_dict), id(empty_list)}, False)
+    holder.value[1]["more"] = empty_list
+    del empty_dict, empty_list
+    assert parts_of(holder, annotation) == (set(), True)
 
 
 def test_cycle_is_a_repeat_that_nothing_else_holds():
