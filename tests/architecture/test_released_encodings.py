@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.released.packages import ROOT, environment_of, unpack
+from tests.released.packages import PREVIOUS, ROOT, environment_of, unpack
 
 pytestmark = pytest.mark.slow
 
@@ -16,22 +16,37 @@ COUNT = 150
 ERROR = re.compile(r"'\w+Error'")
 
 
-def outcomes_in(tree, seed):
+def outcomes_in(tree, module, *arguments):
     done = subprocess.run(
-        [sys.executable, "-m", "tests.released.random_values", str(seed), str(COUNT)],
+        [sys.executable, "-m", f"tests.released.{module}", *map(str, arguments)],
         env=os.environ | environment_of(tree) | {"PYTHONHASHSEED": "0"},  # sets are encoded in their own order
         stdout=subprocess.PIPE, text=True, timeout=55, check=True,
     )  # fmt: skip
     return done.stdout.splitlines()
 
 
-def test_random_values_keep_their_bytes_and_digests(seed, tmp_path):
-    released = outcomes_in(unpack("0.6.0", tmp_path), seed)
+@pytest.mark.parametrize("version", ["0.6.0", PREVIOUS])
+def test_random_values_keep_their_bytes_and_digests(version, seed, tmp_path):
+    released = outcomes_in(unpack(version, tmp_path), "random_values", seed, COUNT)
 
-    current = outcomes_in(ROOT, seed)
+    current = outcomes_in(ROOT, "random_values", seed, COUNT)
 
     for before, now in zip(released, current, strict=True):
         has_become_encodable = ERROR.fullmatch(before) and not ERROR.fullmatch(now)
         assert now == before or has_become_encodable or now == "'Refused'"
     assert current.count("'Refused'") < len(current) / 10
     assert sum("Error" not in line for line in released) > len(released) / 2
+
+
+def test_newer_types_load_in_both_directions_and_keep_their_schemas(tmp_path):
+    def stored_and_schemas(tree, stored=()):
+        return zip(*(line.split(" ", 1) for line in outcomes_in(tree, "newer_types", *stored)), strict=True)
+
+    tree = unpack("0.11.0", tmp_path)
+    old_bytes, old_schemas = stored_and_schemas(tree)
+
+    new_bytes, new_schemas = stored_and_schemas(ROOT, old_bytes)
+    stored_and_schemas(tree, new_bytes)
+
+    assert new_schemas == old_schemas
+    assert new_bytes[:2] == old_bytes[:2]  # the others are in a model, whose frozendicts pydantic has written
