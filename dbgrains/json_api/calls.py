@@ -19,8 +19,6 @@ from dbgrains.errors import ClusterStateError, NotHereError
 from dbgrains.json_api.host_service import HostService, ask_host
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.reach import Call
-from dbgrains.serialization.plain import as_shown
-from dbgrains.serialization.references import in_name_of
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
@@ -67,6 +65,7 @@ class JsonCalls:
     async def call(self, request: CallWithJson) -> JsonAnswer:
         from dbgrains.json_api.large_values import (  # lazily: few applications need it
             read_call,
+            write_reply,
             write_response,
         )
 
@@ -80,7 +79,7 @@ class JsonCalls:
             return JsonAnswer(msgspec.json.encode(run_id))
         if not method.method.is_stream:
             reply = await cluster.request(request.identity, request.kind, message, request.timeout_s)
-            return JsonAnswer(await write_response(method, as_shown(in_name_of, cluster, method.method.value, reply)))
+            return JsonAnswer(await write_reply(method, reply, cluster))
         items: list[bytes] = []
         stream = StreamReader(cluster, method.method, request.identity, message, request.timeout_s).for_web()
         async with aclosing(stream):

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Final
 from google.protobuf.message import Message
 
 from dbgrains.core.grains.reference import GrainCalls
+from dbgrains.serialization.plain import as_shown
+from dbgrains.serialization.references import in_name_of
 
 if TYPE_CHECKING:
     from dbgrains.core.grains.method import CallMessage
@@ -49,6 +51,13 @@ async def read_call(
         return method.call(arguments, caller)
     async with turn or nullcontext():
         return await _in_thread(lambda: method.call(arguments, caller))
+
+
+async def write_reply(method: JsonMethod, reply: object, caller: object) -> bytes:
+    """The JSON of the value in a grain's reply. Its grain references belong to `caller`."""
+    if (text := method.transcode(reply)) is not None:
+        return text
+    return await write_response(method, as_shown(in_name_of, caller, method.method.value, reply))
 
 
 async def write_response(method: JsonMethod, value: object) -> bytes:

@@ -28,6 +28,7 @@ from dbgrains.serialization.nodes import MismatchError, Node
 from dbgrains.serialization.protobuf_input import check_json
 from dbgrains.serialization.pydantic_api import first_errors
 from dbgrains.serialization.references import in_name_of
+from dbgrains.serialization.transcoding import json_transcoder
 from dbgrains.serialization.tree import node_of
 from dbgrains.serialization.web import describable, json_reader, shown_json
 
@@ -63,6 +64,10 @@ class JsonMethod(Protocol):
         """Encode a result or a stream item. Raises SerializationError if it is not JSON serializable."""
         ...
 
+    def transcode(self, reply: object) -> bytes | None:
+        """The `encode_response` of a reply's value, if that needs no decoding."""
+        ...
+
 
 def json_method(method: GrainMethod) -> JsonMethod:
     return TypedJson(method) if isinstance(method.arguments, TypedArguments) else ProtoJson(method)
@@ -80,6 +85,7 @@ class TypedJson:
         self._readers = {one.name: json_reader(one.annotation) for one in self.parameters}
         result = method.result
         self._result = node_of(result.annotation if isinstance(result, TypedValue) else Any, is_web=True)
+        self._transcode = json_transcoder(node_of(result.annotation)) if isinstance(result, TypedValue) else None
         self.arguments = self._struct(lambda one: describable(one.annotation))
         """A Struct with a field for each parameter, from which the JSON schema is generated."""
         self._decoder = msgspec.json.Decoder(self._struct(lambda _: msgspec.Raw))
@@ -137,6 +143,10 @@ class TypedJson:
     def encode_response(self, value: object) -> bytes:
         return _result_as_json(self.method, value, self._result)
 
+    def transcode(self, reply: Any) -> bytes | None:
+        is_encoded = type(reply) is self.method.bytes_reply
+        return self._transcode(reply.payload) if self._transcode is not None and is_encoded else None
+
 
 def _omitted(parameter: Parameter) -> object:
     """The default of an optional field. A factory, because msgspec's schemas need plain defaults to be encodable."""
@@ -170,6 +180,9 @@ class ProtoJson:
 
     def encode_response(self, value: object) -> bytes:
         return _result_as_json(self.method, value)
+
+    def transcode(self, reply: object) -> None:
+        return None
 
 
 def _result_as_json(method: GrainMethod, value: object, node: Node | None = None) -> bytes:
