@@ -91,8 +91,20 @@ def member(redis_url: str, kinds: Sequence[type[Grain]]) -> Cluster:
 
 
 def saver(number: int) -> type[Any]:
-    """A class that keeps one of the values as 0.1.0 does."""
+    """A class that keeps one of the values as 0.1.0 does, or in a `State` since `RedisGrainState` is gone."""
     annotation, value = VALUES[number]
+
+    if not hasattr(dbgrains, "RedisGrainState"):
+
+        class Declaring(Grain, kind=f"kind-{number}", transactional=False):
+            state = dbgrains.State(annotation)
+
+            async def save(self) -> bool:
+                was_there = self.state.value == value
+                await self.state.save(value)
+                return was_there
+
+        return Declaring
 
     class Saver(Grain, kind=f"kind-{number}"):
         async def save(self) -> bool:
