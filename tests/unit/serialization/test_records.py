@@ -65,6 +65,22 @@ def test_an_untyped_extra_item_must_load_as_its_type():
         stored(Bag, {"a": MORNING.date()})
 
 
+def test_extra_items_that_pydantic_would_drop_are_refused():
+    class Open[T](TypedDict, extra_items=T):
+        pass
+
+    class Counts(Open[int]):
+        pass
+
+    class Report(pydantic.BaseModel):
+        direct: Open[int] = {}
+        inherited: Counts = {}
+
+    assert stored(Report, Report(direct={"a": 1})).direct == {"a": 1}
+    with pytest.raises(TypeError, match="would lose its item 'a'"):
+        stored(Report, Report.model_construct(inherited={"a": 1}))
+
+
 @pytest.mark.parametrize("cls", [Address, Home])
 def test_a_closed_dict_refuses_other_items_but_loads_with_them(cls):
     value = {"street": "Ring", "floor": 2}

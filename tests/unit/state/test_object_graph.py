@@ -148,3 +148,10 @@ def test_only_shared_parts_are_replaced(holding):
 
     shared.append(2)
     assert value == equal
+
+
+def test_a_frozendict_is_searched_but_is_no_mutable_part():
+    limits, tags = frozendict(seats=5), ["a"]
+    holder = SimpleNamespace(value=[limits, frozendict(tags=tags)])
+
+    assert parts_of(holder, list[frozendict[str, int | list[str]]]) == ({id(tags)}, False)
