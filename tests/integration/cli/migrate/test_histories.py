@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import pytest
 
-from dbgrains import ConfigError, LocalAffinityStrategy, State
+from dbgrains import ClusterConfig, ConfigError, LeaseConfig, LocalAffinityStrategy, State
 from tests.support.migration import Site, grain_with, inside
 from tests.support.postgres_quarantine import skip_quarantine
 from tests.support.waiting import until
@@ -61,6 +61,8 @@ class Model:
     def __init__(self):
         self.stored = defaultdict(dict)
         """By grain and name."""
+        self.writers = defaultdict(set)
+        """By name, the versions that have stored a value."""
         self.started = []
         """In the order of their first starts."""
         self.deployed = set()
@@ -83,6 +85,8 @@ class Model:
         stored_names = {name for values in self.stored.values() for name in values}
         earlier_names = {name for one in earlier for name in one.names}
         if lost := version.renamed & stored_names & earlier_names:
+            if not any(self.writers[name].intersection(earlier) for name in lost):
+                return "rollback or loss", None  # only later code has stored them, under a name that earlier code had
             return ("given up", None) if lost <= self.given_up else ("new loss" if is_new else "returning loss", False)
         if is_new and self.stored and any(version.renamed & one.names for one in self.deployed):
             return "future loss", None  # the deployed code may store such a value at any moment
@@ -107,6 +111,8 @@ class Model:
 class History:
     def __init__(self, site, rng):
         self.site, self.rng, self.model = site, rng, Model()
+        # The garbage of hundreds of members pauses the process for longer than the default storage timeout.
+        site.options = lambda: {"config": ClusterConfig(lease=LeaseConfig.failover())}
         self.members, self.events, self.outcomes = [], [], Counter()
         self.numbers = count(1)
         self.versions = [rng.choice(VERSIONS)]
@@ -194,7 +200,9 @@ class History:
         version, seen = await inside(cluster, class_of(caller), identity, change)
         self.events.append(f"write {state} of {identity} with {version}")
         assert {name: seen[name] for name in version.names} == {name: stored.get(name, 0) for name in version.names}
-        stored[version.money if state == "money" else version.points] = number
+        name = version.money if state == "money" else version.points
+        stored[name] = number
+        self.model.writers[name].add(version)
 
 
 @pytest.mark.parametrize("batch", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2))])
