@@ -114,6 +114,9 @@ def looks_generated(value: Any) -> bool:
         return any(map(looks_generated, value.values() if isinstance(value, Mapping) else value))
     if isinstance(value, datetime.date):
         return abs(value.toordinal() - datetime.datetime.now().astimezone().toordinal()) * 86_400 < _RECENT_S
+    if isinstance(value, str):
+        with suppress(ValueError):
+            return looks_generated(datetime.datetime.fromisoformat(value))
     if isinstance(value, int | float):
         return time.time() - _RECENT_S < value <= time.time()
     return isinstance(value, UUID) and value.version is not None

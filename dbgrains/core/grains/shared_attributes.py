@@ -24,7 +24,7 @@ def check_no_shared_attributes(cls: type) -> None:
             continue
         raise ConfigError(
             f"{owner.__qualname__}.{name}: all grains of {'this class' if owner is cls else cls.__qualname__} in a "
-            f"process share this {kind.__name__}. To give each grain its own, declare a `State`, or assign it in "
+            f"process share this {kind.__name__}. To give each grain its own, declare a `State`, or move it into "
             "`__init__`. To share it, annotate it as `ClassVar`"
         )
 

@@ -77,6 +77,7 @@ class ReadRange:
     last: bytes | None = None
     """The last key that the scan has returned. A loop may end in the middle of a page."""
     is_complete: bool = False
+    is_count: bool = False
 
     def __contains__(self, key: bytes) -> bool:
         if key < self.keys.first or (self.keys.until is not None and key >= self.keys.until):
@@ -119,6 +120,11 @@ class MapReader:
         self._ranges.append(read := ReadRange(keys, self._log.number, backwards))
         return read
 
+    def count_range(self, keys: KeyRange) -> None:
+        """A count shows no values. So it is a read only of the keys that the call has not read in another way."""
+        read = self.read_range(keys)
+        read.is_complete = read.is_count = True
+
     def _record_dropped(self, number: int) -> None:
         self._dropped_at = number if self._dropped_at is None else min(self._dropped_at, number)
 
@@ -133,6 +139,7 @@ class MapReader:
     def _is_stale(self, key: bytes) -> bool:
         if not (changed_at := self._log.last_change(key, self.identity)):
             return False
-        in_range = next((read.number for read in reversed(self._ranges) if key in read), None)
-        reads = [number for number in (self._keys.get(key), in_range, self._dropped_at) if number is not None]
-        return bool(reads) and max(reads) < changed_at
+        ranges = [read for read in self._ranges if key in read]
+        reads = [number for number in (self._keys.get(key), self._dropped_at) if number is not None]
+        reads += [read.number for read in ranges if not read.is_count]
+        return max(reads or [read.number for read in ranges], default=changed_at) < changed_at

@@ -138,7 +138,8 @@ def check_same(recorded: Iterable[str], started: Iterable[str]) -> None:
     if old != new:
         raise MismatchError(
             f"the code has changed: the journal has {_listed(old - new)} where the code starts {_listed(new - old)}. "
-            "Restore the old code, or put the change under `if workflow.patched(...)`"
+            "Restore the old code, or put the change under `if workflow.patched(...)`. Without an edit, the method has "
+            "used a value that changes, such as `uuid4()` or the time, outside a step"
         )
 
 

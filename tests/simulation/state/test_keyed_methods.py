@@ -142,7 +142,10 @@ class Clerk(Grain):
 
     @reentrant
     async def start_run(self) -> None:
-        await self.order.options(key="only")()
+        await self.order.options(key=self.context.idempotency_key)()
+
+    async def start_run_without_key(self) -> None:
+        await self.order.start()
 
     @workflow
     async def order(self) -> None:
@@ -352,3 +355,15 @@ def test_the_derived_key_belongs_to_one_call():
         "clerk/ann/key_after_wait:2",
         "443923d7cf290b6e1f208b54ef7c5c5f130e501130439cf97b37700ca8c40215",
     ]
+
+
+def test_a_run_needs_a_key_only_in_a_keyed_call(run):
+    async def work(call, left):
+        with pytest.raises(GrainError, match=r"without a key.*options\(key=self\.context\.idempotency_key\)"):
+            await call(Clerk, "start_run_without_key", "order-1")
+        assert await left() == 10
+
+        await call(Clerk, "start_run_without_key", None)
+        assert await left() == 9
+
+    run(work)

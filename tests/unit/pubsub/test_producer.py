@@ -7,6 +7,7 @@ import gc
 import random
 from collections.abc import AsyncIterator
 from time import thread_time
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -51,6 +52,7 @@ class Publishing:
     accept_timeout_s = delivery_timeout_s = 5.0
     propagation = None
     grain_context = None
+    _runtime = SimpleNamespace(cluster=SimpleNamespace(_has_keyed_calls=False))
 
     def __init__(self) -> None:
         self.attempts: list[list[Any]] = []

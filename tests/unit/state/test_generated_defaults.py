@@ -4,7 +4,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
-from datetime import date
+from datetime import UTC, date, datetime
 from uuid import UUID, uuid4
 
 import pytest
@@ -119,6 +119,7 @@ class Settings:
         (Settings, lambda: Settings(token=uuid4().hex), 1),
         (str, lambda: random.choice("AB"), 1),
         (date, date.today, 1),
+        (str, lambda: datetime.now(UTC).isoformat(timespec="seconds"), 1),
     ],
 )
 async def test_only_a_factory_that_generates_values_stores_the_grain(annotation, factory, count):

@@ -61,6 +61,7 @@ class ModelRow(pydantic.BaseModel, validate_assignment=True):
 
 ROW_CLASSES = [Row, SlotRow, FrozenRow, StructRow, UntrackedRow, ModelRow]
 VALUES = ["draft", "published", "rows", "tags"]
+COLLECTIONS = ("entries", "history")
 ACTIONS = {"share": 6, "copy": 2, "share new": 1, "swap": 1, "mutate": 4, "insert": 2, "read": 1, "clear": 0.3,
            "save": 0.5, "put": 1, "append": 1, "constant": 2}  # fmt: skip
 
@@ -121,9 +122,9 @@ class Method:
 
     async def perform(self, step):
         draw = Random(step.choice)
-        if not self.grain.checks_items and (step.target == "history" or self.has_read_item):
-            return  # this might mutate a list's item, which only a transactional class rejects
-        if not self.grain.checks_items and step.source == "history":
+        if not self.grain.checks_items and (step.target in COLLECTIONS or self.has_read_item):
+            return  # this might mutate a copy of an entry or an item, which fails the call only at its end
+        if not self.grain.checks_items and step.source in COLLECTIONS:
             self.has_read_item, step = True, step._replace(action="share")
         sources, targets = await self.slots_of(step.source), await self.slots_of(step.target)
         pairs = [(source, target) for source in sources for target in targets if source.sort == target.sort]
@@ -225,7 +226,7 @@ def page_class(row, *, is_transactional):
     return Page
 
 
-def draw_program(draw, others=("entries", "history"), actions=ACTIONS):
+def draw_program(draw, others=COLLECTIONS, actions=ACTIONS):
     names = draw.sample(VALUES, 2) + draw.sample([*VALUES, *others], draw.randrange(3))
     calls = []
     for _ in range(8):

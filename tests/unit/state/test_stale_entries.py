@@ -122,9 +122,10 @@ async def test_an_entry_can_be_replaced_after_reading_it_again(stock, again):
     assert (await stock.read())[20] == 7
 
 
-async def test_a_later_scan_that_stops_early_does_not_renew_a_read(stock):
+@pytest.mark.parametrize("later", [scan(stop_at=10), lambda self: self.counts.count()])
+async def test_a_count_or_a_scan_that_stops_early_does_not_renew_a_read(stock, later):
     with pytest.raises(GrainError, match="other code has changed it"):
-        await run(stock, get(20), in_other_call(put(20, 9)), scan(stop_at=10), put(20))
+        await run(stock, get(20), in_other_call(put(20, 9)), later, put(20))
 
 
 async def test_a_scan_reads_an_entry_with_its_page(stock):

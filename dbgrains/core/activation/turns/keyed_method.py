@@ -32,6 +32,8 @@ KEYED: Final = " (a keyed call)"
 
 PASS_KEY: Final = "idempotency_key=self.context.idempotency_key"
 
+NUMBER_KEYS: Final = 'Equal calls with one key count as one, so in a loop pass `key and f"{key}:{number}"`'
+
 _QUEUE_HEADERS: Final = frozenset({OUTBOX_HEADER, REMINDER_HEADER})
 _OWN_KEY_HEADERS: Final = _QUEUE_HEADERS | {RUN_HEADER}
 
@@ -76,8 +78,8 @@ def check_not_repeated(effect: str, remedy: str, cell: ActivationView | None = N
     if caller := keyed_method_name(cell):
         raise ConfigError(
             f"{caller} cannot {effect}, because it has an idempotency key and is no transaction, so its retry after a "
-            f"crash would do that again. It was not done. {remedy}. If all of {caller} is safe to repeat, mark it "
-            "@idempotent"
+            f"crash would do that again. It was not done. {remedy}. {NUMBER_KEYS}. If all of {caller} is safe to "
+            "repeat, mark it @idempotent"
         )
 
 
