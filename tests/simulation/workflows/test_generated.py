@@ -45,8 +45,8 @@ def count_despite_other_arguments(matcher: StepMatcher, name):
     return matcher._counts[name]
 
 
-def match_without_the_journal(matcher: StepMatcher, steps, _recorded, match=StepMatcher.match):
-    return match(matcher, steps, [])
+def match_without_the_journal(matcher: StepMatcher, steps, _recorded, is_same_code, match=StepMatcher.match):
+    return match(matcher, steps, [], is_same_code)
 
 
 def ignore_the_ends_of_children(execution: Execution, received, accept=Execution._accept):
@@ -124,9 +124,9 @@ def test_check_fails_without_its_mechanism(violation, monkeypatch):
     mechanism, replacement = ABLATIONS[violation]
     monkeypatch.setattr(f"dbgrains.{mechanism}", replacement)
     monkeypatch.setattr("dbgrains.workflows.replay.probe.failed_probes", list)  # or members would notice, and not start
-    monkeypatch.setattr(
-        StepMatcher, "_count_or_raise", count_despite_other_arguments
-    )  # or most faulty runs would block
+    # Without these two, most faulty runs would block.
+    monkeypatch.setattr(StepMatcher, "_count_or_raise", count_despite_other_arguments)
+    monkeypatch.setattr(Execution, "_is_recorded_by_same_code", lambda _: False)
 
     assert violation in [found.partition(":")[0] for found in violations_in(PROGRAMS[violation])]
 
