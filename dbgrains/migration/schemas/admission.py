@@ -1,4 +1,4 @@
-"""Which losses keep a member from starting, and how much evidence of affected data each needs.
+"""Decides which losses keep a member from starting, and how much evidence of affected data each needs.
 
 What the record says about running and rolled-back schemas decides who may start unchecked. It never shows that a value
 does not exist. Only the database can.
@@ -22,11 +22,11 @@ class Start(Enum):
     FIRST = auto()
     """No member has started with this schema."""
     RETURN = auto()
-    """It was rolled back, or was a canary that has stopped. The earlier code may have stored anything since."""
+    """The schema was rolled back, or was a canary that has stopped. The earlier code may have stored anything since."""
     UNCLEAR = auto()
     """A restart or a return, as after starts of 0.11.0, which does not record what runs."""
     RESTART = auto()
-    """It is running, or this is a rollback to it."""
+    """The schema is running, or this is a rollback to it."""
 
 
 class Refusal(IntEnum):

@@ -31,7 +31,7 @@ _LINEAGE: Final = "lineage "
 _CONVERTED: Final = "converted"
 RUNNING: Final = "running "
 MEMBER: Final = "member "
-"""These entries belong to `running_schemas`. A Record neither reads nor writes them."""
+"""The entries that belong to `running_schemas`. A Record neither reads nor writes them."""
 
 _REMOVABLE: Final = (_KIND, _CLASS, _ABANDONED, RENAMED, _CONVERTED, RUNNING, OLD_SCHEMA)
 """Any other entry may belong to a later release."""

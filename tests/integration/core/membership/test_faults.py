@@ -257,16 +257,17 @@ class TestSilence:
         lonely, *others = cluster.members
         network, parts = cluster.site.network, cluster._parts
         names = [min(parts[each].transport.names) for each in (lonely, *others, *cluster.clients)]
-        for number in range(12):
-            await cluster.client.request(str(number), "quick", Say("a"))
-        assert lonely.activation_count > 0
+        count = 0
+        while count < 12 or not lonely.activation_count:  # placement is random
+            await cluster.client.request(str(count), "quick", Say("a"))
+            count += 1
         old_id = lonely.member_id
 
         for name in names[1:]:
             network.hold(names[0], name)
         await until(lambda: all(old_id in each.block_list for each in [*others, *cluster.clients]), timeout=20)
 
-        answers = [await cluster.client.request(str(n), "quick", Say("b"), timeout=60) for n in range(12)]
+        answers = [await cluster.client.request(str(n), "quick", Say("b"), timeout=60) for n in range(count)]
         assert all(answer[-1] == "b" for answer in answers)
 
     async def test_reactivation_is_paced(self, cluster, diary):
