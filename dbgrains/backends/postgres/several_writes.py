@@ -1,6 +1,6 @@
 """Writes several grains atomically, for a transaction across grains. Start with `write_several`.
 
-The usual commit is one `WriteStatement`, so a paused member holds no lock. If that skips any write, it applies none. A
+The usual commit is part of a batch, so a paused member holds no lock. If that skips any write, it applies none. A
 database transaction then waits for the rows, and explains a rejection.
 """
 
@@ -9,15 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from dbgrains.backends.postgres.batch import commit_statement
 from dbgrains.backends.postgres.maps import GrainKey
-from dbgrains.backends.postgres.write_statement import (
-    CHANGED_READS,
-    ReadGrain,
-    WriteStatement,
-    changes_of,
-    needs_transaction,
-)
+from dbgrains.backends.postgres.write_statement import CHANGED_READS, ReadGrain, changes_of, needs_transaction
 from dbgrains.interfaces.several_writes import FencedWrite, Rejection
 from dbgrains.interfaces.state_store import SaveCode, SaveReply, Write
 from dbgrains.model.identity import key_form
@@ -34,7 +27,11 @@ _Written = tuple[ReadGrain, Write]
 async def write_several(
     states: PostgresStateStore, activation: FencedContext, parts: Sequence[FencedWrite]
 ) -> Rejection | None:
-    rows = [_row_of(states, part) for part in parts]
+    grains = [key_form(part.cluster_identity.kind, part.cluster_identity.identity) for part in parts]
+    rows = [
+        ReadGrain(grain, part.token + states._token_offsets.get(grain, 0), part.version, reader=grains[0])
+        for grain, part in zip(grains, parts, strict=True)
+    ]
     writes = [(row, part.write) for row, part in zip(rows, parts, strict=True) if part.write is not None]
     reads = rows[len(writes) :]
     if not writes:
@@ -42,7 +39,7 @@ async def write_several(
             return await _check_reads(states, connection, reads, first_position=0)
 
     rejection = None
-    if not await _try_in_one_statement(states, writes, reads):
+    if not await _try_in_batch(states, writes, reads):
         transaction = await states._begin(await states.pool.take(), activation, isolation="read_committed")
         try:
             rejection = await _write_in(states, transaction, writes, reads)
@@ -56,20 +53,11 @@ async def write_several(
     return rejection
 
 
-def _row_of(states: PostgresStateStore, part: FencedWrite) -> ReadGrain:
-    grain = key_form(part.cluster_identity.kind, part.cluster_identity.identity)
-    return ReadGrain(grain, part.token + states._token_offsets.get(grain, 0), part.version)
-
-
-async def _try_in_one_statement(
-    states: PostgresStateStore, writes: Sequence[_Written], reads: Sequence[ReadGrain]
-) -> bool:
+async def _try_in_batch(states: PostgresStateStore, writes: Sequence[_Written], reads: Sequence[ReadGrain]) -> bool:
     if not states.pool.reads_committed or any(needs_transaction(write) for _, write in writes):
         return False
     changes = [changes_of(write, row.grain, token=row.token, version=row.version) for row, write in writes]
-    statement = WriteStatement(states, changes, in_transaction=False, atomic_with=reads)
-    async with states.pool.connection() as connection:
-        return bool(await commit_statement(states.pool, statement, connection))
+    return await states._batches.try_commit([write for _, write in writes], changes, reads)
 
 
 async def _write_in(

@@ -37,8 +37,8 @@ _SAVE_RETRY_S: Final = 0.02
 _SAVE_DEADLINE_S: Final = 1.0
 """Time after which a write stops retrying while its slot is migrating."""
 
-type _Call = tuple[Sequence[str | bytes], Sequence[str | bytes | int]]
-"""The keys and the arguments of a script."""
+type _Call = tuple[str, Sequence[str | bytes], Sequence[str | bytes | int]]
+"""The name, the keys and the arguments of a script."""
 
 
 class RedisStateRecords(RedisStorageBase):
@@ -107,7 +107,8 @@ class RedisStateRecords(RedisStorageBase):
         maps = await self.maps_of(shard, key) if write.forgets else ()
         script, keys, arguments = self._encode_write(shard, key, member, token, version, write, maps)
         if can_batch(write) and not _may_outdate_itself(write):
-            sending = self._write_in_batch(shard, (keys, arguments), values=count_changes(write), confirmed=confirmed)
+            call = script, keys, arguments
+            sending = self._write_in_batch(shard, call, values=count_changes(write), confirmed=confirmed)
         else:
             sending = self._write_alone(script, keys, arguments, confirmed=confirmed)
         try:
@@ -135,35 +136,46 @@ class RedisStateRecords(RedisStorageBase):
         """See `WritesSeveral`. Each part comes with its shard and its key."""
         all_keys: list[str | bytes] = []
         all_arguments: list[str | bytes | int] = []
+        first_shard, _, first = parts[0]
+        has_writes = first.write is not None
+        may_batch, values = has_writes, 0  # a full or read-only server rejects a batch, but not a mere check
         for shard, key, part in parts:
             write = part.write or Write()
+            may_batch, values = may_batch and can_batch(write), values + count_changes(write)
             maps = await self.maps_of(shard, key) if write.forgets else ()
             script, keys, arguments = self._encode_write(shard, key, part.member, part.token, part.version, write, maps)
             all_keys += keys
             all_arguments += (script if part.write else "check", len(keys), len(arguments), *arguments)
-        confirmed = self.durability == "replicated" and all_arguments[0] != "check"
-        sending = self._write_alone("write_several", all_keys, all_arguments, confirmed=confirmed)
+        confirmed = self.durability == "replicated" and has_writes
+        call = "write_several", all_keys, all_arguments
+        if may_batch:
+            sending = self._write_in_batch(first_shard, call, values=values, confirmed=confirmed)
+        else:
+            sending = self._write_alone(*call, confirmed=confirmed)
         rejected = await self.operations.counted("write_several", sending)
+        if isinstance(rejected, bytes):
+            raise StorageCorruptError(f"redis: a script failed in the middle of a commit: {as_text(rejected)}")
         return Rejection(rejected[0], save_reply(rejected[1:])) if rejected else None
 
     async def _write_in_batch(self, shard: int, call: _Call, *, values: int, confirmed: bool) -> Any:
-        keys, arguments = call
+        script, keys, arguments = call
         if (shard, confirmed) not in self._groups:
             self._groups[shard, confirmed] = GroupCommit("redis", partial(self._send_batch, confirmed=confirmed))
         words = as_bytes(arguments)  # here, so that an invalid argument fails only this write
-        reply = await self._groups[shard, confirmed].write((keys, words), values=values, size=sum(map(len, words)))
-        return await self._write_alone("write", keys, words, confirmed=confirmed) if reply is None else reply
+        call = script, keys, words
+        reply = await self._groups[shard, confirmed].write(call, values=values, size=sum(map(len, words)))
+        return await self._write_alone(*call, confirmed=confirmed) if reply is None else reply
 
     async def _send_batch(self, batch: Batch[_Call], *, confirmed: bool) -> Sequence[Any]:
         """Run the writes in one script call. A reply of None tells the caller to resend its write alone."""
         calls = batch.seal()
         if len(calls) <= 1:
-            return [await self._write_alone("write", *call, confirmed=confirmed) for call in calls]
+            return [await self._write_alone(*call, confirmed=confirmed) for call in calls]
         all_keys: list[str | bytes] = []
         all_arguments: list[str | bytes | int] = []
-        for keys, arguments in calls:
+        for script, keys, arguments in calls:
             all_keys += keys
-            all_arguments += (len(keys), len(arguments), *arguments)
+            all_arguments += (script, len(keys), len(arguments), *arguments)
         try:
             replies: Sequence[Any] = await self._call(
                 "write_batch", all_keys, all_arguments, weight=batch.values, confirmed=confirmed

@@ -22,7 +22,9 @@ from dbgrains import (
     transaction,
 )
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.backends.postgres import write_statement
 from dbgrains.backends.postgres.reminders import queue_lock, queue_of
+from dbgrains.backends.postgres.write_statement import WriteStatement
 from dbgrains.backends.redis.identity_keys import ShardKeys
 from dbgrains.backends.redis.reminders import ReminderKeys
 from dbgrains.interfaces.several_writes import FencedWrite, Rejection
@@ -274,6 +276,95 @@ class Suite:
         assert (rejection is None) != (barrier.code is SaveCode.OK)
         assert await grains.values() == [b"old" if rejection else b"new"] * 3
 
+    @pytest.mark.parametrize("stale", range(4))
+    @pytest.mark.parametrize("second", [Write({"a": b"new"}), everything(b"new"), None], ids=["value", "job", "read"])
+    async def test_rejected_commit_does_not_affect_concurrent_ones(self, grains, second, stale):
+        before, writes = await grains.all_stored(), [Write({"a": b"new"}), second] * 2
+        parts = [grains.part(grain, write, older=int(grain == stale)) for grain, write in enumerate(writes)]
+
+        *rejections, alone = await asyncio.gather(
+            grains.commit(parts[:2]), grains.commit(parts[2:]), grains.write(4, Write({"a": b"new"}))
+        )
+
+        rejected = rejections.pop(stale // 2)
+        assert (rejected.position, rejected.reply.code) == (stale % 2, SaveCode.FENCED)
+        assert (rejections, alone.code) == ([None], SaveCode.OK)
+        changed = [old != new for old, new in zip(before, await grains.all_stored(), strict=True)]
+        applied = [True, second is not None]
+        assert changed[:5] == ([False, False, *applied, True] if stale < 2 else [*applied, False, False, True])
+
+    async def test_one_of_two_overlapping_commits_wins(self, grains):
+        first, second = ([grains.part(grain, Write({"a": b"%d" % own})) for grain in (own, 1)] for own in (0, 2))
+
+        rejections = await asyncio.gather(grains.commit(first), grains.commit(second))
+
+        lost = Rejection(1, SaveReply(SaveCode.CONFLICT, 2))
+        assert (rejections, await grains.values()) in [
+            ([None, lost], [b"0", b"0", b"old"]),
+            ([lost, None], [b"old", b"2", b"2"]),
+        ]
+
+    async def test_commit_and_its_concurrent_retry_are_applied_once(self, grains):
+        parts = grains.parts()
+
+        assert await asyncio.gather(grains.commit(parts), grains.commit(parts)) == [None, None]
+
+        assert [one["record"][0] for one in await grains.all_stored()] == [2, 2, 2, 1, 1, 0]
+
+
+class BatchSuite(Suite):
+    """For a store that batches. Its fixture `requests` records the requests that may write."""
+
+    async def test_commits_share_request_with_ordinary_writes(self, grains, requests):
+        read = grains.part(5, None, version=0)
+        first, second = ([grains.part(grain, everything(b"new")) for grain in pair] for pair in [(0, 1), (2, 3)])
+
+        *rejections, alone = await asyncio.gather(
+            grains.commit([*first, read]), grains.commit([*second, read]), grains.write(4, everything(b"new"))
+        )
+
+        assert (rejections, alone.code, len(requests)) == ([None, None], SaveCode.OK, 1)
+        *written, unwritten = await grains.all_stored()
+        assert written == [written[4]] * 5
+        assert unwritten["record"][0] == 0
+
+    @pytest.mark.usefixtures("requests")
+    async def test_batch_has_no_write_skew(self, grains):
+        """Each commit has read the grain that the other writes."""
+        commits = ([grains.part(own, Write({"a": b"new"})), grains.part(1 - own, None)] for own in range(2))
+
+        rejections = await asyncio.gather(*map(grains.commit, commits))
+
+        assert rejections == [None, Rejection(1, SaveReply(SaveCode.CONFLICT, 2))]
+        assert await grains.values() == [b"new", b"old", b"old"]
+
+    async def test_lost_reply_leaves_each_commit_in_doubt_until_its_retry(self, grains, requests):
+        parts = [grains.part(grain, everything(b"new"), older=int(grain == 3)) for grain in range(4)]
+        requests.loses_reply = True
+
+        errors = await asyncio.gather(grains.commit(parts[:2]), grains.commit(parts[2:]), return_exceptions=True)
+        applied, rejected = await asyncio.gather(grains.commit(parts[:2]), grains.commit(parts[2:]))
+
+        assert [(type(error), error.was_sent) for error in errors] == [(StorageUnavailableError, True)] * 2
+        assert (applied, rejected.position) == (None, 1)
+        assert [one["record"][0] for one in await grains.all_stored()] == [2, 2, 1, 1, 1, 0]
+
+
+class Requests(list):
+    """Records the replies of a function that sends requests."""
+
+    loses_reply = False
+
+    def recording(self, send, lost):
+        async def send_and_record(*arguments, **options):
+            self.append(await send(*arguments, **options))
+            if self.loses_reply:
+                self.loses_reply = False
+                raise lost
+            return self[-1]
+
+        return send_and_record
+
 
 class TestMemory(Suite):
     can_lose_replies = False
@@ -293,7 +384,7 @@ class TestMemoryDatabase(Suite):
 
 
 @pytest.mark.slow
-class TestRedis(Suite):
+class TestRedis(BatchSuite):
     @pytest.fixture(scope="class", params=ALL_SERVERS)
     @classmethod
     def server(cls, request):
@@ -301,9 +392,42 @@ class TestRedis(Suite):
             yield server
 
     @pytest.fixture
-    async def grains(self, server):
-        async with grains_in(RedisIdentityStorage(server.url, shards=4)) as grains:
+    async def grains(self, server, request):
+        """Each shard has its own batches."""
+        shards = 1 if "requests" in request.fixturenames else 4
+        async with grains_in(RedisIdentityStorage(server.url, shards=shards)) as grains:
             yield grains
+
+    @pytest.fixture
+    def requests(self, grains, monkeypatch):
+        requests, lost = Requests(), StorageUnavailableError("no reply")
+        monkeypatch.setattr(RedisIdentityStorage, "_call", requests.recording(RedisIdentityStorage._call, lost))
+        return requests
+
+    @pytest.mark.usefixtures("requests")
+    async def test_corrupt_commit_fails_alone(self, server, grains):
+        server.reply_to("SET", ShardKeys(grains.cluster, 0).map("n", "k/1")[0], "a string")
+        corrupt = [grains.part(0, Write({"a": b"new"})), grains.part(1, WRITES["entries"]())]
+        sound = [grains.part(grain, Write({"a": b"new"})) for grain in (2, 3)]
+
+        error, rejection = await asyncio.gather(grains.commit(corrupt), grains.commit(sound), return_exceptions=True)
+
+        assert (type(error), rejection) == (StorageCorruptError, None)
+        assert await grains.values() == [b"old", b"old", b"new"]
+
+    @pytest.mark.usefixtures("requests")
+    async def test_commit_that_server_stops_halfway_is_no_success(self, server, grains):
+        stopped = [grains.part(0, Write({"a": b"new"})), grains.part(1, WRITES["entries"]())]
+        server.reply_to("ACL", "SETUSER", "default", "-zrem")
+        try:
+            error, alone = await asyncio.gather(
+                grains.commit(stopped), grains.write(2, Write({"a": b"new"})), return_exceptions=True
+            )
+        finally:
+            server.reply_to("ACL", "SETUSER", "default", "+zrem")
+
+        assert (type(error), alone.code) == (StorageCorruptError, SaveCode.OK)
+        assert "in the middle of a commit" in str(error)
 
     @pytest.mark.parametrize("first", ["everything", "removed reminder", "cleared map"])
     async def test_full_server_writes_nothing(self, server, grains, first):
@@ -432,7 +556,7 @@ class TestMemberOnRedisCluster:
 
 
 @pytest.mark.slow
-class TestPostgres(Suite):
+class TestPostgres(BatchSuite):
     """With another default isolation, every commit takes a database transaction instead of one statement."""
 
     @pytest.fixture(scope="class", params=["read committed", "serializable"])
@@ -450,6 +574,14 @@ class TestPostgres(Suite):
         yield await Grains(store, reminders, [5] * GRAINS).fill()
         await reminders.stop()
         await store.detach()
+
+    @pytest.fixture
+    def requests(self, grains, monkeypatch):
+        if not grains.states.pool.reads_committed:
+            pytest.skip("batches need READ COMMITTED")
+        requests = Requests()
+        monkeypatch.setattr(WriteStatement, "run", requests.recording(WriteStatement.run, ConnectionResetError()))
+        return requests
 
     @pytest.fixture
     async def rival(self, server):
@@ -485,6 +617,18 @@ class TestPostgres(Suite):
         assert rejection == (reply and Rejection(position, reply))
         assert await grains.values() == [b"old" if reply else b"new"] * 3
 
+    async def test_locked_row_delays_no_other_commit(self, grains, rival):
+        parts = [grains.part(grain, Write({"a": b"new"})) for grain in range(4)]
+
+        async with rival.transaction():
+            await rival.execute("SELECT FROM dbgrains_grains WHERE grain = 'k/1' FOR UPDATE")
+            blocked, free = (asyncio.create_task(grains.commit(own)) for own in (parts[:2], parts[2:]))
+            assert await free is None
+            assert await grains.values() == [b"old", b"old", b"new"]
+
+        assert await blocked is None
+        assert await grains.values() == [b"new"] * 3
+
     async def test_locked_reminder_queue_delays_all(self, grains, rival):
         lock = queue_lock(grains.states.cluster, queue_of("k/2"))
 
@@ -494,6 +638,25 @@ class TestPostgres(Suite):
 
         assert rejection is None
         assert await grains.values() == [b"new"] * 3
+
+    @pytest.mark.usefixtures("requests")
+    async def test_first_save_that_loses_during_statement_splits_no_commit(self, grains, rival, monkeypatch):
+        """The statement's snapshot has no row, so the write passes the fence. Only its insertion finds the rival's."""
+        monkeypatch.setattr(write_statement, "_SHORT_LOCK_TIMEOUT", "")
+        cluster, last = grains.states.cluster, f"k/{GRAINS - 1}"
+        await rival.execute("DELETE FROM dbgrains_grains WHERE cluster = $1 AND grain = $2", cluster, last)
+        parts = [grains.part(0, Write({"a": b"new"})), grains.part(GRAINS - 1, Write({"a": b"new"}), version=0)]
+
+        async with rival.transaction():
+            await rival.execute(
+                "INSERT INTO dbgrains_grains (cluster, grain, token, version) VALUES ($1, $2, 6, 1)", cluster, last
+            )
+            both = asyncio.gather(grains.commit(parts), grains.write(1, Write({"a": b"new"})))
+            await until(lambda: rival.fetchval("SELECT count(*) FROM pg_locks WHERE NOT granted"))
+        rejection, alone = await both
+
+        assert (rejection, alone.code) == (Rejection(1, SaveReply(SaveCode.FENCED)), SaveCode.OK)
+        assert await grains.values() == [b"old", b"new", b"old"]
 
     async def test_rival_first_save_rejects_all(self, grains, rival):
         cluster, last = grains.states.cluster, f"k/{GRAINS - 1}"

@@ -1,54 +1,14 @@
 -- Write several grains, all or none. KEYS those of each part
 -- ARGV for each part: 'write', 'forget' or 'check'; its number of keys; its number of arguments; then these arguments
 -- The parts that only check come last. Returns an empty list, or the position of a rejected part and its reply.
-local function check(KEYS, ARGV)
-  -- @include _writer.lua
-  local version, reply = check_writer()
-  if not version then
-    return reply
-  elseif not read_reminders() then
-    return { 'OUTDATED', version }
-  end
+-- @include _several.lua
+local parts, reply = check_all(KEYS, ARGV)
+if not parts then
+  return reply
 end
-
-local apply = { check = function() end }
-function apply.write(KEYS, ARGV)
-  -- @include write.lua
-end
-function apply.forget(KEYS, ARGV)
-  -- @include forget.lua
-end
-
-local function slice(all, first, count) -- `unpack` is limited to 8,000 values
-  local part = {}
-  for i = 1, count do
-    part[i] = all[first + i - 1]
-  end
-  return part
-end
-
-local parts, key, at = {}, 1, 1
-while at <= #ARGV do
-  local keys, arguments = slice(KEYS, key, tonumber(ARGV[at + 1])), slice(ARGV, at + 3, tonumber(ARGV[at + 2]))
-  local reply = check(keys, arguments)
-  if reply and reply[1] ~= 'OK' then
-    return { #parts, reply[1], reply[2] }
-  elseif reply then -- a retry: the first reply was lost
-    return {}
-  end
-  -- A script has no rollback, so a key of the wrong type must raise its error before the first change.
-  for i = 3, #keys do
-    redis.call(string.find(keys[i], '^[^}]*}:[OXQF]') and 'ZSCORE' or 'HGET', keys[i], '')
-  end
-  parts[#parts + 1] = { ARGV[at], keys, arguments }
-  key, at = key + #keys, at + 3 + #arguments
-end
-
 if ARGV[1] == 'write' then -- see write_batch.lua: after a removal, Redis would no longer check `maxmemory`
   redis.call('HSET', KEYS[1], '', '')
   redis.call('HDEL', KEYS[1], '')
 end
-for _, part in ipairs(parts) do
-  apply[part[1]](part[2], part[3])
-end
+apply_all(parts)
 return {}
