@@ -7,9 +7,11 @@ from collections.abc import Iterator
 from typing import Any
 
 from dbgrains.errors import ConfigError
+from dbgrains.serialization.classes import Form, form_of
 from dbgrains.serialization.losses import known_nodes
 from dbgrains.serialization.message_copy import is_immutable
 from dbgrains.serialization.nodes import Node
+from dbgrains.serialization.pydantic_api import is_field_info
 from dbgrains.util.introspection import annotations_of
 
 
@@ -28,7 +30,7 @@ def check_class_attributes(what: str, tree: Node) -> None:
 
 
 def _unannotated_attributes(cls: Any) -> Iterator[tuple[str, object]]:
-    """Those of the class and of its dataclass bases, except constants, descriptors and private attributes."""
+    """The attributes of the class and its dataclass bases, except constants, descriptors and private ones."""
     annotated = {name for base in cls.__mro__ for name in annotations_of(base)}
     is_assignable = bool(cls.__dictoffset__) and not cls.__dataclass_params__.frozen
     for name, owner in {name: base for base in reversed(cls.__mro__) for name in vars(base)}.items():
@@ -36,5 +38,6 @@ def _unannotated_attributes(cls: Any) -> Iterator[tuple[str, object]]:
             continue
         value = vars(owner)[name]
         is_behavior = callable(value) or hasattr(type(value), "__get__")  # such as a nested class, or a property
-        if not is_behavior and (is_assignable or not is_immutable(value)):
+        could_be_field = form_of(type(value)) is not Form.UNKNOWN or is_field_info(value)  # unlike a logger
+        if could_be_field and not is_behavior and (is_assignable or not is_immutable(value)):
             yield name, value

@@ -1,5 +1,7 @@
 """An attribute without an annotation in a stored dataclass."""
 
+import logging
+import re
 from dataclasses import dataclass
 from functools import cached_property
 from typing import ClassVar
@@ -30,6 +32,11 @@ class Basket:
     items = []  # noqa: RUF012 - the mistake under test
 
 
+@dataclass
+class Coupon:
+    uses = pydantic.Field(default=0)
+
+
 @pytest.mark.parametrize(
     ("declare", "found"),
     [
@@ -38,6 +45,7 @@ class Basket:
         (lambda: StateMap(str, Voucher), r"Voucher\.is_spent"),
         (lambda: StateList(Card | None, maxlen=3), r"Card\.is_spent"),
         (lambda: State(Basket), r"Basket\.items"),
+        (lambda: State(Coupon), r"Coupon\.uses"),
     ],
 )
 def test_it_is_refused_where_the_state_is_declared(declare, found):
@@ -57,6 +65,9 @@ class Payment(Printable):
     kind: ClassVar[str] = "payment"
     LIMIT = 100
     _cache = None
+    logger = logging.getLogger("payments")
+    reference_format = re.compile(r"\d+")
+    type Cents = int
 
     class Options:
         pass
