@@ -33,7 +33,7 @@ class Form(enum.Enum):
     """How the objects of a class are encoded."""
 
     SCALAR = enum.auto()
-    """As a whole, by msgspec or by `tree.dump`."""
+    """Encoded as a whole, by msgspec or by `tree.dump`."""
     ITEMS = enum.auto()
     MAPPING = enum.auto()
     RECORD = enum.auto()

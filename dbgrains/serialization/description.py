@@ -82,6 +82,11 @@ def stored_limits_of(node: AnnotatedNode) -> dict[str, str]:
 class Describer:
     """Describes stored annotations, and collects their classes."""
 
+    _describes_extra_items = True
+    """A TypedDict with extra items is also a dict of them, so that an edit of their type shows. In a contract, that
+    would differ from what 0.11.0 reports for the same class.
+    """
+
     def __init__(self, defaults: Defaults) -> None:
         self.defaults = defaults
         self.classes: dict[str, Object] = {}
@@ -128,6 +133,8 @@ class Describer:
                 return _union_of(members, is_optional=node.is_optional)
             case Model() if node.is_root:
                 return inner(node.fields[0].node)
+            case records.Record(extra_items=nodes.Node() as item) if self._describes_extra_items and not node.in_model:
+                return Union((self._reference_to(node), Entries(Scalar.STR, inner(item))))
             case Model() | records.Record():
                 return self._reference_to(node)
             case nodes.Items() if node.is_fixed:
@@ -190,6 +197,8 @@ class Describer:
 
 class CallDescriber(Describer):
     """Describes the annotations of arguments and results. Calls are validated more strictly than stored data."""
+
+    _describes_extra_items = False
 
     def __init__(self) -> None:
         super().__init__(WITHOUT_VALUES)

@@ -17,7 +17,8 @@ from dbgrains.serialization.changes import Cause, changes, warn_of_changes
 from dbgrains.serialization.classes import Form, form_of, known, reader_of_field
 from dbgrains.serialization.nodes import Node, Timestamp, Untyped, check_attributes
 from dbgrains.serialization.object_walk import PLAIN, objects_in
-from dbgrains.serialization.pydantic_api import VALIDATORS, excluded_field, exclusion_tests, is_incomplete, is_secret
+from dbgrains.serialization.pydantic_api import VALIDATORS, is_incomplete, is_secret
+from dbgrains.serialization.records import excludable_fields
 from dbgrains.serialization.times import needs_text
 
 type TrialCheck = Callable[[object, bytes], None]
@@ -72,10 +73,8 @@ def check_objects(found: Iterable[tuple[Any, list[Any]]]) -> list[Any]:
                 f"a {cls.__name__} in an untyped position would arrive as clear text; annotate it, or the class that "
                 "holds it"
             )
-        elif (name := excluded_field(cls)) is not None:
-            raise _revealed(cls, name, "has `exclude=True`")
-        elif (name := _hidden_by_condition(cls, objects)) is not None:
-            raise _revealed(cls, name, "is hidden by `exclude_if`")
+        elif excludable_fields(cls):
+            _check_exclusions(cls, objects)
         elif form_of(cls) in (Form.ITEMS, Form.MAPPING):
             for one in objects:
                 check_attributes(one)
@@ -84,13 +83,14 @@ def check_objects(found: Iterable[tuple[Any, list[Any]]]) -> list[Any]:
     return times
 
 
-def _hidden_by_condition(cls: type, objects: list[Any]) -> str | None:
-    """The first field whose data `exclude_if` hides in one of the objects. A field that is None or empty has none."""
-    for name, is_excluded in exclusion_tests(cls):
+def _check_exclusions(cls: type, objects: list[Any]) -> None:
+    """Raise TypeError for an excluded field. One that `exclude_if` hides has no data if it is None or empty."""
+    for name, info in excludable_fields(cls).items():
+        if info.exclude:
+            raise _revealed(cls, name, "has `exclude=True`")
         parts = reader_of_field(cls, name)(objects)
-        if any(type(part) is not sentinel and part and is_excluded(part) for part in parts):
-            return name
-    return None
+        if any(type(part) is not sentinel and part and info.exclude_if(part) for part in parts):
+            raise _revealed(cls, name, "is hidden by `exclude_if`")
 
 
 def _revealed(cls: type, name: str, reason: str) -> TypeError:

@@ -12,8 +12,8 @@ from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.classes import MAPPINGS
 from dbgrains.serialization.codec import AnnotationCodec
-from dbgrains.serialization.pydantic_api import exclusion_tests, is_model, is_secret
-from dbgrains.serialization.records import Record
+from dbgrains.serialization.pydantic_api import is_model, is_secret
+from dbgrains.serialization.records import Record, excludable_fields
 from dbgrains.serialization.references import NO_CALLER
 from dbgrains.serialization.stand_ins import with_stand_ins
 from dbgrains.serialization.times import has_suffix, without_zones
@@ -74,4 +74,4 @@ def _needs_annotation(node: Node) -> bool:
     """True for a class that is refused in an untyped position."""
     if isinstance(node, Record) and node.sentinels:
         return True
-    return isinstance(node.cls, type) and (is_secret(node.cls) or bool(exclusion_tests(node.cls)))
+    return isinstance(node.cls, type) and (is_secret(node.cls) or bool(excludable_fields(node.cls)))

@@ -25,6 +25,7 @@ from dbgrains.model.types import (
 from dbgrains.serialization.defaults import DIGESTED
 from dbgrains.serialization.models import DEFAULTS, METADATA
 from dbgrains.serialization.nodes import Node
+from dbgrains.serialization.records import Record
 from dbgrains.serialization.tree import node_of
 from dbgrains.serialization.union_members import members_for
 
@@ -90,6 +91,8 @@ class Comparison:
         definition = self._graph.resolve(actual_type)
         if isinstance(definition, Object) and (both_as_dicts := _as_dicts(definition, stored, loaded)):
             yield from self._compare_objects(definition, *both_as_dicts, self._graph.path_of(actual_type, path))
+            if isinstance(actual_type, Reference) and isinstance(node := self._nodes.get(actual_type.name), Record):
+                yield from self._compare_extra_items(node, declared, stored, loaded, path + ITEM)
         elif (item_pairs := _paired_items(definition, stored, loaded)) is not None:
             for stored_item, loaded_item in item_pairs:
                 yield from self._compare(_item_type(definition), stored_item, loaded_item, path + ITEM)
@@ -118,6 +121,15 @@ class Comparison:
         yield from filled_with_defaults
         for key, value in unread.items():
             yield _difference_of_unread_key(f"{path}.{key}", str(key), value, filled_with_defaults, loaded)
+
+    def _compare_extra_items(
+        self, node: Record, declared: Type, stored: Any, loaded: Any, path: str
+    ) -> Iterator[Difference]:
+        """The `declared` type of a TypedDict with extra items is a union of its class and a dict of those items."""
+        entries = next((one for one in members_of(declared) if isinstance(one, Entries)), None)
+        if node.extra_items and not node.in_model and entries is not None:
+            for key, item in node.extras_of(stored).items():
+                yield from self._compare(entries.value, item, loaded.get(key), path)
 
     def _union_member_of(self, loaded: object, declared: Type) -> Type:
         """If `declared` is a union, such as `Card | Cash`, the member that `loaded` is an encoding of."""

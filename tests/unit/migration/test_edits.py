@@ -6,7 +6,7 @@ import random
 from collections import defaultdict
 from datetime import date
 from decimal import Decimal
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple, TypedDict
 from uuid import UUID, uuid4
 
 import attrs
@@ -355,6 +355,28 @@ def test_key_that_the_deployed_code_does_not_read(releases, is_lost):
     assert read_back == (0 if is_lost else 500)
     assert (bool(warnings), [one.cause for one in findings_in(check, new, [stored])]) == (is_lost, ["moved"] * is_lost)
     assert len(findings_in(deploy(record, new)[0], new, [stored])) == is_lost, "a canary does not end it"
+
+
+@pytest.mark.parametrize(
+    ("item", "paths"),
+    [
+        (data_with(points=0), []),
+        (data_with(points=0, bonus=""), []),
+        (data_with(score=0), ["account.data[].points"]),
+        (str, ["account.data[]"]),
+    ],
+)
+def test_edit_of_the_extra_items_of_a_typed_dict(item, paths):
+    old, new = (
+        grain_with(data=State(TypedDict("Scores", {"game": str}, extra_items=one)))
+        for one in (data_with(points=0), item)
+    )
+    record, stored = Record({}), msgspec.msgpack.encode({"game": "go", "ada": {"points": 3}})
+    deploy(record, old)
+
+    check, warnings = deploy(record, new)
+
+    assert (warnings, bool(findings_in(check, new, [stored]))) == (paths, bool(paths))
 
 
 def test_secret_default_has_no_digest():

@@ -2,7 +2,7 @@
 
 import datetime as dt
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, NotRequired, ReadOnly, TypedDict
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, NotRequired, ReadOnly, TypedDict
 from typing import ClassVar as Shared
 from zoneinfo import ZoneInfo
 
@@ -12,6 +12,7 @@ import pytest
 from pydantic import MISSING
 
 from dbgrains import Cluster, Grain, GrainError, State, StateIndex
+from dbgrains.errors import ConfigError, StorageCorruptError
 from dbgrains.serialization.web import describable, json_reader
 from dbgrains.state.encoding.codec import StateCodec
 from tests.unit.serialization.nested_types import as_result
@@ -54,6 +55,23 @@ def test_a_stored_extra_item_of_another_type_counts_as_a_removed_field():
     payload = msgspec.msgpack.encode({"game": "go", "note": "old", "ada": 3})
 
     assert StateCodec("state", Scores).decode(payload) == {"game": "go", "ada": 3}
+
+
+@pytest.mark.parametrize(
+    ("item_type", "item", "problem"),
+    [
+        (Literal["gold", "silver"], "bronze", "Invalid enum value"),
+        (Address, {"city": "Wien"}, "missing required field `street`"),
+        (list[int], ["one"], "Expected `int`"),
+        (Annotated[int, msgspec.Meta(le=5)], 9, "<= 5"),
+    ],
+)
+def test_an_invalid_stored_extra_item_is_not_hidden(item_type, item, problem):
+    class Results(TypedDict, extra_items=item_type):
+        game: str
+
+    with pytest.raises(StorageCorruptError, match=problem):
+        StateCodec("state", Results).decode(msgspec.msgpack.encode({"game": "go", "ada": item}))
 
 
 def test_an_untyped_extra_item_must_load_as_its_type():
@@ -135,6 +153,13 @@ def test_a_field_that_is_set_to_its_sentinel_is_missing(way):
 def test_a_sentinel_that_would_load_as_another_default_is_refused():
     with pytest.raises(TypeError, match="supported only as the default of its field"):
         stored(Preferences, Preferences(size=MISSING))
+
+
+def test_a_sentinel_in_a_parameter_is_refused_by_name():
+    with pytest.raises(ConfigError, match="MISSING is supported only as the default of a field"):
+
+        class Settings(Grain):
+            async def update(self, size: int | MISSING = MISSING) -> None: ...
 
 
 async def test_a_missing_field_is_indexed_like_none():

@@ -358,3 +358,34 @@ def test_exclude_if_is_accepted_in_typed_extra_fields_and_in_a_signal():
     assert codec.decode(payload).first == remark
     assert b"internal" not in to_json(as_shown(codec.decode, payload))
     assert SignalType("remark", Remark).decode(pack_signal(remark), None) == remark
+
+
+@dataclass
+class Session:
+    user: str
+    token: Annotated[str, pydantic.Field(exclude=True)]
+
+
+@dataclass
+class Review:
+    user: str
+    token: str = pydantic.Field(exclude_if=bool)
+
+
+class Visit(pydantic.BaseModel, extra="allow"):
+    __pydantic_extra__: dict[str, Session]
+    review: Review
+    more: Any
+
+
+@pytest.mark.parametrize("cls", [Session, Review])
+def test_an_ordinary_dataclass_that_excludes_a_field_needs_its_annotation(cls):
+    value = cls("ada", "private")
+    visit = Visit(review=Review("ada", "private"), more=1, last=Session("ada", "private"))
+
+    with pytest.raises(ValueError, match=rf"{cls.__name__}\.token .* in an untyped position"):
+        AnnotationCodec(dict[str, Any], adds_web_form=True).pack({"found": value})
+    for annotation, typed in [(cls | list[Any], value), (Visit, visit)]:
+        codec = AnnotationCodec(annotation, adds_web_form=True)
+        assert codec.decode(codec.pack(typed)) == typed
+    assert SignalType("found", cls).decode(pack_signal(value), None) == value
