@@ -137,6 +137,12 @@ class Propagation:
                 stack.enter_context(propagator.around_step(context, step))
             yield
 
+    def record_wait(self, since_ns: int, identity: str) -> None:
+        """Show in the trace that the running code has waited for a grain."""
+        for propagator in self._propagators:
+            if (record := getattr(propagator, "_record_own_wait", None)) is not None:
+                record(since_ns, identity)
+
     def resumed[T](self, context: object, method: str, callback: Callable[[T], object]) -> Callable[[T], object]:
         """Bind `callback` to the current context."""
         headers = self.carried()

@@ -17,7 +17,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import MethodType, TracebackType
-from typing import Any, Concatenate, Final, Self, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Self, cast, overload
 
 from dbgrains.actor.process import Headers
 from dbgrains.actor.scheduler.turn_context import StartContext
@@ -286,7 +286,16 @@ class SyncCluster:
 _NOT_GIVEN: Final[Any] = object()
 
 
-class SyncGrain[G](GrainReference):
+if TYPE_CHECKING:
+
+    class _Reference(GrainReference, Any):  # type: ignore[misc]
+        """No type can say that a `SyncGrain[G]` may be passed for a `G`. With this base, type checkers accept that."""
+
+else:
+    _Reference = GrainReference
+
+
+class SyncGrain[G](_Reference):
     """A blocking reference to a grain. Methods return their results, and streaming methods return iterators."""
 
     __slots__ = ("_class", "_cluster", "_contract", "_identity", "_options")

@@ -56,7 +56,7 @@ method is repeatable, or had no side effects that dbgrains can see.
         ├── StateConflictError               the stored version is not the expected one
         │   └── StateLostError               the database has lost an acknowledged write
         ├── StateFencedError                 the activation no longer owns the grain
-        └── TransactionAbortedError          a transaction across grains has lost a grain, or ran out of time
+        └── TransactionAbortedError          a transaction across grains has deadlocked, lost a grain or run out of time
 """
 
 from __future__ import annotations
@@ -660,7 +660,7 @@ class StateLostError(StateConflictError):
 
 
 class TransactionAbortedError(StateError):
-    """A transaction across grains has lost one of its grains, or has run out of time. Nothing was written.
+    """A transaction across grains has deadlocked, lost one of its grains, or run out of time. Nothing was written.
 
     A call with an idempotency key is retried automatically.
     """

@@ -227,6 +227,13 @@ METRICS: Final = (
         alert="above 0.8",
     ),
     Metric(
+        "dbgrains_transaction_deadlocks",
+        Type.COUNTER,
+        "Transactions across grains that were rolled back to end a deadlock, including those that then ran again",
+        readers.read_deadlocks,
+        labels="kind",
+    ),
+    Metric(
         "dbgrains_state_writes_failed",
         Type.COUNTER,
         "Failed state writes in any store, by reason: `error` (in the database), `fenced`, `conflict`, or `lost` (the "

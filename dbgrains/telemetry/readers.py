@@ -87,6 +87,10 @@ def read_shed(cluster: Cluster) -> Iterable[Sample]:
     return [({"kind": kind.name}, kind.shed_count) for kind in _hosted(cluster)]
 
 
+def read_deadlocks(cluster: Cluster) -> Iterable[Sample]:
+    return [({"kind": kind.name}, kind.deadlock_count) for kind in _hosted(cluster)]
+
+
 def read_failed(cluster: Cluster) -> Iterable[Sample]:
     return [({"kind": kind.name}, kind.failed_count) for kind in _hosted(cluster)]
 

@@ -151,6 +151,18 @@ class TurnCell(Cell):
         if len(box) == PURGE_LENGTH_MIN:  # not `>=`: the purge repeats itself until the mailbox is empty
             self._system.caller_sweep.add(self._purge_abandoned, PURGE_INTERVAL_S)
 
+    def put_back(self, items: list[Queued]) -> None:
+        """Return messages that have left the mailbox without running to its head."""
+        if self._status & ENDED:
+            for item in items:
+                self._reject_stopping(item)
+            return
+        box = self._make_box()
+        for item in reversed(items):
+            box.push_front(item)
+        if not self._status & (BUSY | BLOCKED):
+            self._schedule()
+
     def _schedule(self) -> None:
         """Put this cell into the worker pool's ready queue. Every turn that does not run inline is scheduled here."""
         self._status |= SCHEDULED

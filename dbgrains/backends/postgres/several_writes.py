@@ -27,13 +27,7 @@ _Written = tuple[ReadGrain, Write]
 async def write_several(
     states: PostgresStateStore, activation: FencedContext, parts: Sequence[FencedWrite]
 ) -> Rejection | None:
-    grains = [key_form(part.cluster_identity.kind, part.cluster_identity.identity) for part in parts]
-    rows = [
-        ReadGrain(grain, part.token + states._token_offsets.get(grain, 0), part.version, reader=grains[0])
-        for grain, part in zip(grains, parts, strict=True)
-    ]
-    writes = [(row, part.write) for row, part in zip(rows, parts, strict=True) if part.write is not None]
-    reads = rows[len(writes) :]
+    writes, reads = _rows_of(states, parts)
     if not writes:
         async with states.pool.connection() as connection:
             return await _check_reads(states, connection, reads, first_position=0)
@@ -85,3 +79,20 @@ async def _check_reads(
     grain, is_fenced, version = changed
     position = first_position + [read.grain for read in reads].index(grain)
     return Rejection(position, SaveReply(SaveCode.FENCED) if is_fenced else SaveReply(SaveCode.CONFLICT, version))
+
+
+async def write_several_in(
+    states: PostgresStateStore, transaction: PostgresTransaction, parts: Sequence[FencedWrite]
+) -> Rejection | None:
+    """Like `write_several`, but in a transaction that has the application's own statements, and stays open."""
+    return await _write_in(states, transaction, *_rows_of(states, parts)) if parts else None
+
+
+def _rows_of(states: PostgresStateStore, parts: Sequence[FencedWrite]) -> tuple[list[_Written], list[ReadGrain]]:
+    grains = [key_form(part.cluster_identity.kind, part.cluster_identity.identity) for part in parts]
+    rows = [
+        ReadGrain(grain, part.token + states._token_offsets.get(grain, 0), part.version, reader=grains[0])
+        for grain, part in zip(grains, parts, strict=True)
+    ]
+    writes = [(row, part.write) for row, part in zip(rows, parts, strict=True) if part.write is not None]
+    return writes, rows[len(writes) :]

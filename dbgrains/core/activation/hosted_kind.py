@@ -18,6 +18,7 @@ from dbgrains.core.activation.idempotency.idempotency_caches import IdempotencyC
 from dbgrains.core.activation.methods.call_checks import CallChecks
 from dbgrains.core.activation.pending_activation import ACTIVATING, RECEIVING, PendingActivation, Phase
 from dbgrains.core.activation.request_queue import QueueLimit, RequestQueue
+from dbgrains.core.activation.turns.across import waits_to_hold
 from dbgrains.core.overload.nested_timeouts import TurnLimit
 from dbgrains.core.overload.overtaking import Overtaking
 from dbgrains.errors import DbgrainsError, MovedError, StorageUnavailableError
@@ -100,6 +101,10 @@ class HostedKind:
         """Grains that were deactivated because the member was at a limit. This excludes `max_active`."""
         self.started_count = 0
         self.failed_count = 0
+        self.deadlock_count = 0
+        """The transactions across grains that were rolled back to end a deadlock."""
+        self.read_then_changed: set[tuple[str, str]] = set()
+        """Methods with `across=True`, each with a kind of which it has changed a grain that it had shared."""
         self.failed_writes = {"error": 0, "fenced": 0, "conflict": 0, "lost": 0}
         """State writes that a store did not acknowledge, by metric label."""
         self.ended = {"released": 0, "handed over": 0, "member left": 0, "lease lost": 0}
@@ -162,15 +167,15 @@ class HostedKind:
     def eviction_candidate(self, newest: GrainCell) -> GrainCell | None:
         """One of the least recently used activations, preferably idle and without pending replies.
 
-        `newest` and always-running grains are never chosen. Grains that are saving for their eviction move to the end
-        of the order, so that the next search need not pass them again.
+        `newest`, a grain whose transaction waits for it, and always-running grains are never chosen. Grains that are
+        saving for their eviction move to the end of the order, so that the next search need not pass them again.
         """
         oldest: list[GrainCell] = []
         saving: list[str] = []
         for identity, cell in self.active.items():
             if cell in self.saving_for_eviction:
                 saving.append(identity)
-            elif cell is not newest and identity not in self.kind.always:
+            elif cell is not newest and identity not in self.kind.always and not waits_to_hold(cell, newest):
                 oldest.append(cell)
                 if len(oldest) == EVICTION_CANDIDATES or (cell.is_idle and not cell.has_pending_replies):
                     break

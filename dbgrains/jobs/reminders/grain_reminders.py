@@ -26,7 +26,12 @@ from dbgrains.config import check_count, described_type
 from dbgrains.core.activation.hosted_grain import contract_in, grain_in
 from dbgrains.core.activation.short_outage import require_lease, resending
 from dbgrains.core.activation.turns.effects import Operation
-from dbgrains.core.activation.turns.open_transaction import OpenTransaction, reminder_changes_of_group, transaction_of
+from dbgrains.core.activation.turns.open_transaction import (
+    OpenTransaction,
+    check_direct_effect,
+    reminder_changes_of_group,
+    transaction_of,
+)
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.method import IS_TRANSACTION
@@ -395,7 +400,9 @@ class GrainReminders:
     def _block(self, what: str) -> OpenTransaction | None:
         """The transaction of the running code, if any. ConfigError if it cannot write to the reminder store."""
         block = transaction_of(self._context)
-        if block is not None and not block.keeps(self._store):
+        if block is None:
+            check_direct_effect("change a reminder outside its commit")
+        elif not block.keeps(self._store):
             raise separate_databases_error(f"{what} in a transaction", self._store)
         return block
 

@@ -39,3 +39,7 @@ def _is_container(cls: type) -> bool:
     if issubclass(cls, type | GrainBase):
         return False
     return issubclass(cls, Collection) or any(hasattr(cls, marker) for marker in RECORD_MARKERS)
+
+
+def shown(name: Name) -> str:
+    return f"{'/'.join(name):.160}"

@@ -12,6 +12,7 @@ from dbgrains.core.grains.ignored_decorators import decorators_of
 from dbgrains.core.grains.method import ACROSS, GROUP_COMMIT
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.several_writes import why_not_several
+from dbgrains.state.loader import attach_loader
 from dbgrains.state.store_selection import declared_state_store
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 def check_across(cls: type) -> None:
     """Raise ConfigError if a new grain class has `across=True` on a method that cannot have it, or drops it."""
     for name in _methods_across(cls):
+        attach_loader(cls)  # a class without state still commits its idempotency keys and jobs
         method = inspect.getattr_static(cls, name)
         if not hasattr(method, ACROSS):
             reason = (

@@ -20,7 +20,7 @@ import msgspec
 
 from dbgrains.core.activation.short_outage import require_lease
 from dbgrains.core.activation.turns.calling_transaction import check_may_change
-from dbgrains.core.activation.turns.open_transaction import transaction_of
+from dbgrains.core.activation.turns.open_transaction import check_direct_effect, transaction_of
 from dbgrains.errors import ConfigError, StateFencedError
 from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import KEYS, MapWrite, ReminderWrite
@@ -56,6 +56,7 @@ async def forget(grain: GrainBase, *, keeps_keys: bool) -> None:
     """Delete an active grain: see `Grain.forget`."""
     context = cast("ActivationView", grain.context)
     if (block := transaction_of(context)) is None:
+        check_direct_effect("delete a grain outside its commit")
         check_may_change(context)
     elif block._is_in_group_commit:
         block._check_direct_effect("delete its grain")  # that would delete the receipts of the other calls in its group

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from dbgrains.actor.scheduler.load import yield_to_other_writes
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.core.grains.method import ACROSS, GROUP_COMMIT, IS_TRANSACTION
-from dbgrains.errors import GrainError
+from dbgrains.errors import DbgrainsError, GrainError
 from dbgrains.jobs.queue.calls import SKIPS_DUPLICATES, is_acknowledged, is_called_by_queue, is_method, is_queue_call
 from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.model.headers import TOPIC_HEADER
@@ -61,7 +61,12 @@ def in_block(
                 if has_group_commit:
                     block._method_started()
                 try:
-                    result = await function(self, *args, **kwargs)
+                    try:
+                        result = await function(self, *args, **kwargs)
+                    except ExceptionGroup as group:
+                        if block._held_grains and (cause := _failed_call_in(group)) is not None:
+                            raise cause from cause.__cause__
+                        raise
                 except GrainError as error:
                     if receipt is not None and deduplicates:
                         receipt.record_error(error)
@@ -90,6 +95,14 @@ def in_block(
     setattr(method, SKIPS_DUPLICATES, True)
     setattr(method, IS_TRANSACTION, True)
     return method
+
+
+def _failed_call_in(group: ExceptionGroup[Exception]) -> Exception | None:
+    """The error that `gather` would have raised instead of a `TaskGroup`. None if the group has a bug to report."""
+    if group.split(DbgrainsError)[1] is not None:
+        return None
+    first = group.exceptions[0]
+    return _failed_call_in(first) if isinstance(first, ExceptionGroup) else first
 
 
 def _receipt_for(block: Transaction, grain: object, method: Callable[..., object], arguments: object) -> Receipt | None:

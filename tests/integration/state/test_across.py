@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
+from typing import ClassVar
+from uuid import UUID, uuid4
 
 import httpx
 import pytest
@@ -12,13 +14,14 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind
 
-from dbgrains import Cluster, Extension, Grain, GrainError, State, SyncCluster, readonly, transaction
+from dbgrains import Cluster, Extension, Grain, GrainError, State, SyncCluster, readonly, reentrant, transaction
 from dbgrains.asgi import gateway
 from dbgrains.telemetry.call_metrics import CallMetrics
 from dbgrains.telemetry.prometheus import page
 from dbgrains.telemetry.tracing import Tracing
 from dbgrains.testing import cluster_of
 from tests.simulation.support.tills import generated
+from tests.support.waiting import until
 
 
 class Wallet(Grain, transactional=True):
@@ -57,6 +60,13 @@ class Till(generated.TillBase, transactional=True):
         return StringValue(value=str(self.sold.value))
 
 
+class PaidTill(Till):
+    @transaction(across=True)
+    async def sell(self, request):
+        self.sold.value += 1
+        return Int32Value(value=await self.context.grain(Wallet, request.value).add(-60))
+
+
 def test_sync_cluster():
     with SyncCluster("bank", kinds=[Wallet]) as bank:
         ada, bob = bank.grain(Wallet, "ada"), bank.grain(Wallet, "bob")
@@ -86,6 +96,41 @@ async def test_a_generated_grain_joins():
                 await wallet.buy(till, 101)
 
             assert (await wallet.buy(till, 30), await wallet.balance()) == (1, 70)
+
+
+async def test_a_generated_grain_finds_its_participant_and_applies_a_key_once():
+    async with cluster_of(2, kinds=[Wallet, PaidTill], client=True) as clusters:
+        client, ada = clusters.client, StringValue(value="ada")
+        keyed = generated.get_till(client, "1", idempotency_key="k")
+        assert [(await keyed.sell(ada)).value for _ in range(2)] == [40, 40]
+        with pytest.raises(GrainError, match="too few"):
+            await generated.get_till(client, "1").sell(ada)
+
+        assert (await generated.get_till(client, "1").read(ada)).value == "1"
+
+
+class Badge(Grain, transactional=True):
+    number = State(UUID, default_factory=uuid4)
+
+    @readonly
+    async def read(self) -> UUID:
+        return self.number.value
+
+    @reentrant
+    async def nap(self) -> None:
+        self.context.deactivate()
+
+    @transaction(across=True)
+    async def look_up(self, name: str) -> UUID:
+        return await self.context.grain(Badge, name).read()
+
+
+async def test_a_shared_grain_stores_the_generated_default_that_it_has_shown():
+    async with Cluster("club", kinds=[Badge]) as cluster:
+        shown = await cluster.grain(Badge, "door").look_up("ada")
+        await cluster.grain(Badge, "ada").nap()
+
+        assert await cluster.grain(Badge, "ada").read() == shown
 
 
 async def test_an_interceptor_sees_both_sides_of_an_inner_call_and_can_refuse_it():
@@ -131,6 +176,39 @@ async def test_traces_and_metrics_have_the_inner_call():
     assert any('method="add"' in line and line.endswith((" 1", " 1.0")) for line in measured.decode().splitlines())
 
 
+class Payer(Wallet):
+    signal: ClassVar[asyncio.Event | None] = None
+
+    async def wait_for_signal(self) -> None:
+        await self.signal.wait()
+
+    @transaction(across=True)
+    async def pay_by_name(self, name: str) -> None:
+        await self.context.grain(Payer, name).add(1)
+
+
+@pytest.mark.parametrize("is_argument", [True, False])
+async def test_the_wait_for_a_participant_has_a_span(is_argument, monkeypatch):
+    exporter, traces = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
+    traces.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr(Payer, "signal", asyncio.Event())
+    monkeypatch.setattr("dbgrains.telemetry.tracing.WAIT_SHOWN_NS", 0)
+
+    async with Cluster("bank", kinds=[Payer], extensions=[Tracing(traces)]) as cluster:
+        ada, bob = cluster.grain(Payer, "ada"), cluster.grain(Payer, "bob")
+        await asyncio.gather(ada.balance(), bob.balance())
+        calls = asyncio.gather(bob.wait_for_signal(), ada.pay(bob, 1) if is_argument else ada.pay_by_name("bob"))
+        await until(lambda: cluster._hosted["payer"].active["bob"].box)
+        Payer.signal.set()
+        await calls
+
+    spans = exporter.get_finished_spans()
+    trace = next(span.context.trace_id for span in spans if span.name.startswith("payer/pay"))
+    assert any(
+        one.name == "wait" and one.context.trace_id == trace and "bob" in one.attributes.values() for one in spans
+    )
+
+
 class Ledger(Grain, transactional=True):
     async def run(self, statement: str) -> int | None:
         async with transaction(self) as tx:
@@ -150,11 +228,46 @@ async def test_the_sql_of_a_directly_called_grain_can_only_read(postgres_url):
         await first.run("CREATE TABLE entries (number int)")
         with pytest.raises(GrainError, match="across=True"):
             await first.run_in(second, "INSERT INTO entries VALUES (1)")
-        with pytest.raises(GrainError, match="cannot run its own SQL"):
+        with pytest.raises(GrainError, match="Run these statements in the method that has started"):
             await first.run_across(second, "INSERT INTO entries VALUES (1)")
         await asyncio.gather(*(second.run("INSERT INTO entries VALUES (2)") for _ in range(10)))
 
         assert await first.run_in(second, "SELECT sum(number) FROM entries") == 20
+
+
+class Checkout(Grain):
+    @transaction(across=True)
+    async def buy(self, order: int, price: int, payee: Wallet, late_payee: str = "") -> None:
+        await self.context.grain(Wallet, "event").balance()
+        await self.context.grain(Wallet, "buyer").add(-price)
+        async with transaction(self) as tx:
+            await (await tx.connection()).execute("INSERT INTO orders VALUES ($1)", order)
+        await payee.add(price)
+        if late_payee:
+            await self.context.grain(Wallet, late_payee).add(1)
+
+
+@pytest.mark.parametrize("checked", ["NOT DEFERRABLE", "INITIALLY DEFERRED"])
+async def test_the_sql_of_the_method_commits_with_all_participants(postgres_url, checked):
+    for is_restart in (False, True):
+        async with Cluster(checked[0].lower(), kinds=[Ledger, Checkout, Wallet], postgres=postgres_url) as cluster:
+            ledger, shop = cluster.grain(Ledger, "1"), cluster.grain(Wallet, "shop")
+            checkout = cluster.grain(Checkout, "1")
+            if not is_restart:
+                await ledger.run("DROP TABLE IF EXISTS orders")
+                await ledger.run(f"CREATE TABLE orders (number int UNIQUE {checked})")
+                await checkout.buy(1, 30, shop)
+                with pytest.raises(GrainError, match="unique"):
+                    await checkout.buy(1, 30, shop)
+                with pytest.raises(GrainError, match="too few"):
+                    await checkout.buy(2, -200, shop)
+                for late_payee in ("stranger", "event"):
+                    with pytest.raises(GrainError, match=r"after `connection\(\)`.* Make this call first"):
+                        await checkout.buy(4, 1, shop, late_payee)
+            await cluster.grain(Checkout, "1", idempotency_key="k").buy(8, 5, shop)
+
+            assert await ledger.run("SELECT sum(number) FROM orders") == 9
+            assert [await cluster.grain(Wallet, name).balance() for name in ("buyer", "shop")] == [65, 135]
 
 
 class Clock(Grain, transactional=True):

@@ -15,10 +15,18 @@ from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.timers import timer_of
 from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.activation.turns.job_attempt import is_suspension
+from dbgrains.core.activation.turns.open_transaction import is_in_transaction_across
 from dbgrains.core.activation.turns.outage import reported_error
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.method import GrainMethod, InvalidValue
-from dbgrains.errors import DbgrainsError, FencedError, GrainError, Outcome, StorageUnavailableError
+from dbgrains.errors import (
+    DbgrainsError,
+    FencedError,
+    GrainError,
+    Outcome,
+    StorageUnavailableError,
+    TransactionAbortedError,
+)
 from dbgrains.errors.driver_errors import name_driver_error
 from dbgrains.errors.failure import is_exit_by_signal, is_failure
 from dbgrains.errors.failure_text import group_details, message_of, traceback_of
@@ -63,6 +71,8 @@ def method_error(
                 "grain method failed", about, error.error, kind=cell.kind, method=method.name
             )
         return error.error
+    if isinstance(error, TransactionAbortedError) and is_in_transaction_across():
+        return error  # the method is one of its calls, and has only passed that on
     if method.oneway and (_is_cancelled_by_system(cell, error) or is_exit_by_signal(error)):
         warn_of_cancelled(cell, method)
     has_caller = not (method.oneway or has_response) and timer_of(cell.headers) is None

@@ -1,0 +1,56 @@
+"""Keeps the order of one sender's jobs if one of them has `across=True`.
+
+That method waits for its grains without holding the mailbox, so the next job would overtake it. Instead, the sender's
+later jobs wait outside the mailbox, and delay nothing else.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+from dbgrains.actor.process import ReplyTo
+from dbgrains.model.headers import OUTBOX_HEADER
+
+if TYPE_CHECKING:
+    from dbgrains.actor.mailbox import Queued
+    from dbgrains.actor.process import Headers
+    from dbgrains.core.activation.methods.method_handler import MethodHandler
+    from dbgrains.core.activation.turns.turn import Turn
+    from dbgrains.core.activation.typed_cell import TypedCell
+
+_LATER_JOBS: Final = "later jobs"
+"""Key in `Turn.extensions`: the jobs that wait for this one."""
+
+
+def _sender_of(headers: Headers | None) -> str:
+    """The grain with which a job is stored. Empty if the call is no job."""
+    return "" if headers is None else headers.get(OUTBOX_HEADER, "").partition(" ")[0]
+
+
+def job_ahead(cell: TypedCell, handlers: Mapping[type, MethodHandler], headers: Headers | None) -> Turn | None:
+    """The running job with `across=True` for which the call with these headers must wait, if any."""
+    if cell._running_turns is not None and (sender := _sender_of(headers)):
+        for turn in cell._running_turns.interleaved:
+            handler = handlers.get(type(turn.message))
+            if handler is not None and handler.is_across and _sender_of(turn.headers) == sender:
+                return turn
+    return None
+
+
+def wait_behind(turn: Turn, cell: TypedCell) -> None:
+    """Set the current job aside until `turn` has ended."""
+    caller, cell._sender = cell._keep_sender(), None  # so that this turn ends without a response
+    if isinstance(caller, ReplyTo):
+        caller.waits_again()
+    turn.extensions = turn.extensions or {}
+    job = cell._message, caller, cell._headers, getattr(caller, "deadline", None)
+    turn.extensions.setdefault(_LATER_JOBS, []).append(job)
+
+
+def resume_jobs(turn: Turn) -> None:
+    """Return the jobs that have waited behind `turn` to the head of the mailbox, where they were."""
+    turn.message = None  # no further job may wait for it
+    jobs: list[Queued] = (turn.extensions or {}).pop(_LATER_JOBS, [])
+    if jobs:
+        turn.cell.put_back(jobs)

@@ -1,0 +1,53 @@
+"""What the turn of a method with `across=True` records. `state/across` has its transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, Protocol
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.activation.turns.turn import Turn
+
+HOLDS: Final = "holds"
+"""Key in `Turn.extensions`: the `HoldsView` of the method's transaction, while that is open."""
+
+
+class HoldsView(Protocol):
+    """`Holds` in `state/across` implements it. Grains are given as their kind and identity."""
+
+    @property
+    def has_started(self) -> bool:
+        """True once it holds its own grain and its arguments."""
+
+    @property
+    def awaited(self) -> Collection[tuple[str, str]]:
+        """The grains that it has asked for, and that have not replied."""
+
+
+def transactions_in(cell: GrainCell) -> list[tuple[Turn, HoldsView]]:
+    """The open transactions across grains that this grain coordinates."""
+    turns = () if cell._running_turns is None else cell._running_turns.interleaved
+    return [(turn, turn.extensions[HOLDS]) for turn in turns if turn.extensions and HOLDS in turn.extensions]
+
+
+def waits_to_hold(cell: GrainCell, other: GrainCell) -> bool:
+    if cell._running_turns is None:
+        return False
+    return any((other.kind, other.identity) in holds.awaited for _, holds in transactions_in(cell))
+
+
+@dataclass(slots=True)
+class Attempts:
+    """What the transactions of one call pass on to the next. The class is its key in `Turn.extensions`."""
+
+    born: float
+    """When the first one started, on the wall clock."""
+    may_rerun: bool = False
+    rerun_until: float | None = None
+    """Set if the latest one has lost a deadlock: its deadline, which the next one inherits."""
+    losses: int = 0
+    """The number of deadlocks in which they have given way."""
+    found: set[tuple[str, str]] = field(default_factory=set)
+    """The grains that have joined them exclusively. The next one holds those in advance."""

@@ -1,0 +1,146 @@
+"""The blocks in which a participant runs its calls: `HeldTransaction` if it may write, and else `WithoutWrites`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from dbgrains.actor.process import Headers
+from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, OpenTransaction
+from dbgrains.core.activation.turns.turn import CURRENT_TURN
+from dbgrains.errors import ConfigError, StorageUnavailableError, TransactionAbortedError
+from dbgrains.state.across.joint import DIRECT_EFFECT_RULE, PARTICIPANT_SQL_RULE, JointTransaction
+from dbgrains.state.across.messages import Prepared, Release, Verdict
+from dbgrains.state.commit.change_authors import report_readers_mutation
+
+if TYPE_CHECKING:
+    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.grains.context import GrainBase
+    from dbgrains.core.grains.host import HostCluster
+    from dbgrains.interfaces.state_store import SaveReply, Write
+    from dbgrains.state.across.participant import HoldProcess
+    from dbgrains.state.across.references import Name
+
+
+_SHARED: Final = "A @readonly method that a transaction across grains calls can only read"
+
+
+class WithoutWrites:
+    """The `OpenTransaction` of a participant that is shared, or has no state. Its calls join, and it has no effect."""
+
+    _calling_name = ""
+
+    def __init__(self, cell: TypedCell, hold: HoldProcess) -> None:
+        self._cell, self._hold, self._held_grains = cell, hold, hold.joining
+
+    def __enter__(self) -> None:
+        cluster: HostCluster = self._cell.system.cluster
+        cluster._has_transactions = True
+        self._token = OPEN_TRANSACTION.set(cast("OpenTransaction", self))
+
+    def __exit__(self, *_: object) -> None:
+        OPEN_TRANSACTION.reset(self._token)
+
+    @property
+    def _is_open(self) -> bool:
+        return self._hold.release is None
+
+    @property
+    def _is_of_running_code(self) -> bool:
+        return (turn := CURRENT_TURN.get()) is None or turn.cell is self._cell
+
+    async def _call_held(self, name: Name, message: object, timeout_s: float | None, headers: Headers | None) -> Any:
+        return await self._hold.forward(name, message, timeout_s, headers)
+
+    def belongs_to(self, context: object) -> bool:
+        return False
+
+    def _adopt(self, block: Any) -> None:
+        """The readers have the write lock. So the block runs like a callback's: on copies, and it cannot write."""
+        if self._is_open and block._session.context is self._cell:
+            block._deadlock = f"Cannot save {block._session.what}. {_SHARED}. Remove @readonly"
+            block._held_grains, block._call_held = self._held_grains, self._call_held
+            block._direct_effect_rule = DIRECT_EFFECT_RULE
+
+    def _count_effect(self) -> None: ...
+
+    def _uncount_effect(self) -> None: ...
+
+    def _check_direct_effect(self, effect: str) -> None:
+        if self._is_open and self._is_of_running_code:
+            raise ConfigError(
+                f"{self._cell.describe()} cannot {effect}, because that could not be rolled back. It was not done. "
+                f"{_SHARED}. Use the outbox in a transactional method"
+            )
+
+
+class HeldTransaction(JointTransaction):
+    """The transaction of a participant. Once it has handed over its write, only a verdict rules that write out."""
+
+    def __init__(self, grain: GrainBase, hold: HoldProcess) -> None:
+        super().__init__(grain)
+        self._hold, self._turn, self._held_grains = hold, CURRENT_TURN.get(), hold.joining
+
+    async def _call_held(self, name: Name, message: object, timeout_s: float | None, headers: Headers | None) -> Any:
+        self._nested += 1
+        try:
+            return await self._hold.forward(name, message, timeout_s, headers)
+        finally:
+            self._nested -= 1
+
+    async def _admit_sql(self) -> None:
+        raise ConfigError(f"{self._session.what}: {PARTICIPANT_SQL_RULE}")
+
+    @contextmanager
+    def reading(self) -> Iterator[None]:
+        """Undo the mutations of a `@readonly` method, as outside a transaction, unless it opens a block of its own."""
+        if self._changes.forgets:  # the commit refuses any later change
+            yield
+            return
+        if self._tracked_objects is not None:
+            self._add_tracked(self._tracked_objects)
+        for draft in self._drafts.values():
+            if (checked := draft.check()) is not None:
+                draft.set_savepoint(checked)
+        before = {draft: draft.value for draft in self._drafts.values()}
+        self._tracked_objects, self._has_had_nested = None, False
+        yield
+        if self._has_had_nested or self._changes.forgets:
+            return
+        self._tracked_objects = None
+        for draft in self._drafts.values():
+            if not (draft.value is before[draft] if draft in before else draft.has_original_root):
+                raise self._rolled_back(f"a @readonly method has assigned to {draft.memory.name}. Remove @readonly")
+            if draft.check() is not None:
+                draft.return_to_savepoint()
+                report_readers_mutation(draft.memory)
+
+    @property
+    def _changes_state(self) -> bool:
+        return True  # another participant may
+
+    async def _commit(self) -> None:
+        if self._changes.external:
+            self._hold.asker.reply(Prepared(asks_again=True))
+            if await self._hold.next_request() is None:
+                raise self._aborted()
+        await super()._commit()
+
+    async def _send(self, write: Write | None) -> SaveReply:
+        self._session.has_handed_over = True
+        self._hold.asker.reply(Prepared(self._part(write)))
+        await self._hold.next_request()
+        release = self._hold.release or Release(Verdict.UNKNOWN)
+        if release.verdict is Verdict.COMMITTED:
+            return self._applied(write)
+        if release.rejection is not None:
+            return release.rejection
+        if release.verdict is Verdict.ABORTED:
+            raise self._aborted()
+        if write is not None:  # in a failover, its barrier may win on another primary than the commit
+            self._session.context.deactivate()
+        raise StorageUnavailableError(f"the outcome of a transaction across grains is unknown to {self._session.what}")
+
+    def _aborted(self) -> TransactionAbortedError:
+        return TransactionAbortedError(f"Rolled back the part of {self._session.what} in a transaction across grains")
