@@ -28,10 +28,12 @@ export function grainPage(diagnosis) {
     grainJobs(diagnosis.jobs, diagnosis.has_actions),
     diagnosis.state ? stateSection(diagnosis.state) : null,
     runsSection([{ identity: first.identity, runs: diagnosis.runs }]),
-    others.length ? h("h2", {}, "Waiting for") : null,
+    others.length ? h("h2", {}, holdsOthers(first) ? "Related grains" : "Waiting for") : null,
     others.map((view) => grainCard(view, diagnosis.has_actions, h("h3", {}, grain(view.kind, view.identity)))),
   ];
 }
+
+const holdsOthers = ({ report }) => report?.turns.some((turn) => turn.holds.length);
 
 const PRESENCE = {
   active: ["badge is-done", "active"],
@@ -142,20 +144,21 @@ function turnDetails(turn) {
       ` has been running for ${duration(turn.runs_for_s)}`,
       turn.callers.length ? `, called by ${turn.callers.join(" → ")}` : "",
     ),
-    turn.awaits.length
-      ? h(
-          "p",
-          {},
-          "It is waiting for ",
-          turn.awaits.map((call, index) => [
-            index ? ", " : "",
-            call.kind ? grain(call.kind, call.identity) : call.identity,
-            call.method ? `.${call.method}` : "",
-          ]),
-        )
-      : null,
+    grainList("It is held by ", turn.held_by),
+    grainList("It holds ", turn.holds),
+    grainList("It is waiting for ", turn.awaits),
     stackTrace(turn.stack),
   ];
+}
+
+function grainList(label, calls) {
+  if (!calls.length) return null;
+  const links = calls.map((call, index) => [
+    index ? ", " : "",
+    call.kind ? grain(call.kind, call.identity) : call.identity,
+    call.method ? `.${call.method}` : "",
+  ]);
+  return h("p", {}, label, links);
 }
 
 function stackTrace(frames) {

@@ -135,7 +135,7 @@ function bottleneck(blocker) {
       ? [victim, " is waiting for it"]
       : blocker.waiting
         ? [
-            `${number(blocker.waiting)} are waiting for it`,
+            `${number(blocker.waiting)} ${blocker.waiting === 1 ? "is" : "are"} waiting for it`,
             victim ? [", ", victim, ` the longest: ${duration(blocker.victim.runs_for_s)}`] : "",
           ]
         : null;

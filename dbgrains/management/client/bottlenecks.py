@@ -2,19 +2,19 @@
 
 If a hundred orders hang, the operator needs the one bank that they wait for. So each turn is followed along the calls
 that it awaits, to a grain that awaits no other. The turns that lead to the same grain form one bottleneck. A reentrant
-turn blocks no other call, so it appears only if a blocking turn awaits it.
+turn blocks no other call, so it appears only if a blocking turn awaits it. A grain that a transaction holds leads to
+that transaction's method.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-if TYPE_CHECKING:
-    from dbgrains.management.member.messages import TurnRow
+from dbgrains.management.member.messages import AwaitedRow, TurnRow
 
 LONG_S: Final = 5.0
 """The duration from which a turn, or a wait in a mailbox, is shown to the operator."""
@@ -94,6 +94,8 @@ def _follow_awaits(
         # Of the grain's turns, prefer the awaited method, and then a turn that blocks it.
         method = awaited.method
         next_turn = min(callee_turns, key=lambda one: (one.method != method, one.is_reentrant))
+        if next_turn.is_hold and next_turn.awaits == AwaitedRow(path[-1].kind, path[-1].identity, path[-1].method):
+            break  # the transaction waits only for a call of its own participant
         if next_turn in path:
             ring = path[path.index(next_turn) :]
             worst = max(ring, key=lambda one: (one.runs_for_s, one.kind, one.identity))
@@ -109,10 +111,12 @@ def _bottleneck(
     victims: list[TurnRow],
     median_s: Mapping[tuple[str, str], float],
 ) -> Bottleneck:
+    behind_holds = sum(turn.waiting for turn in victims if turn.is_hold)
+    victims = [turn for turn in victims if not turn.is_hold]
     victim = min(victims, key=lambda one: by_age(one, one.runs_for_s), default=None)
     longest_s = 0.0 if victim is None else victim.runs_for_s
     if cause is None:
-        return Bottleneck(*grain, waiting=len(victims), longest_s=longest_s, victim=victim)
+        return Bottleneck(*grain, waiting=max(behind_holds, len(victims)), longest_s=longest_s, victim=victim)
     # Assume that each queued message takes as long as this turn has, or the method's median if that is longer.
     turn_s = max(cause.runs_for_s, median_s.get((cause.kind, cause.method), 0.0))
     last_queued_wait_s = turn_s * cause.waiting
@@ -120,7 +124,7 @@ def _bottleneck(
         *grain,
         method=cause.method,
         runs_for_s=cause.runs_for_s,
-        waiting=max(cause.waiting, len(victims)),
+        waiting=max(cause.waiting + behind_holds, len(victims)),
         longest_s=max(longest_s, cause.runs_for_s, last_queued_wait_s),
         victim=victim,
         ring=ring,

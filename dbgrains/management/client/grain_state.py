@@ -64,5 +64,5 @@ def _source(report: StateReport, member: Member, problem: str) -> str:
     if not report.states:
         return "Its class declares no state."
     if report.is_in_memory:
-        return f"Read from the memory of {member.id}, including unsaved changes."
+        return f"Read from the memory of {member.id}, with unsaved changes, but without those of an open transaction."
     return f"{problem} Read from storage.".strip() if problem else "Read from storage: the grain is not active."

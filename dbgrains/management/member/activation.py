@@ -19,11 +19,12 @@ from dbgrains.actor.process import ABANDONED, ReplyTo
 from dbgrains.core.activation.pending_activation import Phase
 from dbgrains.core.activation.turns.call_chain import calls_in
 from dbgrains.core.activation.turns.queries import concurrent_turns, has_interleaved_turns, recorded_mailbox_turn
+from dbgrains.core.grains.context import HoldGrain
 from dbgrains.core.grains.method import CallMessage
-from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.core.grains.reference import GENERATED_FILE
 from dbgrains.errors import MovedError
 from dbgrains.errors.failure_text import text_of
+from dbgrains.management.member.holds import TRANSACTION, Held, awaited_holds, blocks_no_call, grains_held_by, hold_of
 from dbgrains.management.member.messages import (
     ROWS_MAX,
     ActivationReport,
@@ -131,7 +132,10 @@ def _turns_of(cell: GrainCell, now: float) -> list[TurnReport]:
     found = []
     workers = cell.system.workers
     turns = concurrent_turns(cell)
-    if is_in_turn(cell):
+    held = hold_of(cell)
+    if held is not None:
+        found += _turns_of_hold(cell, held, now)
+    elif is_in_turn(cell):
         found.append(
             TurnReport(
                 method=turn_name(cell),
@@ -143,19 +147,35 @@ def _turns_of(cell: GrainCell, now: float) -> list[TurnReport]:
         )
     if turns is not None:
         # Reentrant turns block no other call, so they are the first to be left out.
-        shown = nsmallest(TURNS_MAX, turns.interleaved, key=lambda one: (one.mode is TurnMode.FREE, one.began_at))
+        others = (turn for turn in turns.interleaved if held is None or turn not in held.calls)
+        shown = nsmallest(TURNS_MAX, others, key=lambda turn: (blocks_no_call(turn), turn.began_at))
         for turn in shown:
             found.append(
                 TurnReport(
                     method=turn.method,
                     runs_for_s=max(0.0, now - turn.began_at),
                     callers=list(calls_in(turn.headers)),
-                    awaits=_awaited(turn.calls),
+                    awaits=[*_awaited(turn.calls), *awaited_holds(turn)],
                     stack=_stack_of(workers.awaited_by(turn)),
-                    is_reentrant=turn.mode is TurnMode.FREE,
+                    is_reentrant=blocks_no_call(turn),
+                    holds=grains_held_by(turn),
                 )
             )
     return found
+
+
+def _turns_of_hold(cell: GrainCell, held: Held, now: float) -> list[TurnReport]:
+    """A row for each call that runs in the hold, or else one for the hold. A grain's own calls are in its stack."""
+    if held.is_own:
+        return []
+    holders = held.holders[:AWAITED_MAX]
+    if not held.calls:
+        return [TurnReport(TRANSACTION, max(0.0, now - cell.last_used), held_by=holders)]
+    stack = _stack_of(cell.system.workers.awaited_by(cell))
+    if all(frame.is_library for frame in stack):  # the calls of a shared hold run in tasks of their own
+        stack = []
+    calls = held.calls[:TURNS_MAX]
+    return [TurnReport(turn.method, max(0.0, now - turn.began_at), stack=stack, held_by=holders) for turn in calls]
 
 
 def _awaited(calls: dict[int, object] | None) -> list[AwaitedRow]:
@@ -189,6 +209,8 @@ def _waiting_row(item: Queued, method: str, now: float) -> WaitingRow:
         gives_up_in_s = 0.0
     else:
         gives_up_in_s = max(0.0, until - now)
+    if isinstance(message, HoldGrain):
+        method, callers = TRANSACTION, [str(owner)] if (owner := getattr(message, "owner", None)) else ()
     return WaitingRow(
         method=method or _name_of(message),
         caller=list(callers)[-1] if callers else "",

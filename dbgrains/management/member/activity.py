@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.turns.turn import Turn
-from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.extensions.versioning.plugin import Versioning
 from dbgrains.interfaces.capabilities import renewal_latency_of, trouble_of
 from dbgrains.management.member.activation import awaited_by, last_awaited, turn_name, waiting_count
+from dbgrains.management.member.holds import TRANSACTION, Held, awaited_holds, blocks_no_call, hold_of
 from dbgrains.management.member.messages import (
     ASKED_ROWS_MAX,
     KINDS_MAX,
@@ -116,6 +116,8 @@ def _turn_row(running: object, now: float) -> TurnRow | None:
     is_reentrant = False
     if isinstance(running, GrainCell):
         cell = running
+        if (held := hold_of(cell)) is not None:
+            return _hold_row(cell, held, now)
         method = turn_name(cell)
         began_at = cell.last_used
         awaits = awaited_by(cell)
@@ -123,13 +125,21 @@ def _turn_row(running: object, now: float) -> TurnRow | None:
         cell = running.cell
         method = running.method
         began_at = running.began_at
-        awaits = last_awaited(running.calls)
-        is_reentrant = running.mode is TurnMode.FREE
+        awaits = last_awaited(running.calls) or next(iter(awaited_holds(running)), None)
+        is_reentrant = blocks_no_call(running)
     else:
         return None
     return TurnRow(
         cell.kind, cell.identity, method, max(0.0, now - began_at), waiting_count(cell), awaits, is_reentrant
     )
+
+
+def _hold_row(cell: GrainCell, held: Held, now: float) -> TurnRow | None:
+    """None for a hold that delays no call, so that a transaction's participants do not crowd out its method."""
+    if held.is_own or not (held.calls or cell.box):
+        return None
+    age_s, holder = max(0.0, now - cell.last_used), next(iter(held.holders), None)
+    return TurnRow(cell.kind, cell.identity, TRANSACTION, age_s, waiting_count(cell), holder, is_hold=True)
 
 
 _age: Final = attrgetter("runs_for_s")

@@ -72,6 +72,8 @@ class AwaitedRow(msgspec.Struct, frozen=True):
     kind: str
     identity: str
     method: str = ""
+    is_hold: bool = False
+    """True if a transaction across grains waits to hold the grain, or for the call with which the grain joins."""
 
 
 class TurnRow(msgspec.Struct, frozen=True):
@@ -89,6 +91,9 @@ class TurnRow(msgspec.Struct, frozen=True):
 
     is_reentrant: bool = False
     """True if it blocks no other call of its grain."""
+
+    is_hold: bool = False
+    """True if a transaction across grains holds the grain. `awaits` is then its method."""
 
 
 class TopicRow(msgspec.Struct, frozen=True):
@@ -213,6 +218,12 @@ class TurnReport(msgspec.Struct, frozen=True):
 
     is_reentrant: bool = False
     """True for a `@reentrant` method or a stream: it blocks no other call of its grain."""
+
+    held_by: list[AwaitedRow] = []
+    """The transactions across grains that hold this grain. Without a call of theirs, `method` is "transaction"."""
+
+    holds: list[AwaitedRow] = []
+    """The other grains that its own transaction holds."""
 
 
 class WaitingRow(msgspec.Struct, frozen=True):

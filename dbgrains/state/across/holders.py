@@ -12,12 +12,13 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.actor.propagation import queued
 from dbgrains.core.activation.methods.failures import grain_error
+from dbgrains.core.activation.turns.across import HOLDERS
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.context import HoldGrain
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import DbgrainsError
-from dbgrains.state.across.deadlocks import HOLDERS, Probe, follow, holders_of
+from dbgrains.state.across.deadlocks import Probe, follow, holders_of
 from dbgrains.state.across.messages import Forward, Owner, Wait
 from dbgrains.state.across.participant import HoldProcess
 from dbgrains.state.session import session_of
@@ -67,6 +68,10 @@ class Holders:
         self.actor, self.cell, self.session = actor, cell, session_of(actor.grain)
         self.holds: list[HoldProcess] = []
         self._sharing: _Sharing | None = None
+
+    @property
+    def owners(self) -> list[tuple[str, str, str]]:
+        return [(owner.kind, owner.identity, owner.method) for hold in self.holds if (owner := hold.owner)]
 
     @property
     def delays_others(self) -> bool:

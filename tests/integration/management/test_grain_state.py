@@ -74,7 +74,7 @@ async def test_stuck_grain_is_read_from_memory(fixture: ClusterFixture):
     hanging.cancel()
 
     sold, best, seats, news = found.states
-    assert found.source == f"Read from the memory of {owner}, including unsaved changes."
+    assert found.source.startswith(f"Read from the memory of {owner}, with unsaved changes")
     assert (sold.name, sold.value, sold.note) == ("sold", -1, "")
     assert best.value == {"name": "Eve", "card": "(not shown)"}
     assert (len(seats.value), seats.note) == (50, "The first 50 entries of more.")

@@ -13,6 +13,17 @@ if TYPE_CHECKING:
 HOLDS: Final = "holds"
 """Key in `Turn.extensions`: the `HoldsView` of the method's transaction, while that is open."""
 
+HOLDERS: Final = "holders"
+"""Key in the `Turn.extensions` of a held grain's mailbox turn: its `HoldersView`."""
+
+
+class HoldersView(Protocol):
+    """`Holders` in `state/across` implements it."""
+
+    @property
+    def owners(self) -> list[tuple[str, str, str]]:
+        """The kind, identity and method of each transaction that holds the grain. One of 0.11 does not tell them."""
+
 
 class HoldsView(Protocol):
     """`Holds` in `state/across` implements it. Grains are given as their kind and identity."""
@@ -24,6 +35,15 @@ class HoldsView(Protocol):
     @property
     def awaited(self) -> Collection[tuple[str, str]]:
         """The grains that it has asked for, and that have not replied."""
+
+    @property
+    def pids(self) -> Collection[tuple[str, str]]:
+        """The grains that it holds."""
+
+
+def holders_in(cell: GrainCell) -> HoldersView | None:
+    turn = cell._mailbox_turn
+    return None if turn is None or turn.extensions is None else turn.extensions.get(HOLDERS)
 
 
 def transactions_in(cell: GrainCell) -> list[tuple[Turn, HoldsView]]:
