@@ -28,7 +28,7 @@ export function grainPage(diagnosis) {
     grainJobs(diagnosis.jobs, diagnosis.has_actions),
     diagnosis.state ? stateSection(diagnosis.state) : null,
     runsSection([{ identity: first.identity, runs: diagnosis.runs }]),
-    others.length ? h("h2", {}, holdsOthers(first) ? "Related grains" : "Waiting for") : null,
+    others.length ? h("h2", {}, diagnosis.grains.some(holdsOthers) ? "Related grains" : "Waiting for") : null,
     others.map((view) => grainCard(view, diagnosis.has_actions, h("h3", {}, grain(view.kind, view.identity)))),
   ];
 }

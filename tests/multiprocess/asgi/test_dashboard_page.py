@@ -26,6 +26,7 @@ from dbgrains.management.member.messages import (
     EventRow,
     KindRow,
     MethodRow,
+    TurnReport,
     TurnRow,
 )
 from dbgrains.management.member.operator import IdentityFound
@@ -366,6 +367,20 @@ async def test_large_token_is_shown_and_sent_exactly():
             await page.get_by_role("button", name="Deactivate").click()
 
         assert json.loads((await sent.value).post_data)["token"] == token
+
+
+async def test_a_held_grain_and_its_holder_link_to_each_other():
+    turns = {
+        "ben": TurnReport("transaction", 5.0, held_by=[AwaitedRow("account", "cy", "pay")]),
+        "cy": TurnReport("pay", 5.0, holds=[AwaitedRow("account", "ben")]),
+    }
+    grains = [GrainView("account", name, report=ActivationReport("running", turns=[turns[name]])) for name in turns]
+    page_data = {"grains": grains, "findings": [], "jobs": {"rows": []}}
+    async with served({"grain": page_data}) as url, browser_page() as page:
+        await page.goto(f"{url}#/grain/account/ben")
+
+        await expect(page.locator("p", has_text="It is held by").get_by_role("link")).to_have_text("account/cy")
+        await expect(page.locator("p", has_text="It holds").get_by_role("link")).to_have_text("account/ben")
 
 
 async def test_token_moves_from_url_to_requests():
