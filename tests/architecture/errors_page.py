@@ -57,7 +57,9 @@ SECTIONS = {
         "another.",
         "ProducerStoppedError": "Create a new producer. To keep a producer running after a failed batch, give it an "
         "[`on_error`](../guides/pubsub.md#long-lived-producers).",
-        "TransactionAbortedError": "Retry, or use an idempotency key, which [does that](../guides/across.md#deadlocks-and-aborts).",
+        "TransactionAbortedError": (
+            "Retry, or use an idempotency key, which [does that](../guides/across.md#deadlocks-and-aborts)."
+        ),
         "DeliveryFailedError": "Republish only if the subscribers tolerate duplicates.",
         "NotHereError MovedError": "Call the grain by its identity instead of a PID.",
         "IdentityRefusedError": "Use another identity.",

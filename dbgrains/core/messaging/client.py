@@ -228,6 +228,12 @@ class MessagingClient(Requests):
             return None  # the caller may be on another event loop, which the general path checks
         return dispatcher.start_here(hosted, identity)
 
+    def _is_located(self, kind: str, identity: str) -> bool:
+        """True if the grain is active here, or its location is cached."""
+        if (hosted := self._hosted.get(kind)) is not None and identity in hosted.active:
+            return True
+        return self._dispatcher is not None and identity in self._dispatcher.cache.locations.get(kind, ())
+
     def _is_backing_off(self, kind: str, identity: str) -> bool:
         """True if calls to the grain are backing off, for example because its member has crashed."""
         return self._dispatcher is not None and self._dispatcher.is_backing_off(kind, identity)

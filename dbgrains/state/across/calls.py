@@ -25,6 +25,8 @@ from dbgrains.errors import (
     TransactionAbortedError,
     UnknownMessageTypeError,
 )
+from dbgrains.interfaces.several_writes import FencedWrite
+from dbgrains.model.identity import ClusterIdentity
 from dbgrains.remote.serializer import EncodedMessage
 from dbgrains.state.across.joint import Joining, JointTransaction, joinable
 from dbgrains.state.across.messages import Forward, Joined, Returned
@@ -36,7 +38,6 @@ if TYPE_CHECKING:
     from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
     from dbgrains.core.activation.typed_cell import TypedCell
     from dbgrains.core.messaging.client import MessagingClient
-    from dbgrains.interfaces.several_writes import FencedWrite
     from dbgrains.state.across.holds import Holds
 
 GRAINS_MAX: Final = 64
@@ -189,7 +190,7 @@ class CallingTransaction(JointTransaction):
             return await self._response(name, response_of(holds.ask(name, call, timeout_s, headers)))
         if joined.is_shared:
             self._shared.add(name)
-            self._parts[name] = joined.part
+            self._parts[name] = joined.read and FencedWrite(ClusterIdentity(*name), *joined.read, None)
         return joined.inner
 
     async def _response(self, name: Name, reply: Awaitable[Any]) -> Any:

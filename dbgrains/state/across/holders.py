@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from dbgrains.core.activation.typed_cell import TypedCell
 
 
-class Hold(HoldGrain, frozen=True):
+class Hold(HoldGrain, frozen=True, omit_defaults=True):
     """The reply is the PID of a `HoldProcess`. A member of 0.11 sends and reads only `is_own`."""
 
     is_own: bool = False
@@ -42,8 +42,13 @@ class Hold(HoldGrain, frozen=True):
     """The call with which the grain joins. The reply is then `Joined`."""
     inner_headers: dict[str, str] | None = None
     is_shared: bool = False
+    only_if_idle: bool = False
+    """If True, a busy grain replies False at once."""
 
     def arrive(self, cell: TypedCell, sender: Sender, headers: Headers | None) -> bool:
+        if self.only_if_idle and not cell.is_idle and isinstance(sender, ReplyTo):
+            sender.reply(False)
+            return True
         call = self.inner.inner if isinstance(self.inner, Forward) else self.inner
         if isinstance(call, CallMessage) and cell.rejects_new_field(call, sender, self.inner_headers):
             return True

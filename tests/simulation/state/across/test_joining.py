@@ -2,6 +2,8 @@
 
 import asyncio
 from contextlib import suppress
+from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -25,6 +27,7 @@ from dbgrains.testing.simulation.storm import quiet
 from tests.support.simulation import start_with_client
 
 RUNS = []
+STARTING = SimpleNamespace(now=0, most=0)
 
 type Step = tuple[str, str, int]
 """A method, the account on which it is called, and its argument. `pause` sleeps for that many milliseconds."""
@@ -118,6 +121,12 @@ class Account(Grain, transactional=True):
         await self.add(-1)
 
     @transaction(across=True)
+    async def pay_all(self, others: list["Account"]) -> None:
+        RUNS.append(self.context.identity)
+        await asyncio.gather(*(other.add(1) for other in others))
+        await self.add(-len(others))
+
+    @transaction(across=True)
     async def ask(self, kind: str, effect: str) -> None:
         await self.context.grain(Tariff if kind == "stateless" else StoredTariff, "x").quote(effect)
         raise GrainError("too expensive", code="declined")
@@ -141,6 +150,14 @@ class Account(Grain, transactional=True):
 
     async def nap(self) -> None:
         self.context.deactivate()
+
+
+class SlowAccount(Account, kind="account"):
+    async def on_started(self) -> None:
+        STARTING.now += 1
+        STARTING.most = max(STARTING.most, STARTING.now)
+        await asyncio.sleep(0.1)
+        STARTING.now -= 1
 
 
 class Teller(Grain):
@@ -358,9 +375,34 @@ def test_its_participant_does_not_evict_a_waiting_coordinator(run):
         for payer, payee in ("za", "az", "zb", "ya"):
             await account(payer).pay(account(payee))
 
-        assert await account.cents("a", "b", "y", "z") == [101, 101, 99, 99]
+        await account("z").pay_all([account(name) for name in "abcde"])
+
+        assert await account.cents("a", "b", "y", "z") == [102, 102, 99, 94]
 
     run(work, Account.kind(max_active=1))
+
+
+def test_the_arguments_activate_concurrently(run):
+    async def work(account):
+        STARTING.most = 0
+        await account("z").pay_all([account(name) for name in "abcde"])
+
+        assert STARTING.most == 5
+
+    run(work, SlowAccount)
+
+
+def test_overlapping_groups_of_arguments_are_never_aborted(run):
+    async def work(account):
+        names, draw = [f"n{number:02}" for number in range(16)], Random(1)
+        groups = [draw.sample(names, 9) for _ in range(30)]
+        calls = [account(own).pay_all([account(name) for name in others]) for own, *others in groups]
+        await asyncio.gather(*(account.after(number * 0.005, call) for number, call in enumerate(calls)))
+
+        changes = [sum(-8 if group[0] == name else name in group for group in groups) for name in names]
+        assert (len(RUNS), await account.cents(*names)) == (30, [100 + change for change in changes])
+
+    run(work)
 
 
 # --- sharing --------------------------------------------------------------------------------------------------
