@@ -73,6 +73,16 @@ async def test_delays_cover_each_system(tmp_path: Path):
     assert sum(row["floor"] is not None for row in rows) == 12
 
 
+@pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
+async def test_checkout_is_compared_with_asyncpg(tmp_path: Path):
+    done = await benchmarks("checkout", "--quick", "--json", str(tmp_path / "out.json"))
+
+    assert done.returncode == 0, done.stderr
+    [row] = json.loads((tmp_path / "out.json").read_text())
+    assert row["value"] > 0
+    assert row["floor"] > 0
+
+
 async def test_unknown_benchmark_lists_choices():
     done = await benchmarks("speed")
 
