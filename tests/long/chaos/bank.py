@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from functools import partial
@@ -152,11 +152,12 @@ class Customers(Sales):
         *,
         pause_s: float,
         reading_gifts: float = READING_GIFTS,
+        routes: Sequence[wallets.Route] = wallets.ALL_ROUTES,
     ) -> None:
         super().__init__(client, count=0)
         self._draw, self._pause_s, self._reading_gifts = draw, pause_s, reading_gifts
         self._audit = Audit()
-        self._payers = wallets.Payers(client, timeout_s=TIMEOUT_S)
+        self._payers = wallets.Payers(client, timeout_s=TIMEOUT_S, routes=routes)
         self._is_open = True
         self._requests = [[] for _ in range(ACCOUNTS)]
         """For each customer, the requests that it has begun, with their numbers."""
@@ -230,8 +231,8 @@ class Customers(Sales):
 
     async def _send_duplicates(self) -> None:
         """Repeat the keyed requests, now that their grains have moved."""
-        others = [self._transfer, self._give, self._use_voucher, self._payers.pay_with_key, self._payers.pay_as_job]
-        for request in (self._deposit, *others):
+        payments = [self._payers.pay_with_key, self._payers.pay_as_job, self._payers.pay_together]
+        for request in (self._deposit, self._transfer, self._give, self._use_voucher, *payments):
             await self._each([number for one, number in itertools.chain(*self._requests) if one == request], request)
 
     async def _answer(self, number: int, key: str, call: Awaitable[object]) -> Answer:
@@ -253,6 +254,8 @@ class Customers(Sales):
             choices = [[self._deposit], [self._transfer], [self._give], [self._place, self._decide]]
             payers = self._payers
             choices += [self._use_voucher], [payers.pay_with_key, payers.audit], [payers.pay_as_job, payers.audit]
+            if payers.joins_late:
+                choices.append([payers.pay_together, payers.close_day])
             for request in self._draw.choice(choices):
                 self._requests[first].append((request, number))
                 await self._retried(partial(self._logged, request, number))

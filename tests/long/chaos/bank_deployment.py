@@ -21,6 +21,7 @@ from tests.long.chaos.bank_databases import BankPostgres, BankRedis
 from tests.long.chaos.deployment import NODES, STARTING_S, Deployment, lease_named
 from tests.long.chaos.judge import Call
 from tests.long.chaos.member import POSTGRES_ALONE, WITH_THE_LOOKUP, parser, serve
+from tests.support import wallets
 
 PAUSE_S = 1.0
 """The mean time between the requests of one customer."""
@@ -34,13 +35,16 @@ class BankDeployment(Deployment):
 
     member_module = __spec__.name
     reading_gifts = bank.READING_GIFTS
+    routes = wallets.ALL_ROUTES
 
     async def _start_load(self) -> None:
         self.identities = [bank.account_of(number) for number in range(bank.ACCOUNTS)]
         client = cluster_of(parser().parse_args(self.arguments("client")), client=True)
         self.client = await self._stack.enter_async_context(client)
         draw = random.Random(self._seed)
-        self.customers = bank.Customers(client, draw, pause_s=self.pause_s, reading_gifts=self.reading_gifts)
+        self.customers = bank.Customers(
+            client, draw, pause_s=self.pause_s, reading_gifts=self.reading_gifts, routes=self.routes
+        )
         self._load = asyncio.create_task(self.customers.run())
         self._stack.callback(self._load.cancel)
 

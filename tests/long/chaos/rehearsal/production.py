@@ -14,6 +14,7 @@ from dbgrains.testing.member_process import MemberProcess
 from tests.long.chaos.bank_deployment import DATABASES, PAUSE_S, BankDeployment
 from tests.long.chaos.deployment import NODES, STARTING_S
 from tests.released.packages import PREVIOUS, ROOT, environment_of, unpack
+from tests.support import wallets
 
 ROLLBACK_S = 30.0
 """The time allowed on an idle machine for the rollback to the previous release and the second upgrade."""
@@ -25,6 +26,7 @@ class Production(BankDeployment):
     member_module = "tests.long.chaos.rehearsal.member"
     reading_gifts = 1 / 6
     """The backlog saturates the members. Each read then ends a group, so more would exceed what one grain can serve."""
+    routes = wallets.ONLY_ARGUMENTS
 
     def __init__(self, store: str, servers, *, seed: int, logs: Path) -> None:
         super().__init__(servers.url, lease="default", accounts=DATABASES[store][1], seed=seed, nodes=NODES[:3])

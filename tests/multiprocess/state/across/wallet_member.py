@@ -1,4 +1,4 @@
-"""A member that hosts wallets, on this release or on 0.10.0, and `Bank`, which runs such members for a test."""
+"""A member that hosts wallets, on this release or the previous one, and `Bank`, which runs such members."""
 
 import asyncio
 import json
@@ -22,12 +22,12 @@ def cluster_of(database: dict[str, str], **options) -> Cluster:
 class Bank:
     """Member processes, and a client in this process."""
 
-    def __init__(self, database: dict[str, str], client: Cluster, stack: AsyncExitStack) -> None:
+    def __init__(self, database: dict[str, str], client: Cluster, stack: AsyncExitStack, routes) -> None:
         self.database, self.client, self._stack = database, client, stack
         self.members: dict[str, MemberProcess] = {}
-        self.payers = wallets.Payers(client)
+        self.payers = wallets.Payers(client, routes=routes)
 
-    async def deploy(self, node: str, *, environment=None, kinds=("Wallet", "Auditor")) -> None:
+    async def deploy(self, node: str, *, environment=None, kinds=("Wallet", "Auditor", "Calendar", "Teller")) -> None:
         """Start a member, after its predecessor has left. `environment` selects a release."""
         if node in self.members:
             await self.members[node].terminate()
@@ -61,10 +61,10 @@ class Bank:
 
 
 @asynccontextmanager
-async def a_bank(database: dict[str, str]):
+async def a_bank(database: dict[str, str], routes=wallets.ALL_ROUTES):
     """`database` has the arguments of `Cluster`."""
     async with cluster_of(database, client=True) as client, AsyncExitStack() as stack:
-        yield Bank(database, client, stack)
+        yield Bank(database, client, stack, routes)
 
 
 async def serve(cluster: Cluster) -> None:

@@ -6,13 +6,16 @@ import itertools
 import os
 from contextlib import suppress
 from dataclasses import replace
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
 from dbgrains import Reminders, StorageUnavailableError
 from dbgrains.backends.memory.database import MemoryShard
+from dbgrains.core.activation.methods import across
 from dbgrains.interfaces.state_store import SaveCode
+from dbgrains.state.across.coordinator import AcrossTransaction
 from dbgrains.state.across.messages import Release, Verdict
 from dbgrains.state.across.participant import HoldProcess
 from dbgrains.state.commit.writer import StateWriter
@@ -29,6 +32,8 @@ FAULTS = {
     "doubt": ("lossy", "reset", "one way", "pause", "crash"),
     "outages": tuple(fault for fault in (*ALL_FAULTS, "pair", "alone") if fault not in LOSING_DATA),
     "data loss": (*LOSING_DATA, "crash", "pause", "lossy"),
+    "none": (),
+    "evictions": ("lossy", "pause", "crash"),
 }
 
 SEEDS = int(os.environ.get("DBGRAINS_ACROSS_SEEDS", "60"))
@@ -67,10 +72,10 @@ class Bank:
     """One run of the storm."""
 
     def __init__(self, faults, seed):
-        self._loses_data = faults == "data loss"
+        self._loses_data, self._has_faults = faults == "data loss", bool(FAULTS[faults])
         storage = SlowCommits if faults == "doubt" else SimulatedStorage
         stage = Stage(
-            kinds=lambda _: wallets.kinds(),
+            kinds=lambda _: [cls.kind(max_active=2) if faults == "evictions" else cls for cls in wallets.kinds()],
             extensions=lambda _: [Reminders()],
             storage=lambda database, shards: storage(database, shards=shards),
         )
@@ -80,22 +85,25 @@ class Bank:
             load=lambda sim, client: [self._load(sim, client)],
             probe=lambda *_: [self._check_books],
             faults=FAULTS[faults],
-            storm_s=4.0,
+            storm_s=6.0 if FAULTS[faults] else 2.0,
             every_s=(0.1, 0.7),
         )
+        schedule = [within_guarantee(fault) for fault in storm.schedule(seed)] if FAULTS[faults] else []
         with patch.object(StateWriter, "_end", self._comparing_memory(StateWriter._end)):
-            self.report = run_storm(storm, seed, [within_guarantee(fault) for fault in storm.schedule(seed)])
+            self.report = run_storm(storm, seed, schedule)
         gc.collect()  # unwinds the turns of crashed members
 
     async def _load(self, sim, client):
         self.payers, self._running = wallets.Payers(client.cluster), asyncio.current_task()
-        await self.payers.run(sim.random("payers"), pause_s=0.04)
+        await self.payers.run(sim.random("payers"), pause_s=0.02)
 
     async def _check_books(self):
         self.payers.close()
         if not (await asyncio.wait([self._running], timeout=SETTLED_S))[0]:
             self._history.violation("no answer", f"a keyed payment still fails: {self.payers.errors}")
         self.paid = self.payers.paid
+        if not self._has_faults and self.payers.errors.total() > self.payers.deadlock_aborts:
+            self._history.violation("error without a fault", f"not only deadlocks: {self.payers.errors}")
         if self._loses_data:
             self.payers.excuse_lost_writes()
         for violation in await self.payers.settled_violations(SETTLED_S):
@@ -119,6 +127,14 @@ def test_payments_are_exact_under_random_faults(faults, seed):
 
     assert not bank.report.violations, "\n".join(map(str, [*bank.report.violations[:10], *bank.report.schedule]))
     assert bank.paid
+
+
+@pytest.mark.slow
+def test_load_has_deadlocks_with_and_without_keys():
+    payers = [Bank("none", seed).payers for seed in range(3)]
+
+    assert sum(one.reruns for one in payers)
+    assert sum(one.deadlock_aborts for one in payers)
 
 
 def check_only_coordinator(monkeypatch):
@@ -148,17 +164,42 @@ def count_doubt_as(verdict):
     return plant
 
 
+def end_shared_holds_after_read(kind):
+    def plant(monkeypatch):
+        call_other = AcrossTransaction._call_other
+
+        async def call_and_let_go(transaction, name, *arguments):
+            result = await call_other(transaction, name, *arguments)
+            if name in transaction._shared and name[0] == kind:
+                transaction._holds.let_go(name)
+                transaction._shared.remove(name)
+                transaction._joining.names.remove(name)
+                del transaction._parts[name], transaction._holds.pids[name]
+            return result
+
+        monkeypatch.setattr(AcrossTransaction, "_call_other", call_and_let_go)
+
+    return plant
+
+
+def rerun_any_call(monkeypatch):
+    monkeypatch.setattr(across, "STORED_CALL_HEADERS", SimpleNamespace(isdisjoint=lambda _: False))
+
+
 BUGS = {
-    "participants are not checked": (check_only_coordinator, "audit saw another total"),
-    "doubt counts as an abort": (count_doubt_as(Verdict.ABORTED), "memory differs from record"),
-    "doubt counts as a commit": (count_doubt_as(Verdict.COMMITTED), "memory differs from record"),
+    "participants are not checked": (check_only_coordinator, "doubt", "audit saw another total"),
+    "doubt counts as an abort": (count_doubt_as(Verdict.ABORTED), "doubt", "memory differs from record"),
+    "doubt counts as a commit": (count_doubt_as(Verdict.COMMITTED), "doubt", "memory differs from record"),
+    "a wallet is shared only for its read": (end_shared_holds_after_read("wallet"), "none", "audit saw another total"),
+    "the day is shared only for its read": (end_shared_holds_after_read("calendar"), "none", "closed day changed"),
+    "every victim reruns": (rerun_any_call, "none", "method rerun without a key"),
 }
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
 def test_storm_finds_planted_bug(bug, monkeypatch):
-    plant, rule = BUGS[bug]
+    plant, faults, rule = BUGS[bug]
     plant(monkeypatch)
 
-    assert any(found.rule == rule for seed in range(40) for found in Bank("doubt", seed).report.violations)
+    assert any(found.rule == rule for seed in range(40) for found in Bank(faults, seed).report.violations)
