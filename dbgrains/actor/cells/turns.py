@@ -153,14 +153,12 @@ class TurnCell(Cell):
 
     def put_back(self, items: list[Queued]) -> None:
         """Return messages that have left the mailbox without running to its head."""
-        if self._status & ENDED:
-            for item in items:
-                self._reject_stopping(item)
-            return
         box = self._make_box()
         for item in reversed(items):
             box.push_front(item)
-        if not self._status & (BUSY | BLOCKED):
+        if self._status & ENDED:
+            self._reject_queued()
+        elif not self._status & (BUSY | BLOCKED):
             self._schedule()
 
     def _schedule(self) -> None:

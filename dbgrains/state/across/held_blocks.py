@@ -80,6 +80,7 @@ class HeldTransaction(JointTransaction):
 
     def __init__(self, grain: GrainBase, hold: HoldProcess) -> None:
         super().__init__(grain)
+        self._inherits_lock = hold.upgrades
         self._hold, self._turn, self._held_grains = hold, CURRENT_TURN.get(), hold.joining
 
     async def _call_held(self, name: Name, message: object, timeout_s: float | None, headers: Headers | None) -> Any:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import nullcontext
 from contextvars import Context, copy_context
 from typing import TYPE_CHECKING, Any, cast
 
@@ -130,23 +129,33 @@ class Holders:
                 hold.close()
 
     async def _serve_readers(self, request: Hold, asker: ReplyTo) -> None:
-        """Return when none is left, or only one that wants to write. The lock keeps out `@reentrant` writers."""
-        sharing = _Sharing(copy_context())
+        """Return when none is left, or only one that wants to write.
+
+        The write lock keeps out `@reentrant` writers. That last reader inherits it, so its reads stay true.
+        """
+        session = self.session
         try:
-            async with nullcontext() if self.session is None else self.session.locked():
-                self._sharing = sharing
-                self.add_reader(request, asker)
-                for waiting, sender, _, _ in () if self.cell.box is None else self.cell.box.drop(_is_reader):
-                    self.add_reader(cast("Hold", waiting), cast("ReplyTo", sender))
-                while sharing.readers or len(self.holds) > 1:
-                    sharing.changed.clear()
-                    await sharing.changed.wait()
+            if session is not None:
+                await session.begin_transaction()
         except DbgrainsError as error:
             asker.fail(grain_error(self.cell, "transaction", error, has_caller=True))
+            return
+        sharing = self._sharing = _Sharing(copy_context())
+        is_inherited = False
+        try:
+            self.add_reader(request, asker)
+            for waiting, sender, _, _ in () if self.cell.box is None else self.cell.box.drop(_is_reader):
+                self.add_reader(cast("Hold", waiting), cast("ReplyTo", sender))
+            while sharing.readers or len(self.holds) > 1:
+                sharing.changed.clear()
+                await sharing.changed.wait()
+            is_inherited = bool(self.holds)
         finally:
             self._sharing = None
             for reader in sharing.readers:
                 reader.cancel()
+            if session is not None and not is_inherited:
+                session.end_transaction()
 
     def add_reader(self, request: Hold, asker: ReplyTo) -> None:
         assert self._sharing is not None

@@ -10,11 +10,13 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.process import ReplyTo
+from dbgrains.actor.reply import FencedReply
+from dbgrains.core.activation.turns.across import is_moving
 from dbgrains.model.headers import OUTBOX_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
-    from dbgrains.actor.process import Headers
+    from dbgrains.actor.process import Headers, Sender
     from dbgrains.core.activation.methods.method_handler import MethodHandler
     from dbgrains.core.activation.turns.turn import Turn
     from dbgrains.core.activation.typed_cell import TypedCell
@@ -41,11 +43,30 @@ def job_ahead(cell: TypedCell, handlers: Mapping[type, MethodHandler], headers: 
 def wait_behind(turn: Turn, cell: TypedCell) -> None:
     """Set the current job aside until `turn` has ended."""
     caller, cell._sender = cell._keep_sender(), None  # so that this turn ends without a response
+    _later_jobs(turn).append(_queued_again(cell._message, caller, cell._headers))
+
+
+def keep_if_moving(turn: Turn, error: BaseException) -> None:
+    """If the grain has stopped before the job of `turn` could start, let `resume_jobs` pass it on with the later ones.
+
+    Its sender would resend it too, but only after those.
+    """
+    if is_moving(error) and turn.cell.running_turns.is_finishing:
+        caller, turn.caller = turn.caller, None
+        caller = caller.sender if isinstance(caller, FencedReply) else caller
+        _later_jobs(turn).insert(0, _queued_again(turn.message, caller, turn.headers))
+
+
+def _later_jobs(turn: Turn) -> list[Queued]:
+    turn.extensions = turn.extensions or {}
+    jobs: list[Queued] = turn.extensions.setdefault(_LATER_JOBS, [])
+    return jobs
+
+
+def _queued_again(message: object, caller: Sender, headers: Headers | None) -> Queued:
     if isinstance(caller, ReplyTo):
         caller.waits_again()
-    turn.extensions = turn.extensions or {}
-    job = cell._message, caller, cell._headers, getattr(caller, "deadline", None)
-    turn.extensions.setdefault(_LATER_JOBS, []).append(job)
+    return message, caller, headers, None
 
 
 def resume_jobs(turn: Turn) -> None:

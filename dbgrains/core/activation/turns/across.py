@@ -6,6 +6,9 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Protocol
 
+from dbgrains.core.grains.method import InvalidValue
+from dbgrains.errors import NotHereError
+
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.turns.turn import Turn
@@ -56,6 +59,11 @@ def waits_to_hold(cell: GrainCell, other: GrainCell) -> bool:
     if cell._running_turns is None:
         return False
     return any((other.kind, other.identity) in holds.awaited for _, holds in transactions_in(cell))
+
+
+def is_moving(error: BaseException) -> bool:
+    """True if a method has raised `error` before any of its code, to leave its call to the next activation."""
+    return isinstance(error, InvalidValue) and isinstance(error.error, NotHereError)
 
 
 @dataclass(slots=True)

@@ -429,6 +429,15 @@ def test_a_reentrant_write_waits_for_the_readers(run):
     run(work)
 
 
+def test_a_reader_changes_the_grain_ahead_of_a_waiting_reentrant_write(run):
+    async def work(account):
+        reader = account("t").run([("read", "a", 0), pause(1000), ("add", "a", 10)])
+
+        assert await asyncio.gather(reader, account.after(0.3, account("a").add_in_block(1))) == [[100, 110], 111]
+
+    run(work)
+
+
 def test_a_reader_changes_the_grain_once_the_other_readers_have_ended(run):
     async def work(account):
         reader = account("r").run([("read", "a", 0), pause(1000), ("read", "a", 0)])
@@ -615,5 +624,21 @@ def test_a_slow_job_across_grains_delays_only_the_later_jobs_of_its_sender(run):
         await asyncio.sleep(1)
 
         assert await shop.history() == ["1", "other", *texts[1:]]
+
+    run(work)
+
+
+def test_jobs_keep_their_order_if_the_grain_is_deactivated_while_one_waits(run):
+    async def work(account):
+        shop, bank = account("shop"), account("bank")
+        texts = ["1 across", "2", "3 across", "4"]
+        busy = asyncio.ensure_future(bank.relay([pause(2000)]))
+        await account("first").send(shop, bank, texts)
+        await asyncio.sleep(0.5)
+        await shop.nap()
+        await busy
+        await asyncio.sleep(5)
+
+        assert await shop.history() == texts
 
     run(work)
