@@ -30,6 +30,7 @@ class WithoutWrites:
     """The `OpenTransaction` of a participant that is shared, or has no state. Its calls join, and it has no effect."""
 
     _calling_name = ""
+    transaction = None
 
     def __init__(self, cell: TypedCell, hold: HoldProcess) -> None:
         self._cell, self._hold, self._held_grains = cell, hold, hold.joining

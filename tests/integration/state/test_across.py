@@ -14,7 +14,18 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind
 
-from dbgrains import Cluster, Extension, Grain, GrainError, State, SyncCluster, readonly, reentrant, transaction
+from dbgrains import (
+    Cluster,
+    Extension,
+    Grain,
+    GrainError,
+    State,
+    StateMap,
+    SyncCluster,
+    readonly,
+    reentrant,
+    transaction,
+)
 from dbgrains.asgi import gateway
 from dbgrains.telemetry.call_metrics import CallMetrics
 from dbgrains.telemetry.prometheus import page
@@ -233,6 +244,28 @@ async def test_the_sql_of_a_directly_called_grain_can_only_read(postgres_url):
         await asyncio.gather(*(second.run("INSERT INTO entries VALUES (2)") for _ in range(10)))
 
         assert await first.run_in(second, "SELECT sum(number) FROM entries") == 20
+
+
+class Menu(Grain, transactional=True):
+    prices = StateMap(str, int)
+
+    async def offer(self, dish: str, price: int) -> None:
+        await self.prices.put(dish, price)
+
+    @readonly
+    async def price_of(self, dish: str) -> int | None:
+        return await self.prices.get(dish)
+
+    @transaction(across=True)
+    async def ask(self, other: str, dish: str) -> int | None:
+        return await self.context.grain(Menu, other).price_of(dish)
+
+
+async def test_a_shared_grain_reads_its_map_from_postgres(postgres_url):
+    async with Cluster("menus", kinds=[Menu], postgres=postgres_url) as cluster:
+        await cluster.grain(Menu, "cafe").offer("tea", 3)
+
+        assert await cluster.grain(Menu, "guide").ask("cafe", "tea") == 3
 
 
 class Checkout(Grain):

@@ -202,6 +202,24 @@ class Tariff(Grain):
 class StoredTariff(Tariff, transactional=True):
     cents = State(int, default=5)
 
+    @readonly
+    async def price(self) -> int:
+        return self.cents.value
+
+    @readonly
+    async def raise_price(self, how: str) -> None:
+        if how == "block":
+            async with transaction(self):
+                self.cents.value = 6
+        elif how == "save":
+            await self.cents.save(6)
+        else:
+            self.cents.save_later(within=1)
+
+    @transaction(across=True)
+    async def ask_for_raise(self, name: str, how: str) -> None:
+        await self.context.grain(StoredTariff, name).raise_price(how)
+
 
 class World:
     def __init__(self, sim, cluster):
@@ -347,6 +365,17 @@ def test_a_reader_leaves_no_effect_behind(run, kind, effect, message):
         await asyncio.sleep(5)
 
         assert await account.cents("fees") == [100]
+
+    run(work)
+
+
+@pytest.mark.parametrize("how", ["block", "save", "save_later"])
+def test_a_shared_grain_cannot_write(run, how):
+    async def work(account):
+        with pytest.raises(GrainError, match="can only read"):
+            await account.cluster.grain(StoredTariff, "t").ask_for_raise("x", how)
+
+        assert await account.cluster.grain(StoredTariff, "x").price() == 5
 
     run(work)
 
