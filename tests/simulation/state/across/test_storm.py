@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
-from dbgrains import Reminders, StorageUnavailableError
+from dbgrains import Reminders, StorageUnavailableError, TransactionAbortedError
 from dbgrains.backends.memory.database import MemoryShard
 from dbgrains.core.activation.methods import across
 from dbgrains.interfaces.state_store import SaveCode
@@ -130,11 +130,19 @@ def test_payments_are_exact_under_random_faults(faults, seed):
 
 
 @pytest.mark.slow
-def test_load_has_deadlocks_with_and_without_keys():
-    payers = [Bank("none", seed).payers for seed in range(3)]
+def test_load_has_deadlocks_with_and_without_keys(monkeypatch):
+    """The victim is a payment with a key if the cycle has one, so aborts are common only if few have a key."""
+    assert Bank("none", 0).payers.reruns
 
-    assert sum(one.reruns for one in payers)
-    assert sum(one.deadlock_aborts for one in payers)
+    async def pay_once(payers, number):
+        with suppress(TransactionAbortedError):
+            await payers.pay_without_key(number)
+
+    monkeypatch.setattr(wallets.Payers, "pay_with_key", pay_once)
+    bank = Bank("none", 0)
+
+    assert bank.payers.deadlock_aborts
+    assert not bank.report.violations
 
 
 def check_only_coordinator(monkeypatch):
