@@ -12,8 +12,8 @@ from dbgrains.core.grains.ignored_decorators import decorators_of
 from dbgrains.core.grains.method import ACROSS, GROUP_COMMIT
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.several_writes import why_not_several
-from dbgrains.state.loader import attach_loader
 from dbgrains.state.store_selection import declared_state_store
+lazy from dbgrains.state.loader import attach_loader  # `dbgrains call` needs no state
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.node import Node

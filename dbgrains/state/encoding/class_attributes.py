@@ -38,6 +38,7 @@ def _unannotated_attributes(cls: Any) -> Iterator[tuple[str, object]]:
             continue
         value = vars(owner)[name]
         is_behavior = callable(value) or hasattr(type(value), "__get__")  # such as a nested class, or a property
-        could_be_field = form_of(type(value)) is not Form.UNKNOWN or is_field_info(value)  # unlike a logger
+        kind: type = type(value)
+        could_be_field = form_of(kind) is not Form.UNKNOWN or is_field_info(value)  # unlike a logger
         if could_be_field and not is_behavior and (is_assignable or not is_immutable(value)):
             yield name, value
