@@ -13,6 +13,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from dbgrains.actor.sending import response_of
+from dbgrains.concurrency.tasks import new_task
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
@@ -81,7 +82,7 @@ class CallingTransaction(JointTransaction):
             else:
                 asker.reply(reply if isinstance(reply, Returned) else Returned(reply))
 
-        task = self._session.context.system.loop.create_task(run(), context=Context())
+        task = new_task(run(), context=Context(), loop=self._session.context.system.loop)
         self._forwarding.add(task)
         task.add_done_callback(self._forwarding.discard)
 

@@ -10,6 +10,7 @@ from dbgrains.actor.cells.queries import has_queued_work
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.actor.propagation import queued
+from dbgrains.concurrency.tasks import new_task
 from dbgrains.core.activation.methods.failures import grain_error
 from dbgrains.core.activation.turns.across import HOLDERS
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
@@ -162,7 +163,7 @@ class Holders:
         asker.begins()
         hold = HoldProcess(self, request, cast("ReplyTo", self.cell._fenced_sender(asker)))
         self.holds.append(hold)
-        reader = self.cell.system.loop.create_task(hold.read(), context=self._sharing.context.copy())
+        reader = new_task(hold.read(), context=self._sharing.context.copy(), loop=self.cell.system.loop)
         self._sharing.readers[reader] = None
         reader.add_done_callback(self._sharing.remove)
 
