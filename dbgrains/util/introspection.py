@@ -25,6 +25,11 @@ def signature(function: Callable[..., object]) -> inspect.Signature:
     return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
+def attribute_owners(cls: type) -> dict[str, type]:
+    """For each attribute of `cls`, the class in whose body it is defined: `cls`, or the nearest base."""
+    return {name: base for base in reversed(cls.__mro__) for name in vars(base)}
+
+
 def annotations_of(owner: Any) -> dict[str, Any]:
     """The annotations that a function or class itself declares. They may contain forward references."""
     annotate = getattr(owner, "__annotate__", None)

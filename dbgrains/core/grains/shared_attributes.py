@@ -9,15 +9,14 @@ from typing import Final
 
 from dbgrains.errors import ConfigError
 from dbgrains.serialization.annotations import resolve_in_class
-from dbgrains.util.introspection import annotations_of
+from dbgrains.util.introspection import annotations_of, attribute_owners
 
 _MUTABLE: Final = (list, dict, set, bytearray, deque)
 
 
 def check_no_shared_attributes(cls: type) -> None:
     """Raise ConfigError for a mutable collection in the body of `cls`, or in a mixin unless `cls` overrides it."""
-    owners = {name: base for base in reversed(cls.__mro__) for name in vars(base)}
-    for name, owner in owners.items():
+    for name, owner in attribute_owners(cls).items():
         value = vars(owner)[name]
         kind = type(value)  # `isinstance` would evaluate a lazy proxy
         if not issubclass(kind, _MUTABLE) or hasattr(kind, "__get__") or _is_shared_on_purpose(cls, owner, name):

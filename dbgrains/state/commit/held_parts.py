@@ -57,20 +57,18 @@ def find_held_by_grain(
 
 def restart_if_grain_holds_part(
     memory: ValueInMemory[Any], dropped: list[object] | None = None, tasks: Iterable[object] = ()
-) -> bool:
+) -> None:
     """Call this before a rollback drops the current object, or the first of the references in `dropped`.
 
     An attribute that holds a part of it would then lead nowhere, and each change through it would be lost. So the grain
-    is recreated after this turn, and `on_started` reads the value again. Returns whether it is.
+    is recreated after this turn, and `on_started` reads the value again.
     """
     context = memory.session.context
     if context.transition is not None or not (dropped or is_mutable(memory.current)):
-        return False
+        return
     held = (referenced_parts(memory.spec.codec.node, dropped) if dropped else parts_of(memory)).held.keys()
-    if not held or not find_held_by_grain(memory, held, tasks):
-        return False
-    context.restart(StateError(f"{memory.name} was rolled back, and the grain keeps a part of it"))
-    return True
+    if held and find_held_by_grain(memory, held, tasks):
+        context.restart(StateError(f"{memory.name} was rolled back, and the grain keeps a part of it"))
 
 
 def _find(memory: ValueInMemory[Any], ids: Collection[int], roots: Iterable[object]) -> set[int] | None:

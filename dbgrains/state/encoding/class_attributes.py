@@ -12,7 +12,7 @@ from dbgrains.serialization.losses import known_nodes
 from dbgrains.serialization.message_copy import is_immutable
 from dbgrains.serialization.nodes import Node
 from dbgrains.serialization.pydantic_api import is_field_info
-from dbgrains.util.introspection import annotations_of
+from dbgrains.util.introspection import annotations_of, attribute_owners
 
 
 def check_class_attributes(what: str, tree: Node) -> None:
@@ -33,7 +33,7 @@ def _unannotated_attributes(cls: Any) -> Iterator[tuple[str, object]]:
     """The attributes of the class and its dataclass bases, except constants, descriptors and private ones."""
     annotated = {name for base in cls.__mro__ for name in annotations_of(base)}
     is_assignable = bool(cls.__dictoffset__) and not cls.__dataclass_params__.frozen
-    for name, owner in {name: base for base in reversed(cls.__mro__) for name in vars(base)}.items():
+    for name, owner in attribute_owners(cls).items():
         if name in annotated or name.startswith("_") or name.isupper() or not dataclasses.is_dataclass(owner):
             continue
         value = vars(owner)[name]
