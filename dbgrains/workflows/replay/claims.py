@@ -36,6 +36,8 @@ class Claim:
     """True once the method has received the signal."""
     is_granted: bool = False
     """True if the run has a granted ticket for it."""
+    is_retry: bool = False
+    """True if it counts one retry of a step against a rate. It lasts until that attempt has ended."""
 
 
 ENCLOSING: Final = ContextVar[tuple[Claim, ...]]("dbgrains_claims", default=())
@@ -49,6 +51,7 @@ class Claims:
 
     A claim can have entered without a granted ticket: `retry(failed=True)` resumes a run inside a block whose slot it
     has returned. The claim then gets a new ticket, and the steps in its block wait until that is granted.
+    A step's retry waits for a rate in the same way, so the journal has no trace of that wait.
     """
 
     def __init__(self) -> None:
@@ -60,6 +63,29 @@ class Claims:
 
     def are_granted(self, claims: Iterable[Claim]) -> bool:
         return all(claim.is_granted for claim in self.still_open(claims))
+
+    def open_for_retry(self, blocks: Iterable[Claim], attempt: str, now_us: int) -> tuple[Claim, ...]:
+        """Open a claim on each rate of these `blocks`, and return those claims. `attempt` is unique in the run.
+
+        A retry that holds a slot goes to the head of the queue. Otherwise it would wait behind the runs that wait for
+        its slot, which is a deadlock.
+        """
+        blocks, opened = self.still_open(blocks), list[Claim]()
+        since_us = 0 if any(block.concurrency for block in blocks) else now_us
+        for limit, per_second in {block.limit: block.per_second for block in blocks if block.per_second}.items():
+            signal = f"{SIGNAL_PREFIX}{limit} {attempt}"
+            self.open[signal] = Claim(
+                limit=limit,
+                concurrency=None,
+                per_second=per_second,
+                signal=signal,
+                since_us=since_us,
+                enclosing=(*blocks, *opened),
+                has_entered=True,
+                is_retry=True,
+            )
+            opened.append(self.open[signal])
+        return tuple(opened)
 
     def is_waiting_for(self, signal: str) -> bool:
         return signal in self.open and not self.open[signal].has_entered
@@ -104,20 +130,21 @@ class Claims:
         An open claim keeps its `stored` ticket, or gets a new one. The tickets of closed claims are left out. At most
         `QUEUED_MAX` tickets wait for one limit, because they enlarge each write of the run; further claims wait here.
         So do those of a group that has a ticket for every slot, because `pass_on_slots` admits them.
+        Retries have their own `QUEUED_MAX`, because the other tickets may be waiting for their slots.
         """
         by_signal = {ticket.signal: ticket for ticket in stored if not self.is_outdated(ticket)}
-        tickets, queued, in_group = list[Ticket](), Counter[str](), Counter[_Group]()
+        tickets, queued, in_group = list[Ticket](), Counter[tuple[str, bool]](), Counter[_Group]()
         for claim in self.open.values():
             ticket, group = by_signal.get(claim.signal), _group_of(claim)
             needs_ticket = ticket is None and (claim.per_second or in_group[group] < (claim.concurrency or 0))
             # Nested limits are always taken from the outside in. Runs that took them in any order could deadlock.
-            if needs_ticket and queued[claim.limit] < QUEUED_MAX and self.are_granted(claim.enclosing):
+            if needs_ticket and queued[claim.limit, claim.is_retry] < QUEUED_MAX and self.are_granted(claim.enclosing):
                 numbers = claim.concurrency, claim.per_second
                 ticket = Ticket(claim.limit, new_id(), claim.signal, claim.since_us, *numbers)
             claim.is_granted = ticket is not None and ticket.is_granted
             if ticket is not None:
                 tickets.append(ticket)
-                queued[claim.limit] += not ticket.is_granted
+                queued[claim.limit, claim.is_retry] += not ticket.is_granted
                 in_group[group] += 1
         return tuple(tickets)
 

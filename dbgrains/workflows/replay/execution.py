@@ -34,6 +34,7 @@ from dbgrains.workflows.records import (
     Started,
     StartRequest,
     Taken,
+    Ticket,
     Timer,
 )
 from dbgrains.workflows.replay import cpython
@@ -199,6 +200,16 @@ class Execution:
             return [self._to_run.pop(one) for one in ready]
         attempts, self._to_run = self._to_run, {}
         return list(attempts.values())
+
+    def withdrawn_retries(self, tickets: Collection[Ticket]) -> list[AttemptEnded]:
+        """Outcomes for the cancelled retries that still wait for a rate, given the run's stored `tickets`."""
+        granted = {ticket.signal for ticket in tickets if ticket.is_granted}
+        return [
+            self._to_run[attempt].withdrawn()
+            for attempt in dict.fromkeys(self._cancelled)
+            if attempt in self._to_run
+            and any(claim.is_retry and claim.signal not in granted for claim in self._unfinished[attempt].claims)
+        ]
 
     def take_cancelled(self) -> list[AttemptId]:
         """The attempts for which a new cancellation waits. Those that have not started need not run."""

@@ -361,7 +361,7 @@ class Driver:
 
     def _deliver(self, inputs: Sequence[AnyInput], at_us: int, change: Change) -> None:
         """Add a journal entry for each input to `change`, with the method's decision if the method can run."""
-        for received in chain(inputs, self._grants_within_run(change)):
+        for received in chain(inputs, self._inputs_from_limits(change)):
             entry = change.new_entry(received, at_us)
             if self._execution is not None and not self._execution.problem:
                 # After many retries, tracebacks are omitted to keep the journal small.
@@ -369,15 +369,21 @@ class Driver:
                 entry = replace(entry, decision=self._execution.deliver(entry, entry.at_us))
             change.append(entry)
 
-    def _grants_within_run(self, change: Change) -> Iterator[Signal]:
-        """Pass the slots of `workflow.limit` that the delivered inputs have freed to other branches of the method."""
+    def _inputs_from_limits(self, change: Change) -> Iterator[AnyInput]:
+        """What the delivered inputs cause in blocks of `workflow.limit`: a cancelled retry stops waiting for its rate,
+        and a slot that a branch has freed passes to another.
+        """
         execution = self._execution
         while execution and change.record.tickets and len(change.entries) < BATCH_ENTRIES_MAX:
-            has_stopped = execution.problem or execution.ending or execution.restart
-            if has_stopped or not (slots := execution.claims.pass_on_slots(change.record.tickets)):
+            if execution.problem or execution.ending or execution.restart:
                 return
-            change.record = transitions.passed_on(change.record, slots)
-            yield from map(Signal, filter(execution.claims.is_waiting_for, slots))
+            if withdrawn := execution.withdrawn_retries(change.record.tickets):
+                yield from withdrawn[:BATCH_ENTRIES_MAX]
+            elif slots := execution.claims.pass_on_slots(change.record.tickets):
+                change.record = transitions.passed_on(change.record, slots)
+                yield from map(Signal, filter(execution.claims.is_waiting_for, slots))
+            else:
+                return
 
     def _next_record(self, execution: Execution, record: Record, finished: Finished) -> Record:
         """Return the run's record as it is to be stored, now that the method has handled the latest inputs.

@@ -8,7 +8,8 @@ the next `await`. While its shield is active, a step in a cleanup also defers ca
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from typing import Final
 
 from msgspec.structs import replace
@@ -94,8 +95,8 @@ class _Step:
     async def run_attempts(self, action: Action) -> AttemptEnded:
         """Make attempts, with a backoff between them, and return the outcome of the last one."""
         request = Request(action)
+        ended = await self._attempt(request)
         while True:
-            ended = await self._attempt(request)
             if self.has_deferred_cancellation and ended.outcome in _WITHOUT_SUCCESS and not self._shield.is_active():
                 raise asyncio.CancelledError  # there is no result to wait for any more
             if ended.outcome in _FINAL:
@@ -104,6 +105,22 @@ class _Step:
                 self._note_failure(ended)
                 await self._back_off(ended.backoff_s)
             request = _next_request(request, ended)
+            with self._counted_against_rates(request, ended):
+                ended = await self._attempt(request)
+
+    @contextmanager
+    def _counted_against_rates(self, retry: Request, last: AttemptEnded) -> Generator[None]:
+        """Make `retry` wait for the `per_second` of each `workflow.limit` block that the step is in."""
+        execution = self._execution
+        blocks = () if last.renews else retry.claims  # after `retry(failed=True)`, the blocks themselves queue again
+        attempt = f"{execution.call_id(last.id)[:12]} {last.id.attempt}"
+        rates = execution.claims.open_for_retry(blocks, attempt, execution.loop.now_us)
+        retry.claims += rates
+        try:
+            yield
+        finally:
+            for claim in rates:
+                del execution.claims.open[claim.signal]
 
     def _note_failure(self, ended: AttemptEnded) -> None:
         if keeps_failing(ended.id, ended.backoff_s):

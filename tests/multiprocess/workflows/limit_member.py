@@ -29,6 +29,19 @@ class Dock(Grain, transactional=False):
             await self.count(-1)
         return inside
 
+    @workflow
+    async def moor(self, failures: int) -> int:
+        """Returns the attempts of a step that fails this often."""
+        async with workflow.limit("pilot", concurrency=4, per_second=3):
+            attempts = await workflow.options(attempts=10, retry_interval=0.5).step("tie", self._tie, failures)
+            await workflow.wait("done")
+        return attempts
+
+    async def _tie(self, failures: int) -> int:
+        if (attempt := await self.context.grain(Dock, self.context.identity).count(1)) <= failures:
+            raise ConnectionError("the rope has slipped")
+        return attempt
+
 
 def harbor(url, *, client=False):
     config = ClusterConfig(request_timeout_s=60)
