@@ -500,6 +500,11 @@ class GrainCell(ActorCell):
             (self.kind, self.identity)
         )
 
+    @property
+    def is_coordinator(self) -> bool:
+        """True if a call with `across=True` is running or queued. It cannot start in a grain that is stopping."""
+        return False
+
     def try_stop_inline(self) -> bool:
         """Stop an idle activation synchronously if that needs no user code. Returns whether it has stopped."""
         return False

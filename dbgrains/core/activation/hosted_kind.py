@@ -18,7 +18,6 @@ from dbgrains.core.activation.idempotency.idempotency_caches import IdempotencyC
 from dbgrains.core.activation.methods.call_checks import CallChecks
 from dbgrains.core.activation.pending_activation import ACTIVATING, RECEIVING, PendingActivation, Phase
 from dbgrains.core.activation.request_queue import QueueLimit, RequestQueue
-from dbgrains.core.activation.turns.across import waits_to_hold
 from dbgrains.core.overload.nested_timeouts import TurnLimit
 from dbgrains.core.overload.overtaking import Overtaking
 from dbgrains.errors import DbgrainsError, MovedError, StorageUnavailableError
@@ -164,22 +163,27 @@ class HostedKind:
         assert type(active) is OrderedDict
         active.move_to_end(identity)
 
-    def eviction_candidate(self, newest: GrainCell) -> GrainCell | None:
+    def eviction_candidate(self, newest: GrainCell | None) -> GrainCell | None:
         """One of the least recently used activations, preferably idle and without pending replies.
 
-        `newest`, a grain whose transaction waits for it, and always-running grains are never chosen. Grains that are
-        saving for their eviction move to the end of the order, so that the next search need not pass them again.
+        `newest` and always-running grains are never chosen. Nor are grains that coordinate a transaction or are saving
+        for their eviction. Those move to the end of the order, so that the next search need not pass them again.
         """
         oldest: list[GrainCell] = []
-        saving: list[str] = []
+        passed: list[str] = []
+        left = EVICTION_CANDIDATES
         for identity, cell in self.active.items():
             if cell in self.saving_for_eviction:
-                saving.append(identity)
-            elif cell is not newest and identity not in self.kind.always and not waits_to_hold(cell, newest):
-                oldest.append(cell)
-                if len(oldest) == EVICTION_CANDIDATES or (cell.is_idle and not cell.has_pending_replies):
+                passed.append(identity)
+            elif cell is not newest and identity not in self.kind.always:
+                if cell.is_coordinator:
+                    passed.append(identity)
+                else:
+                    oldest.append(cell)
+                left -= 1
+                if not left or (cell.is_idle and not cell.has_pending_replies):
                     break
-        for identity in saving:
+        for identity in passed:
             self.touch(identity)
         return min(oldest, key=lambda one: (one.has_pending_replies, not one.is_idle), default=None)
 

@@ -352,14 +352,9 @@ class ActivationStarter:
 
     def _deliver_parked(self, pending: PendingActivation, cell: GrainCell) -> None:
         """Deliver the requests that waited for `cell`, and then evict other grains down to `max_active`."""
-        hosted = pending.hosted
-        limit = hosted.kind.max_active
         for item in pending.take_unexpired(self.now()):
             deliver(item, cell)
-        while limit is not None and len(hosted.active) - len(hosted.saving_for_eviction) > limit:
-            if (victim := hosted.eviction_candidate(cell)) is None:
-                break
-            self._activator.stopping.evict(victim)
+        self._activator.stopping.evict_excess(pending.hosted, cell)
 
     def cell_failed(self, cell: GrainCell, reason: BaseException) -> None:
         """Called by a cell that could not start, before it stops.

@@ -51,6 +51,7 @@ from dbgrains.util.can_wait import Handling, handling_of
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
     from dbgrains.core.activation.activator import Activator
+    from dbgrains.core.activation.hosted_kind import HostedKind
     from dbgrains.core.activation.view import ActivationView
     from dbgrains.interfaces.plugins import Activation, IdentityLookup
 
@@ -136,6 +137,14 @@ class ActivationStopper:
             else:  # it was already draining, and a second request can only shorten that
                 pending.drain_until = min(pending.drain_until, drain_until)
         cell.stop_cell()  # the cell asks `keeps_draining` before it stops
+
+    def evict_excess(self, hosted: HostedKind, newest: GrainCell | None = None) -> None:
+        """Evict grains other than `newest`, down to `max_active`."""
+        limit = hosted.kind.max_active
+        while limit is not None and len(hosted.active) - len(hosted.saving_for_eviction) > limit:
+            if (victim := hosted.eviction_candidate(newest)) is None:
+                break
+            self.evict(victim)
 
     def evict(self, cell: GrainCell) -> None:
         """Evict a grain for `max_active`. It saves first: a stopping grain serves no calls while it retries."""

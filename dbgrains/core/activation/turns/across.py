@@ -55,12 +55,6 @@ def transactions_in(cell: GrainCell) -> list[tuple[Turn, HoldsView]]:
     return [(turn, turn.extensions[HOLDS]) for turn in turns if turn.extensions and HOLDS in turn.extensions]
 
 
-def waits_to_hold(cell: GrainCell, other: GrainCell) -> bool:
-    if cell._running_turns is None:
-        return False
-    return any((other.kind, other.identity) in holds.awaited for _, holds in transactions_in(cell))
-
-
 def is_moving(error: BaseException) -> bool:
     """True if a method has raised `error` before any of its code, to leave its call to the next activation."""
     return isinstance(error, InvalidValue) and isinstance(error.error, NotHereError)

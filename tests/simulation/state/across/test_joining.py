@@ -22,11 +22,13 @@ from dbgrains import (
     transaction,
 )
 from dbgrains.telemetry.readers import read_deadlocks
-from dbgrains.testing import Simulation, Stage
+from dbgrains.testing import Simulation, Stage, until
 from dbgrains.testing.simulation.storm import quiet
 from tests.support.simulation import start_with_client
 
 RUNS = []
+STARTS = []
+ACTIVE = set()
 STARTING = SimpleNamespace(now=0, most=0)
 
 type Step = tuple[str, str, int]
@@ -158,6 +160,15 @@ class SlowAccount(Account, kind="account"):
         STARTING.most = max(STARTING.most, STARTING.now)
         await asyncio.sleep(0.1)
         STARTING.now -= 1
+
+
+class CountedAccount(Account, kind="account"):
+    async def on_started(self) -> None:
+        STARTS.append(self.context.identity)
+        ACTIVE.add(self.context.identity)
+
+    async def on_stopping(self) -> None:
+        ACTIVE.remove(self.context.identity)
 
 
 class Teller(Grain):
@@ -409,6 +420,20 @@ def test_its_participant_does_not_evict_a_waiting_coordinator(run):
         assert await account.cents("a", "b", "y", "z") == [102, 102, 99, 94]
 
     run(work, Account.kind(max_active=1))
+
+
+def test_a_burst_beyond_max_active_activates_each_payer_once(run):
+    async def work(account):
+        ACTIVE.clear()
+        STARTS.clear()
+        payers, payees = ([f"{role}{number}" for number in range(60)] for role in "za")
+        await asyncio.gather(*(account(own).pay(account(to)) for own, to in zip(payers, payees, strict=True)))
+
+        assert [STARTS.count(name) for name in payers] == [1] * 60
+        await until(lambda: len(ACTIVE) <= 2 * len(account.sim.members))
+        assert await account.cents(*payers, *payees) == [99] * 60 + [101] * 60
+
+    run(work, CountedAccount.kind(max_active=2))
 
 
 def test_the_arguments_activate_concurrently(run):

@@ -71,11 +71,12 @@ class SlowCommits(SimulatedStorage):
 class Bank:
     """One run of the storm."""
 
-    def __init__(self, faults, seed):
+    def __init__(self, faults, seed, max_active=None):
+        max_active = 2 if faults == "evictions" else max_active
         self._loses_data, self._has_faults = faults == "data loss", bool(FAULTS[faults])
         storage = SlowCommits if faults == "doubt" else SimulatedStorage
         stage = Stage(
-            kinds=lambda _: [cls.kind(max_active=2) if faults == "evictions" else cls for cls in wallets.kinds()],
+            kinds=lambda _: [cls.kind(max_active=max_active) for cls in wallets.kinds()],
             extensions=lambda _: [Reminders()],
             storage=lambda database, shards: storage(database, shards=shards),
         )
@@ -127,6 +128,11 @@ def test_payments_are_exact_under_random_faults(faults, seed):
 
     assert not bank.report.violations, "\n".join(map(str, [*bank.report.violations[:10], *bank.report.schedule]))
     assert bank.paid
+
+
+@pytest.mark.parametrize("seed", thorough_after_first([7, 3]))
+def test_evictions_alone_fail_no_payment(seed):
+    assert not Bank("none", seed, max_active=1).report.violations
 
 
 @pytest.mark.slow
