@@ -106,7 +106,8 @@ class ClusterKind:
       messages from its children reset the time; its own timers do not. The default of 15 minutes applies only to a
       grain that can lose nothing: it has no timer, task or `on_stopping`, and no attribute besides its declared state.
       None keeps an idle grain active, unless its member is full and evicts it.
-    * `max_active` limits the activations per member. Beyond it, the least recently used grain is evicted.
+    * `max_active` limits the activations per member. Beyond it, the least recently used grain is evicted. A grain
+      first finishes its calls with `across=True`.
     * `mailbox_count_max` limits the queued messages of one activation. None uses the cluster's setting.
     * `guarantee` applies while the database is unreachable and the lease cannot be confirmed. `"strict"` (default)
       suspends the grain, so it never has two activations. `"available"` keeps it running for up to
