@@ -163,7 +163,7 @@ class ReminderRuntime:
                 reply: CallStored = await self._ask_member(StoreCall(call, due_us, delay_us, progress.headers))
                 return parse_job_id(reply.job)
             grain = sender or call.grain
-            await self.capacity.check(grain)
+            await self.capacity.check(grain, call.grain)
             try:
                 if call.options is not None and call.options.key:
                     job = await self._store_keyed(sender, call, progress, due_us, delay_us)

@@ -14,8 +14,10 @@ The implementations are in `memory`, `dbgrains.backends.redis.reminders` and `db
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
+from itertools import batched
 from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 import msgspec
@@ -58,6 +60,12 @@ class StoredReminder(msgspec.Struct, frozen=True, gc=False):
             return msgspec.json.decode(self.plan, type=Plan), msgspec.json.decode(self.progress, type=Progress)
         except (msgspec.MsgspecError, RecursionError) as error:
             return Plan(""), Progress(error=f"this member can't read it: {error}")
+
+    @property
+    def receiver(self) -> str:
+        """The grain that the entry calls, in `key_form`."""
+        call = self.read()[0].call
+        return self.grain if call is None else call.grain
 
     def is_due_call(self, now_us: int) -> bool:
         """True for a job that is due and has attempts left. `forget` does not delete such jobs."""
@@ -215,13 +223,13 @@ class FullReminderStore(_Required):
         return ()
 
     @default
-    async def _count_failed(self, grain: str) -> int:
-        """Count the entries of one grain that have no attempt left."""
-        entries, failed = await self.of_grain(grain), 0
-        for begin in range(0, len(entries), PAGE_MAX):
-            failed += sum(entry.read()[1].failed for entry in entries[begin : begin + PAGE_MAX])
+    async def _count_by_receiver(self, grain: str) -> Counter[str]:
+        """Count the entries of one grain by `StoredReminder.receiver`. The result may be slightly inexact."""
+        counts = Counter[str]()
+        for entries in batched(await self.of_grain(grain), PAGE_MAX, strict=False):
+            counts.update(entry.receiver for entry in entries)
             await asyncio.sleep(0)  # decoding them all would block the event loop
-        return failed
+        return counts
 
     @default
     def _latest_us(self, queue: int) -> int | None:

@@ -13,13 +13,11 @@ from dbgrains import (
     Cluster,
     ConfigError,
     GrainError,
-    OverloadedError,
     PostgresStateStore,
     Reminders,
     SingleNodeIdentityLookup,
 )
 from dbgrains.jobs.queue.calls import CallId
-from dbgrains.model.identity import shard_of
 from dbgrains.testing.postgres_server import PostgresServer
 from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
@@ -80,27 +78,6 @@ class OutboxSuite:
         assert [await cluster.outbox.status(job) for job in (*jobs, *later)] == ["failed", "failed", "pending"]
         assert await cluster.outbox.cancel(jobs[0])
         assert [await cluster.outbox.status(job) for job in (*jobs, *later)] == [None, "failed", "pending"]
-
-    async def test_failed_jobs_leave_room_for_pending_ones(self, cluster: Cluster, monkeypatch) -> None:
-        monkeypatch.setattr("dbgrains.jobs.queue.capacity.PENDING_MAX", 3)
-        monkeypatch.setattr("dbgrains.jobs.queue.capacity.JOBS_PER_COUNT", 1)
-        monkeypatch.setattr("dbgrains.backends.redis.reminders.NAMES_MAX", 2)
-        ada, once = cluster.grain(Account, "ada"), cluster.outbox.options(attempts=1)
-        names = (f"ada{number}" for number in range(1000))
-        in_same_queue = next(name for name in names if shard_of(f"account/{name}", 80) == shard_of("account/ada", 80))
-        jobs = [await once.call(one.bounce) for one in (ada, cluster.grain(Account, in_same_queue), ada, ada)]
-
-        async def have_failed() -> bool:
-            return {await cluster.outbox.status(job) for job in jobs} == {"failed"}
-
-        await until(have_failed, 30)
-
-        for _ in range(3):
-            await cluster.outbox.call_later(3600, ada.buy)
-
-        with pytest.raises(OverloadedError, match="3 jobs are pending"):
-            await cluster.outbox.call_later(3600, ada.buy)
-        assert await have_failed()
 
     async def test_pruning_distinguishes_finished_jobs(self, cluster: Cluster) -> None:
         async def store(name, key=None):

@@ -1,4 +1,4 @@
-"""Failed jobs stay stored, and stop their sender only at a second limit."""
+"""A sender's stored jobs are bounded, and a dead receiver cannot use the share of the others."""
 
 import asyncio
 from unittest.mock import patch
@@ -12,69 +12,89 @@ from dbgrains.jobs.queue.store import FullReminderStore
 from tests.simulation.jobs.cluster import simulate
 
 
-class Mailer(Grain):
-    async def send(self) -> None:
+class Mailbox(Grain):
+    async def receive(self) -> None:
         raise NonRetryableError("no such mailbox")
+
+
+class Mailer(Grain):
+    async def send(self, address: str, count: int, delay_s: float = 3600) -> list[str]:
+        """Returns the jobs that were stored before the first rejection."""
+        jobs = []
+        for _ in range(count):
+            try:
+                job = await self.outbox.options().call_later(delay_s, self.context.grain(Mailbox, address).receive)
+            except OverloadedError:
+                break
+            jobs.append(job)
+        return jobs
 
 
 @pytest.fixture(autouse=True)
 def low_limits():
-    with patch.multiple(capacity, PENDING_MAX=5, STORED_MAX=15, JOBS_PER_COUNT=1, CACHE_S=10):
+    with patch.multiple(capacity, STORED_MAX=16, JOBS_PER_COUNT=1):
         yield
 
 
 def run(main):
-    simulate(lambda _, client: client.process.run(main(client.cluster)), [Mailer], members=1)
+    simulate(lambda _, client: client.process.run(main(client.cluster)), [Mailbox, Mailer], members=1)
 
 
-async def send(cluster, count, delay_s=0):
-    """Store jobs concurrently, and let those that are due fail."""
-    mailer = cluster.grain(Mailer, "main")
-    jobs = await asyncio.gather(*(cluster.outbox.options().call_later(delay_s, mailer.send) for _ in range(count)))
-    await asyncio.sleep(2)
-    return jobs
-
-
-def test_failed_jobs_warn_and_then_fill_the_outbox():
+def test_each_dead_receiver_gets_half_of_the_rest():
     async def main(cluster):
-        jobs = [job for _ in range(3) for job in await send(cluster, 5)]
+        mailer = cluster.grain(Mailer, "main")
 
-        with pytest.raises(OverloadedError, match=r"15 jobs are pending or have failed.*--give-up-failed"):
-            await send(cluster, 1)
+        assert [len(await mailer.send(address, 20)) for address in "abcdef"] == [8, 4, 2, 1, 1, 0]
+
+    run(main)
+
+
+def test_failed_jobs_count_until_they_are_removed():
+    async def main(cluster):
+        mailer = cluster.grain(Mailer, "main")
+        jobs = await mailer.send("dead", 20, delay_s=0)
+        await asyncio.sleep(3600)
+
+        assert [await cluster.outbox.status(job) for job in jobs] == ["failed"] * 8
+        assert not await mailer.send("dead", 1)
         await cluster.outbox.cancel(jobs[0])
-        await send(cluster, 1)
+        assert len(await mailer.send("dead", 20)) == 1
+        assert await mailer.send("healthy", 1)
 
     with capture_logs() as logs:
         run(main)
 
-    warning = next(line for line in logs if "--give-up-failed" in line.get("help", ""))
-    assert (warning["grain"], warning["failed"]) == ("mailer/main", 5)
+    warning = next(line for line in logs if line["event"] == "an outbox is over half full")
+    assert (warning["grain"], warning["free"]) == ("mailer/main", 8)
 
 
-def test_failed_jobs_are_counted_once_and_only_at_the_limit():
+def test_error_names_the_receiver_and_the_remedy():
     async def main(cluster):
-        await send(cluster, 5)
-        assert counts.call_count == 0
+        with pytest.raises(OverloadedError, match=r"8 jobs for mailbox/a .* only 8 of 16 are free.*--give-up-failed"):
+            for _ in range(9):
+                await cluster.outbox.call_later(3600, cluster.grain(Mailbox, "a").receive)
 
-        await send(cluster, 3)
-        await send(cluster, 1)
-        assert counts.call_count == 1
+    run(main)
 
-    count_failed = FullReminderStore._count_failed
-    with patch.object(FullReminderStore, "_count_failed", autospec=True, side_effect=count_failed) as counts:
+
+def test_entries_are_scanned_only_above_half_and_not_for_each_rejection():
+    async def main(cluster):
+        mailer = cluster.grain(Mailer, "main")
+        await mailer.send("dead", 8)
+        assert scans.call_count == 0
+
+        for _ in range(5):
+            assert not await mailer.send("dead", 1)
+        assert scans.call_count == 1
+
+    scan = FullReminderStore._count_by_receiver
+    with patch.object(FullReminderStore, "_count_by_receiver", autospec=True, side_effect=scan) as scans:
         run(main)
 
 
-def test_removed_failed_jobs_stop_raising_the_limit():
+def test_new_member_soon_rejects_a_dead_receiver_although_no_job_is_sampled():
     async def main(cluster):
-        failed = await send(cluster, 5)
-        await send(cluster, 5, delay_s=3600)
+        assert len(await cluster.grain(Mailer, "main").send("dead", 100)) == capacity.FIRST_COUNT - 1
 
-        for job in failed:
-            await cluster.outbox.cancel(job)
-        await asyncio.sleep(capacity.CACHE_S)
-
-        with pytest.raises(OverloadedError, match="5 jobs are pending, and"):
-            await send(cluster, 1)
-
-    run(main)
+    with patch.multiple(capacity, STORED_MAX=60, JOBS_PER_COUNT=10**9):
+        run(main)

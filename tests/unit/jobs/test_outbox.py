@@ -227,11 +227,11 @@ async def test_invalid_call_is_rejected_early(cluster: Cluster):
 
 
 async def test_calls_per_grain_are_limited(cluster: Cluster, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(capacity, "PENDING_MAX", 20)
+    monkeypatch.setattr(capacity, "STORED_MAX", 40)
     monkeypatch.setattr(capacity, "JOBS_PER_COUNT", 1)
     ada = cluster.grain(Journal, "ada")
 
-    with pytest.raises(OverloadedError, match=r"outbox of journal/ada: 20 jobs are pending"):
+    with pytest.raises(OverloadedError, match=r"outbox of journal/ada: 20 jobs for journal/ada are pending"):
         for _ in range(30):
             await cluster.outbox.call_later(SECOND, ada.note, "x")
     await cluster.outbox.call(cluster.grain(Journal, "bob").note, "another one")
