@@ -354,7 +354,8 @@ class ActivationStarter:
         """Deliver the requests that waited for `cell`, and then evict other grains down to `max_active`."""
         for item in pending.take_unexpired(self.now()):
             deliver(item, cell)
-        self._activator.stopping.evict_excess(pending.hosted, cell)
+        if pending.hosted.has_max_active:
+            self._activator.stopping.evict_excess(pending.hosted, cell)
 
     def cell_failed(self, cell: GrainCell, reason: BaseException) -> None:
         """Called by a cell that could not start, before it stops.
