@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from typing import ClassVar
 from uuid import UUID, uuid4
 
+import asyncpg
 import httpx
 import pytest
 from google.protobuf.wrappers_pb2 import Int32Value, StringValue
@@ -19,6 +20,7 @@ from dbgrains import (
     Extension,
     Grain,
     GrainError,
+    Outcome,
     State,
     StateMap,
     SyncCluster,
@@ -301,6 +303,34 @@ async def test_the_sql_of_the_method_commits_with_all_participants(postgres_url,
 
             assert await ledger.run("SELECT sum(number) FROM orders") == 9
             assert [await cluster.grain(Wallet, name).balance() for name in ("buyer", "shop")] == [65, 135]
+
+
+@pytest.mark.parametrize("fault", ["pg_terminate_backend", "pg_cancel_backend"])
+async def test_a_resend_is_applied_once_after_the_sql_commit_was_interrupted(postgres_url, fault):
+    """An open transaction with the same order number makes the COMMIT wait."""
+    interrupt = f"SELECT {fault}(pid) FROM pg_locks WHERE NOT granted AND locktype = 'transactionid'"
+    async with (
+        asyncpg.create_pool(postgres_url, min_size=2) as database,
+        database.acquire() as rival,
+        Cluster(fault, kinds=[Checkout, Wallet], postgres=postgres_url) as cluster,
+    ):
+        await database.execute("DROP TABLE IF EXISTS orders; CREATE TABLE orders (n int UNIQUE INITIALLY DEFERRED)")
+        await rival.execute("BEGIN; INSERT INTO orders VALUES (1)")
+        buyer, shop = cluster.grain(Wallet, "buyer"), cluster.grain(Wallet, "shop")
+        checkout = cluster.grain(Checkout, "1", idempotency_key="k")
+        buying = asyncio.ensure_future(checkout.buy(1, 30, shop))
+        while not await database.fetchval(interrupt):
+            assert not buying.done()
+        with pytest.raises(GrainError) as raised:
+            await buying
+        await rival.execute("ROLLBACK")
+
+        assert raised.value.outcome is Outcome.MAY_HAVE_RUN
+        assert (await buyer.balance(), await shop.balance()) == (100, 100)
+        for _ in range(2):
+            await checkout.buy(1, 30, shop)
+        assert (await buyer.balance(), await shop.balance()) == (70, 130)
+        assert await database.fetchval("SELECT count(*) FROM orders") == 1
 
 
 class Clock(Grain, transactional=True):
