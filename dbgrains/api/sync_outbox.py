@@ -70,12 +70,16 @@ class SyncOutbox(SyncJobs[None]):
         attempts: int = ATTEMPTS,
         timeout: float | timedelta | None = None,
         on_failure: Callable[[], object] | None = None,
+        group: str | None = None,
+        urgent: bool = False,
     ) -> SyncJobs[str]:
         """See `Outbox.options`. Each call validates the options."""
 
         def outbox_of(cluster: Cluster) -> OutboxWithOptions:
             handler = self._cluster._to_async(on_failure, cluster)
-            return cluster.outbox.options(key=key, attempts=attempts, timeout=timeout, on_failure=handler)
+            return cluster.outbox.options(
+                key=key, attempts=attempts, timeout=timeout, on_failure=handler, group=group, urgent=urgent
+            )
 
         return SyncJobs(self._cluster, outbox_of)
 

@@ -37,6 +37,7 @@ REMINDER_HEADER: Final = "dbgrains-reminder"
 TIMEOUT_HEADER: Final = "dbgrains-job-timeout"
 TRACKED_HEADER: Final = "dbgrains-job-tracked"
 FAILURE_HEADER: Final = "dbgrains-job-failure"
+URGENT_HEADER: Final = "dbgrains-job-urgent"
 
 # Topics
 TOPIC_HEADER: Final = "dbgrains-topic"

@@ -33,6 +33,7 @@ RELEASED = {
     "TIMEOUT_HEADER": "dbgrains-job-timeout",
     "TRACKED_HEADER": "dbgrains-job-tracked",
     "FAILURE_HEADER": "dbgrains-job-failure",
+    "URGENT_HEADER": "dbgrains-job-urgent",
     "TOPIC_HEADER": "dbgrains-topic",
     "SEQUENCE_HEADER": "dbgrains-topic-sequence",
     "EPOCH_HEADER": "dbgrains-topic-epoch",

@@ -1,6 +1,6 @@
 """Overtaking: a grain's callers do not wait behind its backlog of jobs.
 
-Every queue sends a grain dozens of jobs at once, and every run its call step. These may wait for minutes, and a caller
+A member can send a grain dozens of jobs at once, and every run its call step. These may wait for minutes, and a caller
 only for seconds. So the other messages of a mailbox move ahead of the *stored calls*: jobs, reminders and call steps.
 Both groups keep their own order. For a stored call, that is the same as if it had arrived later.
 
@@ -21,9 +21,10 @@ from dbgrains.actor.mailbox import Queued, WaitingMailbox
 from dbgrains.actor.messages import PoisonPill
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.core.grains.method import CallMessage
-from dbgrains.model.headers import KEEP_HEADER, OUTBOX_HEADER, REMINDER_HEADER, RUN_HEADER
+from dbgrains.model.headers import KEEP_HEADER, OUTBOX_HEADER, REMINDER_HEADER, RUN_HEADER, URGENT_HEADER
 
 if TYPE_CHECKING:
+    from dbgrains.actor.process import Headers
     from dbgrains.core.activation.activation import GrainCell
 
 STORED_CALL_HEADERS: Final = frozenset({OUTBOX_HEADER, REMINDER_HEADER, KEEP_HEADER})
@@ -47,7 +48,7 @@ class Overtaking:
         if box is None or not any(map(is_stored_call, box)):
             return
         headers = mailbox_headers(cell) if is_in_turn(cell) else next(iter(box))[2]
-        debt += 1 if STORED_CALL_HEADERS.isdisjoint(headers or ()) else -1
+        debt += -1 if gives_way(headers) else 1
         if debt > 0:
             self._debts[cell] = min(debt, DEBT_MAX)
         self.let_callers_pass(cell)
@@ -79,5 +80,9 @@ def pinned_steps(items: Sequence[Queued]) -> set[int]:
 
 
 def is_stored_call(item: Queued) -> bool:
-    headers = item[2]
-    return headers is not None and not STORED_CALL_HEADERS.isdisjoint(headers)
+    return gives_way(item[2])
+
+
+def gives_way(headers: Headers | None) -> bool:
+    """True for a stored call, unless it is an urgent job, which moves ahead as a caller does."""
+    return headers is not None and not STORED_CALL_HEADERS.isdisjoint(headers) and URGENT_HEADER not in headers

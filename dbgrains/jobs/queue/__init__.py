@@ -6,6 +6,10 @@ without I/O. `activator` keeps these grains active and spreads them over the mem
 the public `Reminders` (`jobs/extension`), and `service` responds to other processes. `sending` makes each call, and
 `calls` identifies it.
 
+What starts next is decided without I/O, by one `scheduler` per member, with its `tickets`, `gates` and `rotation`.
+`routing` gives an entry its ticket, `backlog` bounds their number, `pacer` sets the pace, and `starts` connects a queue
+to them.
+
 `handover` lets a queue move while its slow calls end, and `recovery` finds the jobs that may have caused a crash.
 
 `job_entries` reads and changes the entry of a job, and `job_slots` limits the running jobs. `stepped_jobs` holds

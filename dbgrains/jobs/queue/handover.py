@@ -263,9 +263,10 @@ class QueueDrain:
     def _abandon(self) -> None:
         self._is_abandoned = True
         self._tasks.cancel()
-        for call in self._calls.values():
+        for call in list(self._calls.values()):
             if call.request is not None:
                 call.request.withdraw()
+            self._release(call)
 
     def _cancel_queued_calls(self) -> None:
         """Cancel the calls that still wait in a mailbox. If they outlived this queue, they would run twice.

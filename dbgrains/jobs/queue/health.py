@@ -86,8 +86,8 @@ class JobHealth:
     async def _collect(self) -> JobProblems:
         """Count the entries with each problem, and find the backlog's age: the longest wait of due work to start."""
         report = JobProblems({one.value: 0 for one in JobProblem}, {one.value: [] for one in JobProblem}, 0.0)
-        for longest_wait_s in self._reminders.intake.longest_waits.values():  # workflow steps that wait for a slot
-            report.include_backlog(int(longest_wait_s()))
+        for workflow in self._reminders.workflows.values():  # its steps may wait for a slot
+            report.include_backlog(int(workflow.longest_wait_s()))
         async for row in self._not_running(report):
             problem = self._problem_of(row)
             # An entry that has failed is late because of its error, which says nothing about the member's capacity.

@@ -129,9 +129,7 @@ class ReminderTable:
 
     def due(self, now_us: int, queue: int, place: Place, count: int) -> DuePage:
         waiting = self._waiting[queue]
-        begin = bisect_left(waiting, (place.at_us,))
-        if place.last is not None and self._at.get(place.last) == place.at_us:
-            begin = bisect_right(waiting, (place.at_us, place.last))
+        begin = bisect_right(waiting, (place.at_us, place.last or ()))
         end = bisect_left(waiting, (now_us,))
         found = waiting[begin : min(end, begin + count)] if begin < end else []
         is_full = len(found) == count
@@ -322,6 +320,9 @@ class MemoryReminderStore(FullReminderStore):
 
     async def get(self, grain: str, name: str) -> StoredReminder | None:
         return await self._perform("read reminder", lambda table, now: table.entries.get((grain, name)))
+
+    async def _get_entries(self, queue: int, keys: Sequence[_Key]) -> Sequence[StoredReminder]:
+        return await self._perform("read reminder", lambda table, now: list(filter(None, map(table.entries.get, keys))))
 
     async def of_grain(self, grain: str) -> Sequence[StoredReminder]:
         return await self._perform("list reminders", lambda table, now: table.of_grain(grain))

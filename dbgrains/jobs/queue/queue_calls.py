@@ -36,7 +36,6 @@ from dbgrains.errors.failure_text import text_of
 from dbgrains.errors.full_database import is_database_full
 from dbgrains.errors.non_retryable import is_non_retryable
 from dbgrains.jobs.queue.calls import FORGET, MethodMissingError, headers_for, id_of, is_publish
-from dbgrains.jobs.queue.cursor import Lane
 from dbgrains.jobs.queue.job_entries import end_of, find_job, store_failure_handler
 from dbgrains.jobs.queue.messages import CallReminded
 from dbgrains.jobs.queue.rules import (
@@ -67,9 +66,10 @@ from dbgrains.jobs.queue.sending import (
 from dbgrains.jobs.queue.slot import RUN_JOBS
 from dbgrains.jobs.queue.stepped_jobs import held, shows_steps
 from dbgrains.jobs.queue.store import ReminderChange, StoredReminder
+from dbgrains.jobs.queue.tickets import Ticket
 from dbgrains.jobs.reminders.schedule import SECOND_US, from_us
 from dbgrains.logs.logger import get_logger
-from dbgrains.model.headers import IDEMPOTENCY_HEADER, TRACKED_HEADER
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, TRACKED_HEADER, URGENT_HEADER
 from dbgrains.model.identity import ClusterIdentity, from_key_form
 from dbgrains.util.backoff import backoff_s
 
@@ -101,16 +101,16 @@ log = get_logger(__name__)
 
 @dataclass(slots=True)
 class Call:
-    """An entry that the queue has read, until its outcome is written."""
+    """An entry that the queue has started, until its outcome is written."""
 
     reminder: StoredReminder
     plan: Plan
     progress: Progress
     receiver: ClusterIdentity
-    lane: Lane
+    ticket: Ticket
     began_at: float
-    rewritten_at_us: int | None = None
-    """Set if the queue has skipped a newer version of the entry, at this time, because this call was in flight."""
+    next_ticket: Ticket | None = None
+    """For a newer version of the entry, which the queue has read while this call was in flight."""
     request: ClusterCall | None = None
     """The request, if this member has sent it without a task."""
     withdraw: Callable[[], object] | None = None
@@ -128,7 +128,11 @@ class Call:
 
     def headers(self) -> dict[str, str]:
         headers = headers_for(self.reminder, self.progress, self.plan.call)
-        return {**headers, TRACKED_HEADER: "1"} if self.is_tracked else headers
+        if self.is_tracked:
+            headers[TRACKED_HEADER] = "1"
+        if self.ticket.flow.is_urgent:
+            headers[URGENT_HEADER] = "1"
+        return headers
 
 
 class QueueCalls:
@@ -143,10 +147,11 @@ class QueueCalls:
         cell: ActivationView,
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
         write: Callable[[ReminderChange], None],
+        put_back: Callable[[Call], None],
     ) -> None:
-        """`cell` is the queue's activation. `write` gets exactly one change for each call that is not withdrawn."""
+        """`cell` is the queue's activation. Each call is withdrawn, goes to `put_back`, or gives `write` one change."""
         self._reminders, self._cluster, self._store = reminders, reminders.cluster, reminders.store
-        self._cell, self._spawn, self._write = cell, spawn, write
+        self._cell, self._spawn, self._write, self._put_back = cell, spawn, write, put_back
         self._fenced = partial(FencedHeaders.of, cast("Cell", cell))
         self._has_warned = False
         """True after the first entry that this member cannot decode."""
@@ -203,7 +208,7 @@ class QueueCalls:
             if internals(cluster).has_interceptors:  # they are coroutines, so they need a task
                 withdraw: Callable[[], object] = self._spawn(self._send_in_task(call, fenced)).cancel
             else:
-                timeout_s = self._reminders.call_timeout_s
+                timeout_s = self._timeout_of(call)
                 request = internals(cluster).begin_request(receiver.identity, receiver.kind, message, timeout_s, fenced)
                 request.asyncio_future.add_done_callback(partial(self._on_reply, call, message))
                 call.request, withdraw = request, request.withdraw
@@ -214,6 +219,11 @@ class QueueCalls:
         is_reentrant = message.method.mode is TurnMode.FREE
         call.withdraw = None if is_reentrant else withdraw
         call.is_readonly = message.method.mode is TurnMode.SHARED
+
+    def _timeout_of(self, call: Call) -> float:
+        """Only the first request has the ticket's deadline."""
+        timeout_s, deadline, call.ticket.deadline = self._reminders.call_timeout_s, call.ticket.deadline, None
+        return timeout_s if deadline is None else max(timeout_s / 4, deadline - self._cell.system.now())
 
     def _can_request_directly(self, kind: str, plan: Plan) -> bool:
         """True if `plan` calls an ordinary method, and this member can encode and send that call without waiting."""
@@ -236,7 +246,7 @@ class QueueCalls:
             identity=call.receiver.identity,
             method=call.plan.method,
             due_us=call.reminder.due_us,
-            timeout_s=self._reminders.call_timeout_s,
+            timeout_s=self._timeout_of(call),
             headers=headers,
             call=call.plan.call,
         )
@@ -324,6 +334,9 @@ class QueueCalls:
             # failed to do that, this change makes the job run again.
             self._write(ReminderChange(call.reminder, call.reminder, self._store.now_us))
             return
+        if is_job and isinstance(error, RequestTimeoutError) and self._has_only_waited(call, error):
+            self._put_back(call)
+            return
         if is_job:
             await self._reread_job(call)  # the attempt may have recorded its start, which changes the entry's version
         reason = text_of(error)
@@ -338,6 +351,14 @@ class QueueCalls:
             self._write(held(call.reminder))
         else:
             await self._record_failure(call, error, reason)
+
+    def _has_only_waited(self, call: Call, timeout: RequestTimeoutError) -> bool:
+        """True if a job has timed out in its receiver's mailbox. Another member may be too late to report that."""
+        is_abandoned = call.ticket.taken_at is None
+        if is_abandoned or not call.ticket.flow.is_queued:
+            return False
+        may_be_running = call.is_readonly or self._reminders.pacer.scheduler.is_oldest_in_mailbox(call.ticket)
+        return timeout.outcome is Outcome.NOT_STARTED or (may_still_run(timeout) and not may_be_running)
 
     async def _has_steps(self, call: Call) -> bool:
         job = id_of(call.reminder.grain, call.reminder.name, call.plan.call)

@@ -5,7 +5,7 @@ so commits alone. Nothing stored tells a crash from a graceful restart, so every
 is recovered, except for two kinds of jobs of a `@group_commit` method:
 
 - Those that are less than `RECENT_US` overdue. A job that crashes its member soon gets older.
-- Those behind the first lane of a grain's backlog. They cannot have been in flight.
+- Those behind the first `WINDOW_MAX` of a grain's backlog. They cannot have been in flight.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.core.grains.method import GROUP_COMMIT
+from dbgrains.jobs.queue.gates import WINDOW_MAX
+from dbgrains.jobs.queue.routing import has_group_commit
 from dbgrains.jobs.reminders.schedule import SECOND_US
 
 if TYPE_CHECKING:
@@ -34,20 +35,15 @@ class Recovery:
         self._cluster, self._first_read_us = cluster, first_read_us
         self._old_jobs = Counter["ClusterIdentity"]()
 
-    def admit(self, call: Call, at_us: int) -> bool:
-        """Count a call that is about to start, in the order of the queue. Returns True if it is recovered."""
+    def admit(self, call: Call) -> bool:
+        """Count a call that is about to start. Returns True if it is recovered."""
+        at_us, job = call.ticket.at_us, call.plan.call
         if at_us >= self._first_read_us:
             return False
-        if not self._has_group_commit(call):
+        if job is None or not has_group_commit(self._cluster, call.receiver.kind, job.method):
             return True
         if at_us >= self._first_read_us - RECENT_US:
             return False
         if call.receiver in self._old_jobs or len(self._old_jobs) < GRAINS_MAX:
             self._old_jobs[call.receiver] += 1
-        return self._old_jobs[call.receiver] <= call.lane.limit
-
-    def _has_group_commit(self, call: Call) -> bool:
-        """False if this member does not host the kind, and so lacks its class."""
-        kind, job = self._cluster.kinds.get(call.receiver.kind), call.plan.call
-        cls = None if kind is None else kind.class_with_states
-        return job is not None and hasattr(getattr(cls, job.method, None), GROUP_COMMIT)
+        return self._old_jobs[call.receiver] <= WINDOW_MAX

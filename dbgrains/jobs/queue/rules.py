@@ -69,6 +69,8 @@ class JobOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     on_failure: StoredCall | None = None
     number: str = ""
     """Set when a job with a key is stored. It distinguishes the jobs that have used that key."""
+    group: str = ""
+    urgent: bool = False
 
 
 class Successor(msgspec.Struct, frozen=True):

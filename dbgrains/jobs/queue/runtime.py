@@ -34,7 +34,6 @@ from dbgrains.jobs.queue.capacity import OutboxCapacity
 from dbgrains.jobs.queue.failed_keys import free_key, must_give_way
 from dbgrains.jobs.queue.handover import Handover
 from dbgrains.jobs.queue.health import JobHealth
-from dbgrains.jobs.queue.intake import Intake
 from dbgrains.jobs.queue.job_entries import (
     cancel_job,
     dropped_call_fields,
@@ -55,6 +54,8 @@ from dbgrains.jobs.queue.messages import (
     ReminderGivenUp,
     StoreCall,
 )
+from dbgrains.jobs.queue.pacer import Pacer
+from dbgrains.jobs.queue.routing import Routing
 from dbgrains.jobs.queue.rules import JobStatus, Progress, Successor
 from dbgrains.jobs.queue.service import ReminderService, row_of
 from dbgrains.jobs.queue.stepped_jobs import is_stopped
@@ -67,6 +68,7 @@ if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.core.grains.context import ActivationContext
     from dbgrains.jobs.queue.rules import StoredCall
+    from dbgrains.jobs.queue.slot import WorkflowLoad
     from dbgrains.jobs.queue.store import ReminderStore
 
 
@@ -97,7 +99,8 @@ class ReminderRuntime:
         self.cluster = cluster
         self._store = store = None if store is None else completed(store, FullReminderStore)
         self.call_timeout_s = call_timeout_s
-        self.calls_max = calls_max
+        self.workflows: dict[str, WorkflowLoad] = {}
+        """The workflows that this member hosts."""
         self.slices = Slices(cluster.system)
         """The event-loop time budget in which this member's queues start their calls."""
         self._service = ReminderService(self)
@@ -113,7 +116,8 @@ class ReminderRuntime:
             self.job_slots = JobSlots(store)
             self._queues = QueueActivator(cluster, store, self._tasks)
             self.handover = Handover(cluster, self._queues.wake)
-            self.intake = Intake(store, cluster.system, self.handover.other_hosts)
+            self.routing = Routing(cluster, calls_max, self.workflows)
+            self.pacer = Pacer(cluster, store, call_timeout_s)
 
     @property
     def store(self) -> FullReminderStore:
@@ -346,6 +350,7 @@ class ReminderRuntime:
         if self._is_open:
             self._is_open = False
             self.slices.close()
+            await self.pacer.close()
             await self.job_slots.close()
             self.cluster.system.registry.remove(REMINDERS_ID)
             await self._service.close()

@@ -183,7 +183,7 @@ def is_unsupported_call(error: BaseException) -> bool:
 def call_of(cluster: CoreCluster, kind: str, method: str, due_us: int, call: StoredCall | None = None) -> CallMessage:
     """Build the call message for a hosted kind. Raises MethodMissingError if its class lacks the method."""
     name = method if call is None else call.method
-    found = _hosted_method(cluster, kind, name)
+    found = hosted_method(cluster, kind, name)
     if found is None:
         raise MethodMissingError(
             f"kind {kind!r} has no method {name!r} on member {cluster.member_id}; add it again, or cancel the reminder"
@@ -208,14 +208,14 @@ def job_call(method: GrainMethod, call: StoredCall) -> CallMessage:
     return method.bytes_call(call.arguments)
 
 
-def _hosted_method(cluster: CoreCluster, kind: str, name: str) -> GrainMethod | None:
+def hosted_method(cluster: CoreCluster, kind: str, name: str) -> GrainMethod | None:
     contract = cluster.kinds[kind].contract if kind in cluster.kinds else None
     return None if contract is None else contract.methods.get(name)
 
 
 def runs_exclusively(cluster: CoreCluster, kind: str, call: StoredCall) -> bool:
     """True if a grain runs such jobs one at a time."""
-    method = _hosted_method(cluster, kind, call.method)
+    method = hosted_method(cluster, kind, call.method)
     return method is None or method.mode not in (TurnMode.FREE, TurnMode.SHARED)
 
 

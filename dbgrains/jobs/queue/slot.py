@@ -10,20 +10,29 @@ from dbgrains.core.cluster.slots import RUN_STARTER
 if TYPE_CHECKING:
     from dbgrains.core.grains.context import ActivationContext
     from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.jobs.queue.intake import Intake
     from dbgrains.jobs.queue.job_slots import JobSlots
     from dbgrains.jobs.queue.messages import CallReminded
+    from dbgrains.jobs.queue.pacer import Pacer
     from dbgrains.jobs.queue.rules import Expiry
     from dbgrains.jobs.queue.store import FullReminderStore
     from dbgrains.jobs.reminders.grain_reminders import GrainReminders
     from dbgrains.model.identity import ClusterIdentity
 
 
+class WorkflowLoad(Protocol):
+    """The runs of one workflow on this member. To its queue, a run whose step waits for a slot seems busy."""
+
+    runs_max: int
+
+    def longest_wait_s(self) -> float: ...
+
+
 class ReminderAccess(Protocol):
     """Part of `ReminderRuntime`, which documents it. Modules that the runtime imports use it too."""
 
     call_timeout_s: float
-    intake: Intake
+    pacer: Pacer
+    workflows: dict[str, WorkflowLoad]
     job_slots: JobSlots
 
     @property

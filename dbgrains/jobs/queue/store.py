@@ -84,12 +84,12 @@ class ReminderChange(msgspec.Struct, frozen=True):
 
 
 class Place(msgspec.Struct, frozen=True):
-    """Pagination cursor. The next page starts at `at_us`, after the entry `last` if that is still scheduled then."""
+    """Pagination cursor. The next page starts at `at_us`, after the entry `last`."""
 
     at_us: int = 0
     last: tuple[str, str] | None = None
     """The grain and name of the last entry that was read. Thousands may share one scheduled time, and any may be
-    rescheduled. If `last` was, the entries at `at_us` may be read again.
+    rescheduled. If `last` was, a custom store may list all entries at `at_us` again.
     """
 
 
@@ -104,6 +104,15 @@ class DuePage:
     """The next scheduled time in the queue. None if there is none, or if more entries are due now."""
     is_full: bool
     """True if there may be more."""
+
+    @property
+    def end(self) -> Place | None:
+        """Where the next page starts. None if this one is empty."""
+        if not self.due:
+            return None
+        at_us, last = self.due[-1]
+        # A custom store may list all entries with the time of `last` again, once that one has ended.
+        return Place(at_us, (last.grain, last.name)) if self.is_full else Place(at_us + 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,7 +166,7 @@ class ReminderStore(Protocol):
         """Count the entries of one grain. Only the outbox needs it."""
 
     async def due(self, queue: int, place: Place, count: int) -> DuePage:
-        """Read up to `count` due entries, starting at `place`. Changes nothing.
+        """Read up to `count` due entries, starting at `place`, by scheduled time, grain and name. Changes nothing.
 
         Only entries that are scheduled strictly before now are due. So a later write always sorts after this page.
         An entry that is written during the read must not be returned with the scheduled time of its old version.
@@ -216,6 +225,17 @@ class FullReminderStore(_Required):
         """Return the named entries that exist."""
         found = await asyncio.gather(*(self.get(grain, name) for name in names))
         return [stored for stored in found if stored is not None]
+
+    @default
+    async def _get_entries(self, queue: int, keys: Sequence[tuple[str, str]]) -> Sequence[StoredReminder]:
+        """Return those entries of a queue that exist, by grain and name."""
+        found = await asyncio.gather(*(self.get(grain, name) for grain, name in keys))
+        return [stored for stored in found if stored is not None]
+
+    @default
+    def _rank_of(self, grain: str, name: str) -> tuple[str, str]:
+        """Sorts the entries with one scheduled time as `due` does."""
+        return grain, name
 
     @default
     async def _some_names(self, grain: str) -> Sequence[str]:

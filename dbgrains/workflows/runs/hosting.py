@@ -87,9 +87,7 @@ class Workflows:
                 host.write_watch = _write_watch(cluster, name)
                 reminders = REMINDERS.for_system(cluster.system)
                 host.started_us = reminders.store.now_us
-                intake = reminders.intake
-                intake.longest_waits[name] = host.limits.longest_wait_s
-                intake.runs_max[name] = host.limits.runs_max
+                reminders.workflows[name] = host.limits
                 self._tasks.spawn(_resume_runs(cluster, name), "dbgrains resumed runs")
 
     async def stop(self) -> None:

@@ -1,7 +1,7 @@
 """The limits on the runs that one member executes concurrently.
 
 Each attempt of a function or grain call needs a `StepSlot`, however its run woke. The run's job stays in flight while
-it waits for one, and the queues limit those jobs (`jobs/queue/intake`). So the rest of a backlog stays in the database.
+it waits for one, and the scheduler limits those jobs (`jobs/queue/routing`). So the rest of a backlog stays stored.
 
 A step that waits for another run *lends* its slot, and its run releases the job. The other run may need both.
 
@@ -31,7 +31,7 @@ from math import ceil, inf
 from typing import Final
 
 from dbgrains.errors import OverloadedError
-from dbgrains.jobs.queue.intake import RUNNING_MAX
+from dbgrains.jobs.queue.routing import RUNNING_MAX
 
 START_BACKOFF_S: Final = 0.25
 

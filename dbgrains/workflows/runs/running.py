@@ -7,13 +7,14 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, cast
 
 from dbgrains.actor.process import Headers
 from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.queue.tickets import Flow
 from dbgrains.logs.logger import get_logger
-from dbgrains.model.identity import key_form, shard_of
+from dbgrains.model.identity import key_form
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, AttemptEnded, AttemptId
 from dbgrains.workflows.runs.member_limits import STEP_SLOT, StepSlot, WorkflowLimits
@@ -21,6 +22,7 @@ from dbgrains.workflows.runs.propagation import run_in_context
 
 if TYPE_CHECKING:
     from dbgrains.api.grain import GrainCell
+    from dbgrains.workflows.children import ChildStep
     from dbgrains.workflows.replay.attempt import Attempt
 
 SLOW_STEP_S: Final = 2.0
@@ -49,7 +51,7 @@ def is_active(cell: GrainCell) -> bool:
 
 class RunningAttempts:
     """The attempts of one run's steps that are queued or in flight. A member limits the runs that execute steps, so an
-    attempt needs a *slot*. The job that has woken the run stays in flight too, and counts against its queue's limit.
+    attempt needs a *slot*. The job that has woken the run stays in flight too, and counts against its kind's limit.
     """
 
     def __init__(
@@ -89,7 +91,7 @@ class RunningAttempts:
 
     def start(self, attempts: Iterable[Attempt], headers: Headers) -> None:
         """Skips those in flight, which the replay of a blocked run requests again."""
-        children: deque[Attempt] = deque()
+        children: list[Attempt] = []
         for attempt in attempts:
             if attempt.id not in self._attempts:
                 self._attempts[attempt.id] = attempt
@@ -184,15 +186,18 @@ class RunningAttempts:
             if slot.is_queued:
                 slot.close()
 
-    async def _start_children(self, children: deque[Attempt], headers: Headers) -> None:
-        async def start(child: Attempt) -> None:
+    async def _start_children(self, children: Sequence[Attempt], headers: Headers) -> None:
+        async def run(child: Attempt) -> None:
             await self._record(await self._run(child, headers))
 
-        reminders = REMINDERS.for_system(self._cell.system)
-        queue = shard_of(key_form(self._cell.kind, self._cell.identity), reminders.store.queues)
-        while children and is_active(self._cell):
-            for _ in range(await reminders.intake.take(len(children), queue)):
-                self.spawn(start(children.popleft()))
+        def start(child: Attempt) -> bool:
+            if may_start := is_active(self._cell):
+                self.spawn(run(child))
+            return may_start
+
+        parent = key_form(self._cell.kind, self._cell.identity)
+        work = [(Flow("children", cast("ChildStep", child.action).run_of(child), parent), child) for child in children]
+        await REMINDERS.for_system(self._cell.system).pacer.start_each(work, start)
 
     async def _run_in_slot(self, attempt: Attempt, headers: Headers) -> None:
         is_function = attempt.action.signature.kind == "function"

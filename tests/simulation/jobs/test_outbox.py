@@ -163,7 +163,7 @@ def test_unacknowledged_payment_is_not_undone():
     Simulation(stage, seed=1).run(scenario)
 
 
-def test_long_wait_for_busy_receiver_warns(caplog):
+def test_jobs_that_time_out_in_a_mailbox_keep_their_order():
     begun = []
 
     class Printer(Grain):
@@ -183,7 +183,7 @@ def test_long_wait_for_busy_receiver_warns(caplog):
 
     Simulation(Stage(kinds=lambda _: [Printer], extensions=lambda _: [Reminders(call_timeout_s=10)])).run(scenario)
 
-    assert "job timed out waiting for its turn" in caplog.text
+    assert begun == [0, 1, 2, 3, 4]
 
 
 def test_order_survives_lapsed_lease():

@@ -7,13 +7,13 @@ import asyncio
 import pytest
 
 from dbgrains import Grain, State, group_commit
-from dbgrains.jobs.queue.grain import LANE_MAX
+from dbgrains.jobs.queue.gates import WINDOW_MAX
 from dbgrains.model.headers import TRACKED_HEADER
 from tests.simulation.jobs.cluster import entries, simulate
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(("downtime_s", "expected"), [(12, 0), (60, LANE_MAX)])
+@pytest.mark.parametrize(("downtime_s", "expected"), [(12, 0), (60, WINDOW_MAX)])
 def test_only_the_head_of_an_old_backlog_commits_alone(seed, downtime_s, expected):
     tracked = []
 

@@ -11,7 +11,7 @@ import pytest
 
 from dbgrains import Cluster, ConfigError, Grain, reentrant, workflow
 from dbgrains.core.activation.hosted_grain import grain_in
-from dbgrains.jobs.queue import intake
+from dbgrains.jobs.queue import routing
 from dbgrains.testing import virtual_clock
 from dbgrains.workflows.runs import host, member_limits
 from tests.unit.workflows.shop import code_of, crash, deployed, effects, gates, note
@@ -70,7 +70,7 @@ def in_cluster(test):
 @pytest.fixture(autouse=True)
 def _low_limit(monkeypatch):
     monkeypatch.setattr(member_limits, "RUNNING_MAX", LIMIT)
-    monkeypatch.setattr(intake, "RUNNING_MAX", LIMIT)
+    monkeypatch.setattr(routing, "RUNNING_MAX", LIMIT)
 
 
 def bill(identity="1"):

@@ -100,7 +100,7 @@ def pause_writes(cluster, monkeypatch):
 
     monkeypatch.setattr(type(store), "write", write)
     # The first job of a queue would record its start, and so reach the limit's method only after the paused write.
-    monkeypatch.setattr("dbgrains.jobs.queue.grain.is_tracked", lambda *_, **__: False)
+    monkeypatch.setattr("dbgrains.jobs.queue.starts.is_tracked", lambda *_, **__: False)
     return paused
 
 

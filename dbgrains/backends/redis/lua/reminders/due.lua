@@ -3,13 +3,31 @@
 -- still be inserted before them.
 -- KEYS queue   ARGV cursor time, the last member read at that time or '', count
 -- Returns {now, next time or -1, member, time, member, time, ...}. The next time is set only on the last page.
--- Members with equal times have a fixed order, so reading resumes after the last one. If that member has been
--- rescheduled, all members with the cursor time are read again.
+-- Members with equal times are sorted by their bytes, so reading resumes after the last one, even if that is gone.
 -- @include _entry.lua
 local at, last, count = ARGV[1], ARGV[2], int(ARGV[3])
+
+-- Lua's own comparison follows the server's locale.
+local function is_after(member, other)
+  for i = 1, math.min(#member, #other) do
+    if member:byte(i) ~= other:byte(i) then
+      return member:byte(i) > other:byte(i)
+    end
+  end
+  return #member > #other
+end
+
 local skip = 0
-if last ~= '' and int(redis.call('ZSCORE', KEYS[1], last) or -1) == int(at) then
-  skip = redis.call('ZRANK', KEYS[1], last) + 1 - redis.call('ZCOUNT', KEYS[1], '-inf', '(' .. at)
+if last ~= '' then
+  local first, high = redis.call('ZCOUNT', KEYS[1], '-inf', '(' .. at), redis.call('ZCOUNT', KEYS[1], at, at)
+  while skip < high do
+    local middle = math.floor((skip + high) / 2)
+    if is_after(redis.call('ZRANGE', KEYS[1], first + middle, first + middle)[1], last) then
+      high = middle
+    else
+      skip = middle + 1
+    end
+  end
 end
 local found = redis.call('ZRANGEBYSCORE', KEYS[1], at, '(' .. dec(now), 'WITHSCORES', 'LIMIT', skip, count)
 local following = -1

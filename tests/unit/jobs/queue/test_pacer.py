@@ -9,8 +9,8 @@ from dbgrains import Cluster, Grain, Reminders
 from dbgrains.core.cluster.data_loss import POSSIBLE_DATA_LOSS
 from dbgrains.core.cluster.notice import MemberNotice
 from dbgrains.core.cluster.timeline import Timeline, TracksTimeline
-from dbgrains.jobs.queue.intake import BATCH_MIN
 from dbgrains.jobs.queue.memory import MemoryReminderStore
+from dbgrains.jobs.queue.pacer import BATCH_MIN
 from dbgrains.testing import virtual_clock
 
 HOUR = timedelta(hours=1)

@@ -1,0 +1,109 @@
+"""The limits at which the scheduler's lines wait. No I/O."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, override
+
+from dbgrains.jobs.queue.rotation import Rotation
+
+if TYPE_CHECKING:
+    from dbgrains.jobs.queue.tickets import Ticket
+
+FEW: Final = 4
+"""The calls that a sender or group may have in flight although its kind is busy."""
+
+WINDOW_FIRST: Final = 16
+WINDOW_MAX: Final = 64
+QUICK_S: Final = 1.0
+"""A receiver gets as many calls at a time as it answers within about this time."""
+
+DEADLINE_STEPS: Final = 4096
+"""The deadlines in a mailbox are this fraction of the timeout apart: 73 ms by default."""
+
+
+class Gate:
+    """Lets a ticket start for one of its `permits`, which its owner adds with `Pacer.allow`, and may take back."""
+
+    __slots__ = ("parked", "permits", "woken")
+
+    def __init__(self, permits: int = 0) -> None:
+        self.permits = permits
+        self.parked: Rotation[Any] | None = None
+        """The lines that wait here."""
+        self.woken: object = None
+        """The line that was parked here, and has a permit reserved until its turn."""
+
+    def free_for(self, ticket: Ticket, now: float) -> int:
+        """How many such tickets may start now."""
+        return self.permits
+
+    def on_empty(self) -> None:
+        """Called, possibly repeatedly, while a ticket waits for a permit. It must not call the scheduler."""
+
+
+class Slots(Gate):
+    """Limits the calls in flight of a kind, a group, a sender or a line. The end of a call returns its permit.
+
+    Each is a *part* of the one before, its `parent`. Once that is *busy*, a part gets only a `few` calls. So calls that
+    hang can make a parent busy, but the rest of its slots is left to the parts that have no such calls.
+    """
+
+    __slots__ = ("busy_at", "calls", "few", "key", "parent", "parts", "throttled")
+
+    def __init__(self, key: object, parent: Slots | None, limit: int, *, busy_at: float, few: int = FEW) -> None:
+        self.key, self.parent, self.permits, self.busy_at, self.few = key, parent, limit, busy_at, few
+        self.parked = self.woken = None
+        self.calls = self.parts = 0
+        self.throttled: dict[Slots, None] | None = None
+        """The parts that wait while this is busy, oldest first."""
+
+    @override
+    def free_for(self, ticket: Ticket, now: float) -> int:
+        if (parent := self.parent) is not None and parent.calls >= parent.busy_at:
+            return min(self.permits, self.few - self.calls)
+        return self.permits
+
+    @override
+    def on_empty(self) -> None:
+        if (parent := self.parent) is not None and parent.calls >= parent.busy_at:
+            parent.throttled = parent.throttled or {}
+            parent.throttled[self] = None
+
+
+class Mailbox(Gate):
+    """Limits the calls in flight to one receiver, from all its senders.
+
+    Calls in a mailbox take slots, and can no longer be cancelled or take turns. So a slow receiver gets few of them.
+
+    A call that times out there is dropped, and a later one could overtake it. So each gets an earlier deadline than the
+    one before. When those have used up half of the timeout, the mailbox gets no further call until it is empty.
+    """
+
+    __slots__ = ("_deadline", "_timeout_s", "calls", "key", "lines")
+
+    def __init__(self, key: object, timeout_s: float | None) -> None:
+        """`timeout_s` is None if the calls need no order."""
+        self.key, self._timeout_s, self._deadline = key, timeout_s, 0.0
+        self.permits = WINDOW_FIRST
+        """The window: the calls that it may have in flight, if they adapt to its speed."""
+        self.parked = self.woken = None
+        self.calls = self.lines = 0
+
+    @override
+    def free_for(self, ticket: Ticket, now: float) -> int:
+        if self.calls and self._timeout_s is not None and self._deadline - now < self._timeout_s / 2:
+            return 0
+        limits = ticket.limits
+        return (self.permits if limits.adapts else limits.receiver_max) - self.calls
+
+    def enter(self, now: float) -> float | None:
+        """Count a call, and return its deadline."""
+        self.calls += 1
+        if (timeout_s := self._timeout_s) is None:
+            return None
+        self._deadline = now + timeout_s if self.calls == 1 else self._deadline - timeout_s / DEADLINE_STEPS
+        return self._deadline
+
+    def leave(self, duration_s: float) -> None:
+        self.calls -= 1
+        self.permits = min(WINDOW_MAX, self.permits + 1) if duration_s < QUICK_S else max(1, self.permits // 2)
