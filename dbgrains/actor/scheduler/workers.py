@@ -242,6 +242,16 @@ class WorkerPool:
         """True if the system itself is cancelling the turn that runs in `task`."""
         return task in self._cancelled or (self.is_closed and self.is_worker(task))
 
+    def lend(self, cell: Runnable, owner: Runnable) -> bool:
+        """Make the running task that of `cell`'s turn too, until `take_back`. False unless `owner` has waited in it."""
+        if (task := self._waiting.get(owner)) is None or task is not current_task():
+            return False
+        self._waiting[cell] = task
+        return True
+
+    def take_back(self, cell: Runnable) -> None:
+        del self._waiting[cell]
+
     def task_of(self, cell: Runnable) -> asyncio.Task[None] | None:
         return self._waiting.get(cell)
 

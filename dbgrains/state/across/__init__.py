@@ -14,6 +14,7 @@ outcome has an ordinary write in doubt. Its barrier changes its version, and so 
     waits           its waits, and the probes for them
     deadlocks       follows a probe through a grain
     holders         the turn of a held grain
+    own_hold        that turn, for the coordinator's grain
     participant     one hold in that turn
     held_blocks     the transaction of a hold
     joint           what the transactions of coordinator and participant share
