@@ -104,6 +104,8 @@ class HostedKind:
         """The transactions across grains that were rolled back to end a deadlock."""
         self.read_then_changed: set[tuple[str, str]] = set()
         """Methods with `across=True`, each with a kind of which it has changed a grain that it had shared."""
+        self.prepared_late_for: set[tuple[str, str]] = set()
+        """Kinds and their methods with `across=True`, for which a grain has built its write early in vain."""
         self.failed_writes = {"error": 0, "fenced": 0, "conflict": 0, "lost": 0}
         """State writes that a store did not acknowledge, by metric label."""
         self.ended = {"released": 0, "handed over": 0, "member left": 0, "lease lost": 0}

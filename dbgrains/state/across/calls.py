@@ -58,6 +58,9 @@ class CallingTransaction(JointTransaction):
         self._held_grains = self._joining = Joining(names)
         self._parts: dict[Name, FencedWrite | None] = {}
         """The other grains that have been called, and what they have handed over."""
+        self._call_counts: dict[Name, int] = {}
+        self._early_parts: dict[Name, tuple[FencedWrite, int]] = {}
+        """The parts that have come with a reply, and the number of calls that each includes."""
         self._shared: set[Name] = set()
         self._first_calls: dict[Name, asyncio.Event] = {}
         """The running calls with which a grain joins, or stops being shared. Its other calls wait for them."""
@@ -80,7 +83,7 @@ class CallingTransaction(JointTransaction):
             except DbgrainsError as error:
                 asker.fail(error)
             else:
-                asker.reply(reply if isinstance(reply, Returned) else Returned(reply))
+                asker.reply(Returned(reply))
 
         task = new_task(run(), context=Context(), loop=self._session.context.system.loop)
         self._forwarding.add(task)
@@ -99,7 +102,12 @@ class CallingTransaction(JointTransaction):
         try:
             if name == self._holds.own:
                 return await self._call_own(cast("CallMessage", call), headers)
-            return await self._call_other(name, call, timeout_s, headers)
+            self._call_counts[name] = self._call_counts.get(name, 0) + 1
+            if not isinstance(reply := await self._call_other(name, call, timeout_s, headers), Returned):
+                return reply
+            if reply.part is not None:
+                self._early_parts[name] = reply.part, reply.calls
+            return reply.inner
         except BaseException as error:
             self._nested_error = self._nested_error or error
             raise
@@ -192,7 +200,7 @@ class CallingTransaction(JointTransaction):
         if joined.is_shared:
             self._shared.add(name)
             self._parts[name] = joined.read and FencedWrite(ClusterIdentity(*name), *joined.read, None)
-        return joined.inner
+        return joined
 
     async def _response(self, name: Name, reply: Awaitable[Any]) -> Any:
         try:

@@ -4,26 +4,39 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, cast
+from weakref import ref
 
 from dbgrains.actor.process import Headers
 from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, OpenTransaction
+from dbgrains.core.activation.turns.task_marker import TaskMarker
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.errors import ConfigError, StorageUnavailableError, TransactionAbortedError
+from dbgrains.interfaces.state_store import SaveCode
+from dbgrains.interfaces.write_size import count_bytes
 from dbgrains.state.across.joint import DIRECT_EFFECT_RULE, PARTICIPANT_SQL_RULE, JointTransaction
 from dbgrains.state.across.messages import Prepared, Release, Verdict
 from dbgrains.state.commit.change_authors import report_readers_mutation
+from dbgrains.state.commit.object_graph import is_mutable
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.typed_cell import TypedCell
     from dbgrains.core.grains.context import GrainBase
     from dbgrains.core.grains.host import HostCluster
+    from dbgrains.interfaces.several_writes import FencedWrite
     from dbgrains.interfaces.state_store import SaveReply, Write
     from dbgrains.state.across.participant import HoldProcess
     from dbgrains.state.across.references import Name
 
 
 _SHARED: Final = "A @readonly method that a transaction across grains calls can only read"
+
+_EARLY_BYTES_MAX: Final = 16_000
+"""A larger write has a message of its own, so that it does not push a reply over the size limit."""
+
+_MARKER: Final = ContextVar[TaskMarker | None]("dbgrains_hold_marker")
+"""Inherited by the tasks and callbacks that start during a hold, and so could still use its transaction."""
 
 
 class WithoutWrites:
@@ -77,12 +90,18 @@ class WithoutWrites:
 
 
 class HeldTransaction(JointTransaction):
-    """The transaction of a participant. Once it has handed over its write, only a verdict rules that write out."""
+    """The transaction of a participant. Once it has handed over its write, only a verdict rules that write out.
+
+    It builds that write at `Prepare`, as the block exits, or *early*: after a call, while the block stays open.
+    """
+
+    early_write: Write | None = None
 
     def __init__(self, grain: GrainBase, hold: HoldProcess) -> None:
         super().__init__(grain)
         self._inherits_lock = hold.upgrades
         self._hold, self._turn, self._held_grains = hold, CURRENT_TURN.get(), hold.joining
+        _MARKER.set(TaskMarker())
 
     async def _call_held(self, name: Name, message: object, timeout_s: float | None, headers: Headers | None) -> Any:
         self._nested += 1
@@ -122,7 +141,85 @@ class HeldTransaction(JointTransaction):
     def _changes_state(self) -> bool:
         return True  # another participant may
 
+    # --- the early write ----------------------------------------------------------------------------------
+
+    def prepare_early(self, method: tuple[str, str]) -> FencedWrite | None:
+        """Return the part for a commit without further calls, if `reopen` can take it back. Try this only once.
+
+        `method` is that of the coordinator. None leaves the write, and any error in it, to `Prepare`.
+        """
+        session, changes = self._session, self._changes
+        if method in session.context.hosted.prepared_late_for or not self._may_prepare_early():
+            return None
+        self._method, self._changes_of_calls = method, changes.copy()
+        try:
+            self._add_drafts()
+            session.begin_write(changes)
+            session.check_can_write(changes)
+            session.check_no_duplicate(changes)
+            write = session.build_write(changes)
+        except Exception:  # noqa: BLE001 - a later call may correct an invalid value
+            write = None
+        if write is None or not changes.size:  # a grain that was only read must confirm its hold
+            self._drop_write()
+        elif count_bytes(write) > _EARLY_BYTES_MAX:
+            self.reopen()
+        else:
+            self.early_write, session.has_handed_over = write, True
+            return self._part(write)
+        return None
+
+    def _may_prepare_early(self) -> bool:
+        """False if other code could still change the transaction, or if building its write would have an effect."""
+        marker = ref(cast("TaskMarker", _MARKER.get()))
+        _MARKER.set(None)
+        changes = self._changes
+        if marker() is not None or self._kept_values or self._session.context.hosted.states_saved_later:
+            return False
+        may_share_objects = len(self._drafts) > 1 and sum(is_mutable(one.value) for one in self._drafts.values()) > 1
+        return not (may_share_objects or changes.reminders or changes.external or changes.forgets)
+
+    def reopen(self) -> None:
+        """Drop the early write. This kind builds no further one for that method, which would waste it again."""
+        self._session.context.hosted.prepared_late_for.add(self._method)
+        self._drop_write()
+
+    def _drop_write(self) -> None:
+        session = self._session
+        assert session.lock is not None
+        self.early_write = session.lock.sending = None
+        session.remove_open(self._changes)
+        self._changes = self._changes_of_calls
+        session.add_open(self._changes)
+        for draft in self._drafts.values():
+            draft.reopen()
+
+    def _add_drafts(self) -> None:
+        if self.early_write is None:
+            super()._add_drafts()
+
+    async def _conclude(self, write: Write) -> None:
+        """Apply the verdict to the early write."""
+        session = self._session
+        if (reply := self._outcome(write)).code is not SaveCode.OK:
+            raise session.handle_rejection(reply)
+        self.early_write = None
+        session.advance_to(reply.version, write)
+        await session.finish_write(self._changes)
+
+    def _failed(self, error: BaseException) -> None:
+        release = self._hold.release
+        if self.early_write is not None and (release is None or release.verdict is not Verdict.ABORTED):
+            self._session.put_in_doubt(self.early_write, self._changes, error, has_other_parts=True)
+            self._session.context.deactivate()  # its reads could be stale
+        super()._failed(error)
+
+    # --- the commit ---------------------------------------------------------------------------------------
+
     async def _commit(self) -> None:
+        if self.early_write is not None:
+            await self._conclude(self.early_write)
+            return
         if self._changes.external:
             self._hold.asker.reply(Prepared(asks_again=True))
             if await self._hold.next_request() is None:
@@ -133,6 +230,9 @@ class HeldTransaction(JointTransaction):
         self._session.has_handed_over = True
         self._hold.asker.reply(Prepared(self._part(write)))
         await self._hold.next_request()
+        return self._outcome(write)
+
+    def _outcome(self, write: Write | None) -> SaveReply:
         release = self._hold.release or Release(Verdict.UNKNOWN)
         if release.verdict is Verdict.COMMITTED:
             return self._applied(write)

@@ -147,6 +147,10 @@ class Draft[T]:
         changes.on_saved(self._committed)
         return changes
 
+    def reopen(self) -> None:
+        """Undo `prepare_commit`, whose write will never be sent."""
+        self._commit_save = None
+
     def _encode(self, snapshot: bytes | None) -> Encoded:
         """Check and encode the value. `snapshot` is that of a mutable one."""
         if self._cleared is not None:
