@@ -60,6 +60,8 @@ class TwoForms:
 
 def plain_of(value: Any) -> Any:
     """The plain form of an object that msgspec does not support and that is not a model."""
+    if isinstance(identity := getattr(value, "cluster_identity", None), ClusterIdentity):  # a reference to a grain
+        return identity.kind, identity.identity
     if isinstance(value, STRING_LIKE) or hasattr(value, "unicode_string"):  # the URLs of pydantic
         return str(value)
     if isinstance(value, SCALARS):
@@ -74,8 +76,6 @@ def plain_of(value: Any) -> Any:
         return list(value)
     if is_secret(value):
         return value.get_secret_value()
-    if isinstance(identity := getattr(value, "cluster_identity", None), ClusterIdentity):  # a reference to a grain
-        return identity.kind, identity.identity
     raise refusal(type(value))
 
 
