@@ -244,9 +244,9 @@ class WorkerPool:
 
     def lend(self, cell: Runnable, owner: Runnable) -> bool:
         """Make the running task that of `cell`'s turn too, until `take_back`. False unless `owner` has waited in it."""
-        if (task := self._waiting.get(owner)) is None or task is not current_task():
+        if owner not in self._waiting or self._waiting[owner] is not current_task():
             return False
-        self._waiting[cell] = task
+        self._waiting[cell] = self._waiting[owner]
         return True
 
     def take_back(self, cell: Runnable) -> None:
