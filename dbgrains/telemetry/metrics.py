@@ -378,10 +378,38 @@ METRICS: Final = (
         "dbgrains_jobs_backlog_age_seconds",
         Type.GAUGE,
         "Longest time that a due job, reminder, workflow run or step of this member has been waiting to start. "
-        "Retries do not count",
+        "A backoff does not count",
         readers.read_jobs(lambda report: report.backlog_age_s or 0.0),
         unit="s",
         alert="above five minutes: add members, or raise `jobs_max` or `steps_max`",
+    ),
+    Metric(
+        "dbgrains_jobs_backlog",
+        Type.GAUGE,
+        "Due jobs, reminders and workflow runs in this member's queues that wait to start",
+        readers.read_backlog(lambda backlog: backlog.count),
+    ),
+    Metric(
+        "dbgrains_jobs_backlog_partial",
+        Type.GAUGE,
+        "1 while this member has not counted all of a long backlog, so that its sizes are lower bounds",
+        readers.read_backlog(lambda backlog: float(backlog.is_partial)),
+    ),
+    Metric(
+        "dbgrains_jobs_group_backlog",
+        Type.GAUGE,
+        f"The backlog of this member's {readers.GROUP_LABELS_MAX} oldest and largest groups, among those that have "
+        f"waited for {readers.GROUP_AGE_MIN_S} s. Work without a group has an empty label",
+        readers.read_groups(lambda group: group.count),
+        labels="group",
+    ),
+    Metric(
+        "dbgrains_jobs_group_backlog_age_seconds",
+        Type.GAUGE,
+        "Longest wait in each group of `dbgrains_jobs_group_backlog`",
+        readers.read_groups(lambda group: group.age_s),
+        labels="group",
+        unit="s",
     ),
     Metric(
         "dbgrains_workflow_runs",

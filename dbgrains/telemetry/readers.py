@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.operations import OperationCounts
@@ -14,7 +15,8 @@ from dbgrains.core.membership.heartbeat import GossipKeys, MemberHeartbeat
 from dbgrains.interfaces.capabilities import gauge_of, has_member, renewal_latency_of, storage_of
 from dbgrains.interfaces.plugins import StoredLookup
 from dbgrains.jobs.extension import Reminders
-from dbgrains.jobs.queue.messages import JobProblems
+from dbgrains.jobs.queue.group_backlogs import oldest_and_largest
+from dbgrains.jobs.queue.messages import BacklogReport, GroupBacklog, JobProblems
 from dbgrains.management.member.activity import longest_turns
 from dbgrains.management.member.databases import DATABASES
 from dbgrains.management.member.messages import TurnRow
@@ -25,6 +27,11 @@ from dbgrains.workflows.runs.hosting import Workflows
 
 type Sample = tuple[Mapping[str, str], float | DurationHistogram]
 """The labels and value of one time series."""
+
+GROUP_LABELS_MAX: Final = 20
+
+GROUP_AGE_MIN_S: Final = 5
+"""Every group waits briefly now and then. Without this minimum, each would sooner or later create a time series."""
 
 
 def read_state(cluster: Cluster) -> Iterable[Sample]:
@@ -221,18 +228,27 @@ def read_topics(field: str) -> Callable[[Cluster], Iterable[Sample]]:
     return read
 
 
-def read_jobs(value_of: Callable[[JobProblems], float]) -> Callable[[Cluster], Iterable[Sample]]:
-    """Return a reader for a value in the cached health report of this member's reminder queues."""
+def _job_reports(cluster: Cluster) -> list[JobProblems]:
+    """The cached health report of this member's reminder queues, if there is one."""
+    if cluster.is_client or cluster.state is not ClusterState.RUNNING:
+        return []
+    reports = (one._attached.health.latest() for one in cluster.extensions if isinstance(one, Reminders))
+    return [report for report in reports if report is not None]
 
+
+def read_jobs(value_of: Callable[[JobProblems], float]) -> Callable[[Cluster], Iterable[Sample]]:
+    return lambda cluster: [({}, value_of(report)) for report in _job_reports(cluster)]
+
+
+def read_backlog(value_of: Callable[[BacklogReport], float]) -> Callable[[Cluster], Iterable[Sample]]:
+    return read_jobs(lambda report: value_of(report.backlog or BacklogReport()))
+
+
+def read_groups(value_of: Callable[[GroupBacklog], float]) -> Callable[[Cluster], Iterable[Sample]]:
     def read(cluster: Cluster) -> Iterable[Sample]:
-        if cluster.is_client or cluster.state is not ClusterState.RUNNING:
-            return
-        for extension in cluster.extensions:
-            if not isinstance(extension, Reminders):
-                continue
-            report = extension._attached.health.latest()
-            if report is not None:
-                yield {}, value_of(report)
+        groups = (one for report in _job_reports(cluster) if report.backlog for one in report.backlog.groups)
+        late = oldest_and_largest((one for one in groups if one.age_s >= GROUP_AGE_MIN_S), GROUP_LABELS_MAX)
+        return [({"group": one.group}, value_of(one)) for one in late]
 
     return read
 

@@ -141,7 +141,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Due work of {{ $labels.cluster }} has waited for {{ $value | humanizeDuration }}: see dbgrains doctor"
+          summary: "Due work of {{ $labels.cluster }} has waited for {{ $value | humanizeDuration }}: see dbgrains jobs"
       - alert: DbgrainsWorkflowRunsNeedRepair
         expr: max by (cluster, namespace, workflow, state) (dbgrains_workflow_runs{state=~"blocked|paused|failed"}) > 0
         labels: {severity: warning}

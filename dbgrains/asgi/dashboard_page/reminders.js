@@ -1,4 +1,4 @@
-// The Jobs page: failed, overdue and upcoming jobs and reminders.
+// The Jobs page: failed, overdue and upcoming jobs and reminders, and the backlog by group.
 
 import { runAction } from "./actions.js";
 import { h } from "./elements.js";
@@ -45,6 +45,7 @@ export function remindersPage(view) {
     view.silent.length
       ? h("p", { class: "bad" }, `No answer about overdue jobs from ${view.silent.join(", ")}.`)
       : null,
+    backlogSection(view.problems.backlog, view.groups),
     Object.entries(JOB_PROBLEMS)
       .filter(([problem]) => view.problems.counts[problem])
       .map(([problem, title]) => [
@@ -56,6 +57,28 @@ export function remindersPage(view) {
       ]),
     h("h2", {}, "Upcoming"),
     list("next", "first", view.is_partial, "Nothing else is scheduled."),
+  ];
+}
+
+// `shown` are the backlog's groups that match the filter.
+function backlogSection(backlog, shown) {
+  if (!backlog?.count && !backlog?.is_partial) return null;
+  const count = (value) => `${backlog.is_partial ? "at least " : ""}${number(value)}`;
+  const others = backlog.groups.reduce((left, row) => left - row.count, backlog.count);
+  const columns = [
+    ["group", (row) => h("span", { class: row.group ? "name" : "quiet" }, row.group || "(no group)")],
+    ["waiting", (row) => count(row.count), { number: true }],
+    ["longest wait", (row) => (row.age_s ? duration(row.age_s) : "<\u00a01\u00a0s"), { number: true }],
+  ];
+  return [
+    h("h2", {}, `Backlog: ${count(backlog.count)}`),
+    shown.length
+      ? expandableList("backlog", shown, (visible) => table(columns, visible))
+      : h("p", { class: "quiet" }, "None found."),
+    others ? cutNotice(`Only the oldest and largest groups are listed. The others have ${number(others)}.`) : null,
+    backlog.is_partial
+      ? cutNotice("Not all of the backlog was counted: it is very long, or a member has not reported its part.")
+      : null,
   ];
 }
 
@@ -85,6 +108,8 @@ const methodText = (row) => decoded(row.method).replace(/^dbgrains\.topic\/(.+)\
 const methodLabel = (row) => [
   h("span", { class: "name" }, methodText(row)),
   row.name === row.method ? null : h("div", { class: "name quiet" }, row.name),
+  row.is_urgent ? h("div", { class: "quiet" }, "urgent") : null,
+  row.group ? h("div", { class: "name quiet" }, `group ${row.group}`) : null,
 ];
 
 const schedule = (row) => row.cron || (row.every_us ? `every ${duration(Number(row.every_us) / 1e6)}` : "once");

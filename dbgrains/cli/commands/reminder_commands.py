@@ -10,18 +10,33 @@ from typing import Annotated, Final, Literal
 from urllib.parse import unquote
 
 import typer
+lazy from rich.text import Text
 
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, console, counted, say, show_json, table
 from dbgrains.errors import ConfigError
+from dbgrains.jobs.queue.group_backlogs import oldest_and_largest
 from dbgrains.jobs.queue.job_entries import parse_job_id
-from dbgrains.jobs.queue.messages import GiveUpReminder, ReminderGivenUp, ReminderRetried, ReminderRow, RetryReminder
+from dbgrains.jobs.queue.messages import (
+    BacklogReport,
+    GiveUpReminder,
+    ReminderGivenUp,
+    ReminderRetried,
+    ReminderRow,
+    RetryReminder,
+)
 from dbgrains.jobs.queue.stepped_jobs import HAS_STEPS
 from dbgrains.jobs.reminders.schedule import from_us
-from dbgrains.management.client.reminders import ask_about_failed, ask_about_reminders, read_reminders
+from dbgrains.management.client.reminders import (
+    ask_about_failed,
+    ask_about_reminders,
+    read_job_problems,
+    read_reminders,
+)
 
 SHOWN: int = 100
+GROUPS_SHOWN: Final = 20
 
 
 Noun = Literal["reminder", "job"]
@@ -30,6 +45,9 @@ Noun = Literal["reminder", "job"]
 _HELP: Final = """{summary}
 
 Failed entries come first, then the others by due time in UTC.
+
+A second table has the backlog: the due jobs, reminders and runs of all kinds that wait to start, for the oldest and the
+largest groups. It is up to 15 seconds old. --failed, --kind and --json omit it.
 
 An ENTRY is a job's id, or a listed grain and name in quotes: 'KIND/ID NAME'.
 
@@ -97,10 +115,15 @@ def _command(noun: Noun, summary: str) -> Callable[..., None]:
             is_good = True
         else:
             shown_max = SHOWN if limit is None else limit
-            rows, has_more = carry_out(lambda: _read(address, noun, kind, shown_max, failed=failed), as_json=as_json)
+            read = partial(
+                _read, address, noun, kind, shown_max, failed=failed, with_backlog=not (failed or kind or as_json)
+            )
+            rows, has_more, backlog = carry_out(read, as_json=as_json)
             _show_list(address, noun, rows, as_json=as_json)
             if has_more and not as_json:
                 say("There are more. To list them all, use --limit 0.")
+            if backlog is not None:
+                _show_backlog(backlog)
             is_good = not any(row.failed for row in rows)
         sys.exit(EXIT_GOOD if is_good else EXIT_PROBLEM_FOUND)
 
@@ -141,14 +164,32 @@ def _show_list(address: Address, noun: Noun, rows: list[ReminderRow], *, as_json
         show_json([_as_json(row) for row in rows])
     else:
         title = f"{counted(len(rows), noun)} of {address.cluster}"
-        shown = table(title, "grain", "name", "method", "due (UTC)", "?schedule", "state")
+        has_groups = any(row.group for row in rows)
+        shown = table(title, "grain", "name", "method", *["group"] * has_groups, "due (UTC)", "?schedule", "state")
         for row in rows:
             due = from_us(row.due_us).strftime("%Y-%m-%d %H:%M:%S")
-            shown.add_row(f"{row.kind}/{row.identity}", row.name, row.method, due, _repeats(row), _state(row))
+            state = ", ".join(filter(None, ("urgent" if row.is_urgent else "", _state(row))))
+            grain = f"{row.kind}/{row.identity}"
+            shown.add_row(grain, row.name, row.method, *[row.group] * has_groups, due, _repeats(row), state)
         console().print(shown)
         if any(row.failed for row in rows):
             say("To retry the failed entries, use --retry-failed, or --retry for one.")
             say("To remove them, use --give-up-failed, or --give-up for one.")
+
+
+def _show_backlog(backlog: BacklogReport) -> None:
+    if backlog.count:
+        at_least = "at least " if backlog.is_partial else ""
+        groups = oldest_and_largest(backlog.groups, GROUPS_SHOWN)
+        shown = table(f"Backlog: {at_least}{backlog.count:,}", "group", ">waiting", ">longest wait")
+        for one in groups:
+            name = one.group or Text("(no group)", style="italic")
+            shown.add_row(name, f"{at_least}{one.count:,}", str(timedelta(seconds=one.age_s)))
+        console().print(shown)
+        if others := backlog.count - sum(one.count for one in groups):
+            say(f"Other groups have {others:,}.")
+    if backlog.is_partial:
+        say("Not all of the backlog was counted: it is very long, or a member has not reported its part.")
 
 
 def _parse_entry(option: str, text: str) -> RetryReminder:
@@ -164,14 +205,17 @@ def _parse_entry(option: str, text: str) -> RetryReminder:
     return RetryReminder(unquote(kind), unquote(identity), name, even_if_handled=True)
 
 
-async def _read(address: Address, noun: Noun, kind: str, limit: int, *, failed: bool) -> tuple[list[ReminderRow], bool]:
-    """Return up to `limit` entries, or with 0 all of them, and whether there are more."""
+async def _read(
+    address: Address, noun: Noun, kind: str, limit: int, *, failed: bool, with_backlog: bool
+) -> tuple[list[ReminderRow], bool, BacklogReport | None]:
+    """Return up to `limit` entries, or with 0 all of them, whether there are more, and the backlog."""
     read_max = limit + 1 if limit else 0
     async with observing(address) as observer:
         found = await read_reminders(observer.cluster, kind, read_max, failed=True, only_jobs=noun == "job")
         if not failed:
             found += await read_reminders(observer.cluster, kind, read_max, failed=False, only_jobs=noun == "job")
-    return (found[:limit], len(found) > limit) if limit else (found, False)
+        backlog = (await read_job_problems(observer.cluster))[0].backlog if with_backlog else None
+    return found[: limit or None], 0 < limit < len(found), backlog
 
 
 async def _ask_about_failed(
@@ -223,6 +267,8 @@ def _as_json(row: ReminderRow) -> dict[str, object]:
         "identity": row.identity,
         "name": row.name,
         "method": row.method,
+        "group": row.group or None,
+        "urgent": row.is_urgent,
         "due": from_us(row.due_us).isoformat(),
         "every_s": row.every_us / 1_000_000 or None,
         "cron": row.cron or None,

@@ -121,6 +121,10 @@ class Backlog:
     def is_empty(self) -> bool:
         return not self.tickets and not self._rationings
 
+    @property
+    def has_gaps(self) -> bool:
+        return any(rationing.gaps for rationing in self._rationings.values())
+
     def add_page(self, place: Place, page: DuePage, ticket_for: Callable[[int, StoredReminder], Ticket | None]) -> None:
         """Add a page from a `place` that `has_passed`. `ticket_for` returns None for an entry that needs none."""
         rationings = self._rationings

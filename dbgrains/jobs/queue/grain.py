@@ -34,7 +34,7 @@ from dbgrains.jobs.queue.handover import QueueDrain
 from dbgrains.jobs.queue.messages import QUEUE_KIND, QueueTended, TendQueue
 from dbgrains.jobs.queue.rules import due_after_step_back
 from dbgrains.jobs.queue.starts import PAUSE_S, QueueStarts
-from dbgrains.jobs.queue.store import PAGE_MAX, DuePage, Place, ReminderChange, StoredReminder
+from dbgrains.jobs.queue.store import PAGE_MAX, DuePage, Place, ReminderChange
 from dbgrains.jobs.queue.store_clock import SetBackDetector, loop_us
 from dbgrains.jobs.reminders.schedule import SECOND_US, from_us
 from dbgrains.logs.logger import get_logger
@@ -133,10 +133,10 @@ class QueueActor:
         self._starts.close()
         self._reminders.pacer.note_page(self._queue, is_full=False)
 
-    def is_running(self, reminder: StoredReminder) -> bool:
-        """True if the reminder's call is in flight, and is not known to wait in a mailbox."""
-        call = self._calls.get((reminder.grain, reminder.name))
-        return call is not None and (call.request is None or call.request.has_begun is not False)
+    @property
+    def starts(self) -> QueueStarts | None:
+        """The waiting entries and the calls in flight, for reports. None until the queue has started."""
+        return getattr(self, "_starts", None)
 
     async def _stay_or_move(self, context: ActivationView, message: TendQueue) -> QueueTended:
         """Migrate the queue to the requesting member, if this member agrees that it belongs there."""

@@ -3,7 +3,7 @@
 Each member reports on its own queues, so the reports of all members add up. A report is made only on demand, is cached,
 and reads a bounded number of pages however many jobs are stored. A queue is ordered by the next attempt, so everything
 that is late or being retried is near its head. Counts are lower bounds if the pages do not cover that part.
-The report also has the age of the backlog, in whole seconds, which the head of a queue shows however long it is.
+The backlog of each group is counted from the queues' tickets instead, because a small group may be anywhere in a queue.
 """
 
 from __future__ import annotations
@@ -11,17 +11,18 @@ from __future__ import annotations
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from math import inf
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError
-from dbgrains.jobs.queue.calls import receiver_of
 from dbgrains.jobs.queue.grain import QueueActor
-from dbgrains.jobs.queue.messages import QUEUE_KIND, JobProblem, JobProblems, ReminderRow
+from dbgrains.jobs.queue.group_backlogs import count_by_group
+from dbgrains.jobs.queue.messages import QUEUE_KIND, BacklogReport, JobProblem, JobProblems, ReminderRow
 from dbgrains.jobs.queue.rules import PAUSE_MAX_S
 from dbgrains.jobs.queue.sending import jobs_max_of
 from dbgrains.jobs.reminders.schedule import SECOND_US
@@ -29,7 +30,9 @@ from dbgrains.model.identity import ClusterIdentity
 
 if TYPE_CHECKING:
     from dbgrains.jobs.queue.runtime import ReminderRuntime
+    from dbgrains.jobs.queue.starts import QueueStarts
     from dbgrains.jobs.queue.store import StoredReminder
+    from dbgrains.jobs.queue.tickets import Key, Ticket
 
 OVERDUE_S: Final = 60
 """Delay after which a job that is not running is overdue. It is longer than the failover of a member."""
@@ -98,32 +101,58 @@ class JobHealth:
                 report.counts[problem] += 1
                 if report.counts[problem] <= EXAMPLES_MAX:
                     report.examples[problem].append(row)
+        report.backlog = await self._count_backlog()
+        for group in report.backlog.groups:
+            report.include_backlog(group.age_s)
         return report
 
-    async def _not_running(self, report: JobProblems) -> AsyncIterator[ReminderRow]:
-        """The entries of this member's queues, except for running jobs: a job is not overdue just because it is slow.
+    async def _count_backlog(self) -> BacklogReport:
+        queues = self._active_queues()
+        running = self._running(queues)
+        waiting: list[Ticket] = []
+        for starts in queues:  # a copy, because the queues continue during the count
+            waiting += starts.backlog.tickets.values()
+            waiting += (call.ticket for key, call in starts.calls.items() if key not in running)
+        is_partial = self._reminders.pacer.is_reading or any(starts.backlog.has_gaps for starts in queues)
+        return await count_by_group(waiting, self._reminders.store.now_us, is_partial=is_partial)
 
-        A queue only knows that it has sent a job. The job may still wait at its receiver, because a member runs at most
-        `jobs_max` jobs of a kind concurrently. So estimate: with `jobs_max=10` on 3 members, the 30 oldest jobs in
-        flight count as running, and the others as waiting.
+    def _running(self, queues: Sequence[QueueStarts]) -> set[Key]:
+        """The calls in flight that do not wait in a mailbox or for a slot. A job is not late just because it is slow.
+
+        A queue is notified of a start only by a local mailbox, so this is an estimate. Of the calls that a grain runs
+        one at a time, the first counts as running. With `jobs_max=10` on 3 members, the 30 oldest jobs in flight do.
         """
         cluster = self._reminders.cluster
-        in_flight: defaultdict[str, list[ReminderRow]] = defaultdict(list)
-        for queue in range(self._reminders.store.queues):
-            if not await self._owns(queue):
-                continue
-            actor = self._actor_of(queue)
-            async for stored, row in self._entries(queue, report):
-                # A job whose last error was a missing method or kind is always reported, even during a retry.
-                if actor is not None and actor.is_running(stored) and not _NO_METHOD.match(row.error):
-                    in_flight[receiver_of(stored, stored.read()[0]).kind].append(row)
-                else:
-                    yield row
-        for kind, rows in in_flight.items():
+        by_kind: defaultdict[str, list[Ticket]] = defaultdict(list)
+        busy: set[ClusterIdentity] = set()
+        for call in sorted((call for starts in queues for call in starts.calls.values()), key=attrgetter("began_at")):
+            has_begun = None if call.request is None else call.request.has_begun
+            if has_begun is None and call.ticket.flow.is_queued and not call.is_readonly:
+                has_begun = call.receiver not in busy
+                busy.add(call.receiver)
+            if has_begun is not False:
+                by_kind[call.receiver.kind].append(call.ticket)
+        running: set[Key] = set()
+        for kind, tickets in by_kind.items():
             if (limit := jobs_max_of(cluster, kind)) is not None:
-                slots = limit * len(cluster.member_list.select(kind))
-                for row in sorted(rows, key=lambda row: row.due_us)[slots:]:
-                    yield row
+                tickets.sort(key=attrgetter("at_us"))
+                del tickets[limit * len(cluster.member_list.select(kind)) :]
+            running.update(ticket.key for ticket in tickets)
+        return running
+
+    async def _not_running(self, report: JobProblems) -> AsyncIterator[ReminderRow]:
+        """The first entries of this member's queues, except for the running ones."""
+        entries = [
+            entry
+            for queue in range(self._reminders.store.queues)
+            if await self._owns(queue)
+            async for entry in self._entries(queue, report)
+        ]
+        running = self._running(self._active_queues())
+        for stored, row in entries:
+            # A job whose last error was a missing method or kind is always reported, even during a retry.
+            if (stored.grain, stored.name) not in running or _NO_METHOD.match(row.error):
+                yield row
 
     async def _owns(self, queue: int) -> bool:
         """True if the queue is active on this member, or is inactive and would be activated here."""
@@ -159,6 +188,10 @@ class JobHealth:
         if _NO_METHOD.match(row.error):
             return JobProblem.NO_METHOD
         return JobProblem.OVERDUE if row.due_us < self._reminders.store.now_us - OVERDUE_S * SECOND_US else None
+
+    def _active_queues(self) -> list[QueueStarts]:
+        found = map(self._actor_of, range(self._reminders.store.queues))
+        return [starts for actor in found if actor is not None and (starts := actor.starts) is not None]
 
     def _actor_of(self, queue: int) -> QueueActor | None:
         cell = internals(self._reminders.cluster).hosted_kinds[QUEUE_KIND].active.get(str(queue))

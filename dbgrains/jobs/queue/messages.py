@@ -144,6 +144,8 @@ class ReminderRow(msgspec.Struct, frozen=True):
     """True for a failed job with an `on_failure` handler, which may have compensated for it."""
     retry_us: int = 0
     """The time of the next attempt after an error. 0 if there is none, or if it is unknown."""
+    group: str = ""
+    is_urgent: bool = False
 
 
 class ReminderRows(msgspec.Struct, frozen=True):
@@ -167,15 +169,40 @@ class ReportJobProblems(msgspec.Struct, frozen=True):
     """Ask a member for the JobProblems of its queues."""
 
 
+class GroupBacklog(msgspec.Struct, frozen=True):
+    """The due entries of one group that wait to start. Those without a group have the name ""."""
+
+    group: str
+    count: int
+    age_s: int
+    """The wait of the oldest entry."""
+
+
+class BacklogReport(msgspec.Struct, frozen=True):
+    """The number of due entries that wait to start, and their oldest and largest groups, oldest first."""
+
+    count: int = 0
+    groups: list[GroupBacklog] = []
+    is_partial: bool = False
+    """True if some entries may not be counted, so that all numbers are lower bounds."""
+
+    @property
+    def unlisted(self) -> int:
+        """The entries of the other groups."""
+        return self.count - sum(one.count for one in self.groups)
+
+
 class JobProblems(msgspec.Struct):
     """The number of jobs and reminders that have each `JobProblem`, and the first of them."""
 
     counts: dict[str, int] = {}
     examples: dict[str, list[ReminderRow]] = {}
     backlog_age_s: float | None = None
-    """The longest time that a due entry has been waiting to start, not counting retries."""
+    """The longest time that a due entry has been waiting to start. A backoff does not count."""
     is_partial: bool = False
     """True if a queue has more due entries than a report reads, so that the pending problems may be undercounted."""
+    backlog: BacklogReport | None = None
+    """None from a member of 0.11.0."""
 
     def include_backlog(self, age_s: float) -> None:
         self.backlog_age_s = max(self.backlog_age_s or 0.0, age_s)

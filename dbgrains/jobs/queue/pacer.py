@@ -105,6 +105,11 @@ class Pacer:
         """Read since `_reading` was last empty."""
         self._has_read = asyncio.Event()
 
+    @property
+    def is_reading(self) -> bool:
+        """True while a queue has due entries that it has not read yet."""
+        return bool(self._reading)
+
     def advance(self) -> None:
         """Start all tickets that may start now."""
         while self.scheduler.waiting and (taken := self.scheduler.take(self._now())):

@@ -174,6 +174,7 @@ def _should_remove(stored: StoredReminder, request: GiveUpReminder) -> bool:
 def row_of(stored: StoredReminder) -> ReminderRow:
     identity = from_key_form(stored.grain)
     plan, progress = stored.read()
+    options = None if plan.call is None else plan.call.options
     return ReminderRow(
         kind=identity.kind,
         identity=identity.identity,
@@ -188,6 +189,8 @@ def row_of(stored: StoredReminder) -> ReminderRow:
         failed=is_stopped(plan, progress),
         is_handled=progress.failed and plan.on_failure is not None,
         retry_us=0 if is_stopped(plan, progress) else progress.retry_us,
+        group="" if options is None else options.group,
+        is_urgent=options is not None and options.urgent,
     )
 
 

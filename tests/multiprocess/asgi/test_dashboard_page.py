@@ -14,7 +14,7 @@ from playwright.async_api import expect
 
 from dbgrains import Cluster, Topics
 from dbgrains.errors import RequestTimeoutError
-from dbgrains.jobs.queue.messages import JobProblems, ReminderRow
+from dbgrains.jobs.queue.messages import BacklogReport, GroupBacklog, JobProblems, ReminderRow
 from dbgrains.management.client.explanation import GrainView
 from dbgrains.management.client.history import Point
 from dbgrains.management.client.reminders import RemindersView
@@ -211,6 +211,27 @@ async def test_focus_follows_row_and_actions_show_result():
 
         answers["reminders"] = failed()
         await expect(page.locator("#heading")).to_be_focused()
+
+
+async def test_jobs_show_the_backlog_by_group():
+    name = "<b>acme</b>"
+    backlog = BacklogReport(100_050, [GroupBacklog(name, 100_000, 600), GroupBacklog("", 2, 0)], is_partial=True)
+    job = ReminderRow("order", "7", "1", "order/7.ship", 0, 0, "", "", 0, "", False, group=name, is_urgent=True)
+    view = RemindersView([], [job], JobProblems(backlog=backlog)).excerpt("", 100)
+    answers = {
+        "cluster": view_of(report_of("a.1")),
+        "reminders": {**view, "cluster": "shop", "has_actions": False, "retry_command": ""},
+    }
+    async with served(answers) as url, browser_page() as page:
+        await page.goto(url)
+
+        await page.get_by_role("link", name="Jobs", exact=True).click()
+
+        group = page.get_by_role("row").filter(has=page.get_by_text(name, exact=True))
+        await expect(group.get_by_role("cell")).to_have_text([name, "at least 100,000", "10 min"])
+        await expect(page.get_by_role("row").filter(has_text="order/7.ship")).to_contain_text(f"urgentgroup {name}")
+        for text in ("Backlog: at least 100,050", "(no group)", "The others have 48.", "Not all of the backlog"):
+            await expect(page.get_by_role("main")).to_contain_text(text)
 
 
 async def test_jobs_show_method_and_problem():

@@ -1,5 +1,6 @@
 """`dbgrains jobs` lists and changes jobs, and leaves reminders unchanged."""
 
+import asyncio
 import json
 from datetime import timedelta
 
@@ -20,6 +21,37 @@ class Mailer(Grain):
 
     async def send(self) -> None:
         raise NonRetryableError("no such address")
+
+
+class Endpoint(Grain):
+    is_up: asyncio.Event
+
+    async def deliver(self) -> None:
+        await Endpoint.is_up.wait()
+
+
+async def test_jobs_shows_groups_and_their_backlog():
+    Endpoint.is_up, name = asyncio.Event(), "[red]acme\u202e"
+    async with (
+        EmbeddedRedis(skip_quarantine=True) as redis,
+        Cluster("shop", kinds=[Endpoint], redis=redis.url) as cluster,
+    ):
+        jobs = ("jobs", "--redis", redis.url, "--cluster", "shop", "--timeout", "30", "--limit", "1")
+        for _ in range(4):
+            await cluster.outbox.options(group=name, urgent=True).call(cluster.grain(Endpoint, "a").deliver)
+
+        async def shows_backlog():
+            return "Backlog: 3" in (await run(*jobs))[1]
+
+        await until(shows_backlog, 60)
+        entries, _, backlog = (await run(*jobs))[1].partition("Backlog")
+        [row] = json.loads((await run(*jobs, "--json"))[1])
+        Endpoint.is_up.set()
+
+    assert "urgent" in entries
+    assert "[red]acme" in entries
+    assert backlog.splitlines()[4].split()[1:4:2] == [r"[red]acme\u202e", "3"]
+    assert (row["group"], row["urgent"]) == (name, True)
 
 
 async def test_jobs_omits_reminders():

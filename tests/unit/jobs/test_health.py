@@ -9,7 +9,9 @@ import pytest
 
 from dbgrains import Cluster, Grain, GrainError, MemoryReminderStore, Reminders, State, workflow
 from dbgrains.cli.doctor.jobs import examine_jobs
+from dbgrains.jobs.queue import backlog
 from dbgrains.jobs.queue.health import CACHE_S, PAGES_MAX
+from dbgrains.jobs.queue.messages import BacklogReport, GroupBacklog
 from dbgrains.management.client.reminders import read_job_problems
 from dbgrains.telemetry import metrics
 from dbgrains.testing import virtual_clock
@@ -146,6 +148,79 @@ def test_backlog_age_is_oldest_queued_job(identities, jobs_max):
     virtual_clock.run(scenario())
 
 
+async def block(cluster, identity, group, waiting):
+    """Give a grain one job that runs for long, and `waiting` more."""
+    for _ in range(1 + waiting):
+        await cluster.outbox.options(group=group).call(cluster.grain(Order, identity).work)
+
+
+async def samples_of(cluster, name):
+    await scraped(cluster)
+    found = {metric.name: samples for metric, samples in metrics.read(cluster)}
+    return {labels.get("group"): value for labels, value in found.get(f"dbgrains_jobs_{name}", ())}
+
+
+@pytest.mark.gate
+def test_small_group_is_reported_behind_a_long_backlog():
+    async def scenario():
+        async with Cluster("shop", kinds=[Order]) as cluster:
+            await block(cluster, "1", "large", 2000)
+            await asyncio.sleep(10.1)
+            await block(cluster, "1", "small", 1)  # in the same queue, beyond the pages of a report
+            await block(cluster, "2", None, 3)
+            await block(cluster, "3", "running", 0)
+            await asyncio.sleep(10.1)
+
+            total, _ = await read_job_problems(cluster)
+
+            groups = [GroupBacklog("large", 2000, 20), GroupBacklog("", 3, 10), GroupBacklog("small", 2, 10)]
+            assert total.backlog == BacklogReport(2005, groups)
+            assert await samples_of(cluster, "backlog") == {None: 2005}
+            assert await samples_of(cluster, "backlog_partial") == {None: 0}
+            assert await samples_of(cluster, "group_backlog") == {"large": 2000, "": 3, "small": 2}
+            assert await samples_of(cluster, "group_backlog_age_seconds") == {"large": 20, "": 10, "small": 10}
+
+    virtual_clock.run(scenario())
+
+
+@pytest.mark.gate
+def test_metrics_label_only_the_oldest_and_largest_groups():
+    async def scenario():
+        async with Cluster("shop", kinds=[Order]) as cluster:
+            for number in range(1, 31):
+                await block(cluster, str(number), str(number), number)
+                await asyncio.sleep(1)
+            await asyncio.sleep(5)
+            await block(cluster, "new", "has hardly waited", 50)
+            await asyncio.sleep(2)
+
+            labelled = await samples_of(cluster, "group_backlog")
+
+            assert labelled == {str(number): number for number in (*range(1, 11), *range(21, 31))}
+            assert await samples_of(cluster, "backlog") == {None: sum(range(31)) + 50}
+
+    virtual_clock.run(scenario())
+
+
+@pytest.mark.gate
+def test_backlog_with_gaps_is_a_lower_bound(monkeypatch):
+    monkeypatch.setattr(backlog, "TICKETS_MAX", 500)
+    monkeypatch.setattr(backlog, "CROWDED", 500)
+
+    async def scenario():
+        async with Cluster("shop", kinds=[Order]) as cluster:
+            await block(cluster, "1", "large", 1000)
+            await block(cluster, "1", "small", 1)
+            await asyncio.sleep(10)
+
+            sizes = await samples_of(cluster, "group_backlog")
+
+            assert sizes["small"] == 2 < sizes["large"] < 1000
+            assert await samples_of(cluster, "backlog_partial") == {None: 1}
+
+    virtual_clock.run(scenario())
+
+
 @pytest.mark.gate
 def test_runs_beyond_limit_are_backlog():
     async def scenario():
@@ -196,5 +271,24 @@ def test_member_reports_add_up():
         [finding] = await client.process.run(examine_jobs(client.cluster))
         assert sum(counts) == 40 > max(counts)
         assert finding.found.startswith("40 failed permanently: order/")
+
+    Simulation(Stage(kinds=lambda _: [Order])).run(scenario)
+
+
+@pytest.mark.gate
+def test_backlogs_of_members_add_up():
+    """Most queues are on another member than their receivers, whose mailboxes they cannot see."""
+
+    async def scenario(sim):
+        await start_members(sim, "abc")
+        client = await sim.add_client("operator")
+        for number in range(12):
+            await client.process.run(block(client.cluster, str(number), f"tenant {number % 2}", 3))
+        await sim.sleep(20)
+
+        total, _ = await client.process.run(read_job_problems(client.cluster))
+
+        assert {one.group: one.count for one in total.backlog.groups} == {"tenant 0": 18, "tenant 1": 18}
+        assert not total.backlog.is_partial
 
     Simulation(Stage(kinds=lambda _: [Order])).run(scenario)

@@ -127,9 +127,7 @@ def test_alerts_fire_as_intended(tmp_path: Path):
             "DbgrainsCallsShed", 9, "shop keeps shedding calls: add members or database capacity", severity="warning"
         ),
         alert("DbgrainsBacklogOld", 7),
-        alert(
-            "DbgrainsBacklogOld", 9, "Due work of shop has waited for 9m 0s: see dbgrains doctor", severity="warning"
-        ),
+        alert("DbgrainsBacklogOld", 9, "Due work of shop has waited for 9m 0s: see dbgrains jobs", severity="warning"),
         alert("DbgrainsRedisAlmostFull", 4),
         alert(
             "DbgrainsRedisAlmostFull",
