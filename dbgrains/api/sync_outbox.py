@@ -72,13 +72,22 @@ class SyncOutbox(SyncJobs[None]):
         on_failure: Callable[[], object] | None = None,
         group: str | None = None,
         urgent: bool = False,
+        concurrency: int | None = None,
+        per_second: float | None = None,
     ) -> SyncJobs[str]:
         """See `Outbox.options`. Each call validates the options."""
 
         def outbox_of(cluster: Cluster) -> OutboxWithOptions:
             handler = self._cluster._to_async(on_failure, cluster)
             return cluster.outbox.options(
-                key=key, attempts=attempts, timeout=timeout, on_failure=handler, group=group, urgent=urgent
+                key=key,
+                attempts=attempts,
+                timeout=timeout,
+                on_failure=handler,
+                group=group,
+                urgent=urgent,
+                concurrency=concurrency,
+                per_second=per_second,
             )
 
         return SyncJobs(self._cluster, outbox_of)

@@ -15,12 +15,14 @@ from dbgrains.jobs.queue.job_entries import ended_jobs
 from dbgrains.jobs.queue.runtime import ReminderRuntime
 from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.jobs.queue.store import FullReminderStore, database_time_us
+from dbgrains.model.headers import PERMIT_HEADER
 from dbgrains.state.receipts.job_journal import has_stored_steps
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.turns.turn import Turn
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.core.grains.context import ActivationContext, GrainBase
+    from dbgrains.jobs.queue.group_permits import GroupPermits
     from dbgrains.jobs.queue.store import ReminderStore
     from dbgrains.model.identity import ClusterIdentity
 
@@ -33,7 +35,7 @@ class JobRuntime(ReminderRuntime):
     ) -> None:
         super().__init__(cluster, store, call_timeout_s=call_timeout_s, calls_max=calls_max)
         if store is not None:
-            JOB_TRACKER.fill(cluster, _JobTracker(cluster, self.store))
+            JOB_TRACKER.fill(cluster, _JobTracker(cluster, self.store, self.permits))
 
     @property
     def outbox(self) -> Outbox:
@@ -46,11 +48,13 @@ class JobRuntime(ReminderRuntime):
 
 
 class _JobTracker:
-    def __init__(self, cluster: CoreCluster, store: FullReminderStore) -> None:
-        self._cluster, self._store = cluster, store
+    def __init__(self, cluster: CoreCluster, store: FullReminderStore, permits: GroupPermits) -> None:
+        self._cluster, self._store, self._permits = cluster, store, permits
 
     def run_attempt(self, grain: GrainBase, turn: Turn, attempt: Callable[[], Awaitable[object]]) -> Awaitable[object]:
         kind = turn.cell.hosted.kind
+        if turn.headers is not None and PERMIT_HEADER in turn.headers:
+            attempt = self._permits.counted(turn.headers, attempt)
         if kind.jobs_max is None or (job := job_of(turn.headers)) is None:
             return record_attempt(self._store, grain, turn, attempt)
         recorded = partial(record_attempt, self._store, grain, turn, attempt)

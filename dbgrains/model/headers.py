@@ -36,6 +36,7 @@ PUBLISHER_HEADER: Final = "dbgrains-publishing-job"
 REMINDER_HEADER: Final = "dbgrains-reminder"
 TIMEOUT_HEADER: Final = "dbgrains-job-timeout"
 TRACKED_HEADER: Final = "dbgrains-job-tracked"
+PERMIT_HEADER: Final = "dbgrains-job-permit"
 FAILURE_HEADER: Final = "dbgrains-job-failure"
 URGENT_HEADER: Final = "dbgrains-job-urgent"
 

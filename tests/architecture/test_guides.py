@@ -270,6 +270,19 @@ async def test_long_lived_producer_publishes_when_it_closes():
         assert await sent == 1
 
 
+async def test_tenants_emails_keep_their_rate():
+    page = definitions(ROOT / "docs/guides/jobs.md")
+
+    async with Cluster("shop", kinds=[page.Mailer]) as cluster:
+        for _ in range(60):
+            await page.notify(cluster, "acme", "ada")
+
+        await cluster.pass_time(1)
+        assert await cluster.reminders.store.count("mailer/ada") > 0
+        await cluster.pass_time(12)
+        assert await cluster.reminders.store.count("mailer/ada") == 0
+
+
 async def test_welcome_job_can_be_cancelled():
     page = definitions(ROOT / "docs/guides/jobs.md")
 

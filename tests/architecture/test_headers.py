@@ -30,6 +30,7 @@ RELEASED = {
     "OUTBOX_HEADER": "dbgrains-outbox",
     "PUBLISHER_HEADER": "dbgrains-publishing-job",
     "REMINDER_HEADER": "dbgrains-reminder",
+    "PERMIT_HEADER": "dbgrains-job-permit",
     "TIMEOUT_HEADER": "dbgrains-job-timeout",
     "TRACKED_HEADER": "dbgrains-job-tracked",
     "FAILURE_HEADER": "dbgrains-job-failure",

@@ -27,7 +27,7 @@ from dbgrains.errors import AccessDeniedError, ClusterStateError, DbgrainsError
 from dbgrains.interfaces.state_index import FindGrains
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER
-from dbgrains.model.identity import LIMIT_KIND, ClusterIdentity, encoded, from_key_form
+from dbgrains.model.identity import GROUP_KIND, LIMIT_KIND, ClusterIdentity, encoded, from_key_form
 from dbgrains.model.reach import Call, Read
 from dbgrains.remote.serializer import GRAIN, EncodedMessage, split_wire_type
 
@@ -243,7 +243,7 @@ class ClientGuard:
         )
 
     def _require_caller(self, kind: str) -> None:
-        if kind == LIMIT_KIND:
+        if kind in (LIMIT_KIND, GROUP_KIND):
             self._require(Action.JOIN)
         elif not self._is_caller(kind):
             self._require(Action.CALL, kind)

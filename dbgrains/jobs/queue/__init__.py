@@ -10,6 +10,9 @@ What starts next is decided without I/O, by one `scheduler` per member, with its
 `routing` gives an entry its ticket, `backlog` bounds their number, `pacer` sets the pace, and `starts` connects a queue
 to them.
 
+`group_limit` enforces the `concurrency` and `per_second` of a group by the rules in `usage`, and `group_permits`
+connects it to the scheduler.
+
 `handover` lets a queue move while its slow calls end, and `recovery` finds the jobs that may have caused a crash.
 
 `job_entries` reads and changes the entry of a job, and `job_slots` limits the running jobs. `stepped_jobs` holds

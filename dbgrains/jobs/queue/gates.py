@@ -40,6 +40,9 @@ class Gate:
     def on_empty(self) -> None:
         """Called, possibly repeatedly, while a ticket waits for a permit. It must not call the scheduler."""
 
+    def on_release(self, ticket: Ticket) -> None:
+        """Called for the `gate` of a ticket that has used a permit, when it ends. It must not call the scheduler."""
+
 
 class Slots(Gate):
     """Limits the calls in flight of a kind, a group, a sender or a line. The end of a call returns its permit.

@@ -69,7 +69,7 @@ from dbgrains.jobs.queue.store import ReminderChange, StoredReminder
 from dbgrains.jobs.queue.tickets import Ticket
 from dbgrains.jobs.reminders.schedule import SECOND_US, from_us
 from dbgrains.logs.logger import get_logger
-from dbgrains.model.headers import IDEMPOTENCY_HEADER, TRACKED_HEADER, URGENT_HEADER
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, PERMIT_HEADER, TRACKED_HEADER, URGENT_HEADER
 from dbgrains.model.identity import ClusterIdentity, from_key_form
 from dbgrains.util.backoff import backoff_s
 
@@ -123,6 +123,10 @@ class Call:
     """See `rules.is_tracked`."""
     has_follow_up: bool = False
     """True if its outcome makes another job due: its successor, or its `on_failure` handler."""
+    permit: str = ""
+    """The header of a job whose group has a limit: see `group_permits`."""
+    may_still_run: bool = False
+    """True from its request until a response shows that its method has ended, or will not start."""
     epoch: int | None = None
     """The store's epoch when the entry was read."""
 
@@ -132,6 +136,8 @@ class Call:
             headers[TRACKED_HEADER] = "1"
         if self.ticket.flow.is_urgent:
             headers[URGENT_HEADER] = "1"
+        if self.permit:
+            headers[PERMIT_HEADER] = self.permit
         return headers
 
 
@@ -196,7 +202,7 @@ class QueueCalls:
         Most calls take the fast path: a direct request with a callback, which needs no task.
         """
         cluster, plan, receiver = self._cluster, call.plan, call.receiver
-        headers = call.headers()
+        headers, call.may_still_run = call.headers(), True
         if not self._can_request_directly(receiver.kind, plan):
             self._spawn(self._send_in_task(call, headers))
             return
@@ -304,7 +310,7 @@ class QueueCalls:
             self._spawn(self._failed(call, error))
 
     def _succeeded(self, call: Call) -> None:
-        now_us = self._store.now_us
+        now_us, call.may_still_run = self._store.now_us, False
         self._finish(call, after_success(call.plan, call.progress, call.reminder.due_us, now_us))
         if call.progress.late >= LATE_MAX:
             self._warn_of_skipped(call, now_us)
@@ -328,6 +334,7 @@ class QueueCalls:
     async def _failed(self, call: Call, error: BaseException) -> None:
         """Reschedule the entry or mark it as failed, unless its grain has decided that, or it may still be running."""
         call.withdraw = None
+        call.may_still_run = isinstance(error, DbgrainsError) and error.outcome is Outcome.MAY_HAVE_RUN
         is_job = call.plan.call is not None
         if is_suspension(error):
             # Normally the grain has rescheduled the entry, so that the store ignores this change. If the grain has

@@ -49,14 +49,17 @@ class Routing:
             method, sender, options = job.method, "" if job.grain == reminder.grain else reminder.grain, job.options
         if (topology := self._cluster.member_list.topology) is not self._topology:
             self._topology, self._known = topology, {}
-        key = work, receiver.kind, method, bool(sender), receiver.kind in self._workflows
+        has_limit = options is not None and bool(options.concurrency or options.per_second)
+        key = work, receiver.kind, method, bool(sender), has_limit, receiver.kind in self._workflows
         if (known := self._known.get(key)) is None:
-            known = self._known[key] = self._limits_of(work, receiver.kind, method, has_sender=bool(sender))
+            known = self._known[key] = self._limits_of(
+                work, receiver.kind, method, has_sender=bool(sender), has_limit=has_limit
+            )
         is_queued, limits = known
         group, is_urgent = ("", False) if options is None else (options.group, options.urgent)
         return Flow(work, receiver, sender, group, is_urgent, is_queued), limits
 
-    def _limits_of(self, work: Work, kind: str, name: str, *, has_sender: bool) -> tuple[bool, Limits]:
+    def _limits_of(self, work: Work, kind: str, name: str, *, has_sender: bool, has_limit: bool) -> tuple[bool, Limits]:
         """Also returns `Flow.is_queued`. A member that does not host the kind cannot know that."""
         cluster = self._cluster
         members = max(1, len(cluster.member_list.topology.hosting(QUEUE_KIND)))
@@ -75,7 +78,9 @@ class Routing:
             return False, Limits(kind_max, sender_max, WINDOW_MAX if jobs_max is None else kind_max)
         if method.mode is TurnMode.SHARED:
             return jobs_max is None, Limits(kind_max, sender_max, WINDOW_MAX if jobs_max is None else kind_max)
-        if jobs_max is not None:  # a second call would only wait, and take the place of one that could use a slot
+        if (
+            jobs_max is not None or has_limit
+        ):  # a second call would only wait, and take the place of one that could use a slot
             return True, Limits(kind_max, sender_max, 1)
         return True, Limits(kind_max, sender_max, WINDOW_MAX, adapts=not has_group_commit(cluster, kind, name))
 

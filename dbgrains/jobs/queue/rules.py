@@ -71,6 +71,8 @@ class JobOptions(msgspec.Struct, frozen=True, omit_defaults=True):
     """Set when a job with a key is stored. It distinguishes the jobs that have used that key."""
     group: str = ""
     urgent: bool = False
+    concurrency: int | None = None
+    per_second: float | None = None
 
 
 class Successor(msgspec.Struct, frozen=True):

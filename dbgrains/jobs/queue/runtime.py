@@ -32,6 +32,7 @@ from dbgrains.jobs.queue.activator import QueueActivator
 from dbgrains.jobs.queue.calls import CallId, id_of, running_job
 from dbgrains.jobs.queue.capacity import OutboxCapacity
 from dbgrains.jobs.queue.failed_keys import free_key, must_give_way
+from dbgrains.jobs.queue.group_permits import GroupPermits
 from dbgrains.jobs.queue.handover import Handover
 from dbgrains.jobs.queue.health import JobHealth
 from dbgrains.jobs.queue.job_entries import (
@@ -114,6 +115,7 @@ class ReminderRuntime:
         if store is not None:
             self.capacity = OutboxCapacity(cluster.system, store)
             self.job_slots = JobSlots(store)
+            self.permits = GroupPermits(self)
             self._queues = QueueActivator(cluster, store, self._tasks)
             self.handover = Handover(cluster, self._queues.wake)
             self.routing = Routing(cluster, calls_max, self.workflows)
@@ -350,6 +352,7 @@ class ReminderRuntime:
         if self._is_open:
             self._is_open = False
             self.slices.close()
+            await self.permits.close()
             await self.pacer.close()
             await self.job_slots.close()
             self.cluster.system.registry.remove(REMINDERS_ID)

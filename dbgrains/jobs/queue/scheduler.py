@@ -94,6 +94,8 @@ class Scheduler:
                 parts, slots.throttled = slots.throttled, None
                 for part in parts:
                     self.wake(part)
+        if ticket.gate is not None:
+            ticket.gate.on_release(ticket)
         if line.mailbox.parked:
             self.wake(line.mailbox)
         self._delete_if_unused(line)

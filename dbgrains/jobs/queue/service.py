@@ -12,6 +12,14 @@ from dbgrains.config import Action
 from dbgrains.core.cluster.service import TypedService, register_service_messages, serves
 from dbgrains.interfaces.capabilities import as_given
 from dbgrains.jobs.queue.calls import CallId, id_of
+from dbgrains.jobs.queue.group_messages import (
+    AuditPermits,
+    NextPermit,
+    Permits,
+    PermitsInUse,
+    ReportPermits,
+    TakePermits,
+)
 from dbgrains.jobs.queue.job_entries import (
     find_job,
     parse_job_id,
@@ -67,7 +75,8 @@ log = get_logger(__name__)
 
 
 def register_messages(cluster: CoreCluster) -> None:
-    register_service_messages(cluster, ReminderService, "dbgrains.reminders.", TendQueue, QueueTended)
+    of_grains = TendQueue, QueueTended, TakePermits, Permits, ReportPermits, NextPermit
+    register_service_messages(cluster, ReminderService, "dbgrains.reminders.", *of_grains)
 
 
 class ReminderService(TypedService):
@@ -95,6 +104,10 @@ class ReminderService(TypedService):
     @serves(Action.JOIN)
     async def holds(self, request: GetHolds) -> Holds:
         return Holds(self._reminders.handover.holds_of(request.queue))
+
+    @serves(Action.JOIN)
+    def permits_in_use(self, request: AuditPermits) -> PermitsInUse:
+        return self._reminders.permits.in_use(request.group)
 
     @serves(Action.CALL, lambda request: from_key_form(request.call.grain).kind)
     async def store_call(self, request: StoreCall) -> CallStored:

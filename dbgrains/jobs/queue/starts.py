@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from dbgrains.core.cluster.timeline import epoch_of
 from dbgrains.errors import DbgrainsError
@@ -22,6 +22,7 @@ from dbgrains.model.identity import ClusterIdentity
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.view import ActivationView
+    from dbgrains.jobs.queue.group_permits import GroupGate
     from dbgrains.jobs.queue.runtime import ReminderRuntime
 
 PAUSE_S: Final = 0.5
@@ -111,6 +112,8 @@ class QueueStarts:
         """End a call. Afterwards, let the pacer `advance`."""
         del self.calls[call.ticket.key]
         self._pacer.scheduler.release(call.ticket, self._now())
+        if call.permit:
+            cast("GroupGate", call.ticket.gate).end(call.ticket, may_still_run=call.may_still_run)
         if call.next_ticket is not None and not self.is_closed:
             self.backlog.add(call.next_ticket)
         if call.has_follow_up:
@@ -129,6 +132,8 @@ class QueueStarts:
         plan, progress = reminder.read()
         flow, limits = self._reminders.routing.of(reminder, plan)
         ticket = Ticket(key, reminder.version, at_us, flow, limits, self._start)
+        if plan.call is not None and (options := plan.call.options) is not None and not progress.failed:
+            ticket.gate = self._reminders.permits.gate_for(options, reminder.due_us)
         if call is not None:  # its running method has rescheduled it
             call.next_ticket = ticket
             return None
@@ -191,6 +196,8 @@ class QueueStarts:
     def _call_of(self, ticket: Ticket, reminder: StoredReminder, plan: Plan, progress: Progress) -> Call:
         assert self._recovery is not None
         call = Call(reminder, plan, progress, ticket.flow.receiver, ticket, self._now(), epoch=self.epoch)
+        if ticket.gate is not None:
+            call.permit = cast("GroupGate", ticket.gate).use(ticket)
         call.is_early = reminder.due_us > self._read_at_us
         # A job that may have run before must record its start, so that repeated crashes are counted.
         call.is_tracked = is_tracked(plan, progress, is_recovered=self._recovery.admit(call))

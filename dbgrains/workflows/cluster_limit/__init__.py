@@ -4,7 +4,7 @@ The limits of one member are in `runs/member_limits`.
 
 1. The method reaches a `block`, which opens one of its `replay/claims`, and waits for a signal.
 2. The run's next write stores a `Ticket` for the claim in its record, and a job that queues it in the limit's `grain`.
-3. Once `usage` allows it, that grain stores a job that calls the run's `grant`, which sends the signal.
+3. Once `jobs/queue/usage` allows it, that grain stores a job that calls the run's `grant`, which sends the signal.
 4. Any write that removes the ticket from the record also stores a job that releases it. So a release needs none of the
    run's code, and the journal has only the wait and its signal.
 5. Without a rate, that write instead passes a granted ticket to a branch that has waited as long. This needs no job.

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final
 
-from dbgrains.config import check_count, check_positive
 from dbgrains.errors import ConfigError
+from dbgrains.jobs.queue.usage import check_numbers
 from dbgrains.model.identity import check_name
 from dbgrains.workflows.replay.claims import ENCLOSING, SIGNAL_PREFIX, Claim
 from dbgrains.workflows.replay.execution import Execution
 from dbgrains.workflows.replay.task import current_task
 from dbgrains.workflows.run import NAME_BYTES_MAX
-
-NUMBER_MAX: Final = 1_000_000
-PER_SECOND_MIN: Final = 1 / (366 * 86_400)
 
 
 class LimitBlock:
@@ -66,12 +62,7 @@ class LimitBlock:
         what = f"workflow.limit {self._name!r}"
         if self._concurrency is None and self._per_second is None:
             raise ConfigError(f"{what} limits nothing. Pass `concurrency`, `per_second` or both")
-        if self._concurrency is not None:
-            check_count(f"{what}: concurrency", self._concurrency, maximum=NUMBER_MAX)
-        if self._per_second is not None:
-            per_second = check_positive(f"{what}: per_second", self._per_second, maximum=NUMBER_MAX)
-            if per_second < PER_SECOND_MIN:
-                raise ConfigError(f"{what}: per_second: got {per_second!r}; expected at least one run per year")
+        check_numbers(what, self._concurrency, self._per_second)
         if any(outer.limit == self._name and outer.concurrency for outer in enclosing):
             raise ConfigError(
                 f"{what} is nested in itself, which deadlocks once the outer blocks have all slots. Remove one of the "

@@ -18,6 +18,7 @@ from dbgrains.core.grains.grain import idempotent, internal, reentrant
 from dbgrains.jobs.queue.calls import running_job
 from dbgrains.jobs.queue.job_entries import ended_jobs
 from dbgrains.jobs.queue.slot import REMINDERS
+from dbgrains.jobs.queue.usage import Usage
 from dbgrains.jobs.reminders.schedule import NEVER_US, SECOND_US, from_us
 from dbgrains.model.identity import LIMIT_KIND, key_form
 from dbgrains.state.commit.changes import Changes
@@ -26,7 +27,6 @@ from dbgrains.state.session import session_of
 from dbgrains.state.transaction import transaction
 from dbgrains.state.value import State
 from dbgrains.workflows.cluster_limit.updates import Action, Update, UpdateQueue, repeatable_job
-from dbgrains.workflows.cluster_limit.usage import Usage
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Ticket
 

@@ -61,7 +61,7 @@ def test_unresponsive_member_shows_kinds_but_no_count():
         "error": "connection refused",
         "up_s": None,
         "activations": {},
-        "kinds": ["cart", "dbgrains.reminders"],
+        "kinds": ["cart", "dbgrains.group", "dbgrains.reminders"],
     }
 
     console = Console(width=200)

@@ -584,7 +584,7 @@ async def test_slot_returns_if_its_release_is_lost(cluster):
         ("a", {}, "Pass `concurrency`, `per_second` or both"),
         *(("a", {"concurrency": bad}, "expected a whole number >= 1") for bad in (0, 1.5, True, "2", 2**70)),
         *(("a", {"per_second": bad}, "expected a number > 0") for bad in (0, -1, math.nan, math.inf, "2")),
-        ("a", {"per_second": 1e-300}, "at least one run per year"),
+        ("a", {"per_second": 1e-300}, "at least one per year"),
         ("outer", {"per_second": 1}, "nested in itself"),
     ],
 )

@@ -1,5 +1,7 @@
 """Usage: decides when a limit may grant its next ticket. Timestamps are on the database's clock.
 
+It serves `workflow.limit`, and the groups of jobs, whose *permits* are its tickets.
+
 Spacing the grants does not suffice for a rate: those that an outage has delayed would all arrive together. So a rate of
 five also allows only five grants that are unconfirmed, or were confirmed in the last second. A run confirms after it
 has entered, so no second has more than five entries, however late the grants arrive.
@@ -12,15 +14,39 @@ from __future__ import annotations
 
 from collections.abc import Set
 from math import ceil
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 
+from dbgrains.config import check_count, check_positive
+from dbgrains.errors import ConfigError
 from dbgrains.jobs.reminders.schedule import NEVER_US, SECOND_US
-from dbgrains.workflows.records import Ticket
 
 CATCH_UP_US: Final = SECOND_US // 10
 """A grant that is late by up to this time does not delay later ones. Otherwise latency would cap a high rate."""
+
+NUMBER_MAX: Final = 1_000_000
+PER_SECOND_MIN: Final = 1 / (366 * 86_400)
+
+
+def check_numbers(what: str, concurrency: int | None, per_second: float | None) -> None:
+    if concurrency is not None:
+        check_count(f"{what}: concurrency", concurrency, maximum=NUMBER_MAX)
+    if per_second is not None:
+        per_second = check_positive(f"{what}: per_second", per_second, maximum=NUMBER_MAX)
+        if per_second < PER_SECOND_MIN:
+            raise ConfigError(f"{what}: per_second: got {per_second!r}; expected at least one per year")
+
+
+class Ticket(Protocol):
+    @property
+    def key(self) -> str: ...
+    @property
+    def since_us(self) -> int: ...
+    @property
+    def concurrency(self) -> int | None: ...
+    @property
+    def per_second(self) -> float | None: ...
 
 
 class Usage(msgspec.Struct, omit_defaults=True):
@@ -74,7 +100,7 @@ class Usage(msgspec.Struct, omit_defaults=True):
         allowed = ceil(self.per_second) - in_flight
         if allowed <= 0:
             return NEVER_US
-        return self.confirmed_us[-allowed] + self._window_us if len(self.confirmed_us) >= allowed else 0
+        return self.confirmed_us[-allowed] + self.window_us if len(self.confirmed_us) >= allowed else 0
 
     def grant(self, ticket: Ticket, now_us: int) -> None:
         self.granted_us = now_us
@@ -88,11 +114,19 @@ class Usage(msgspec.Struct, omit_defaults=True):
         """Record that the ticket's run has entered by now, or never will."""
         if ticket.key in self.unconfirmed:
             self.unconfirmed.remove(ticket.key)
-            recent = (at_us for at_us in self.confirmed_us if at_us + self._window_us > now_us)
+            recent = (at_us for at_us in self.confirmed_us if at_us + self.window_us > now_us)
             self.confirmed_us = sorted([*recent, now_us])
 
     def release(self, ticket: Ticket, now_us: int) -> None:
         self.confirm(ticket, now_us)
+        if ticket.concurrency:
+            self.slots_taken -= 1
+
+    def take_back(self, ticket: Ticket) -> None:
+        """Undo a grant that was certainly not used."""
+        if ticket.key in self.unconfirmed:
+            self.unconfirmed.remove(ticket.key)
+            self.paced_us -= self._interval_us
         if ticket.concurrency:
             self.slots_taken -= 1
 
@@ -103,13 +137,13 @@ class Usage(msgspec.Struct, omit_defaults=True):
     @property
     def rate_expires_us(self) -> int:
         """The time from which no earlier entry counts against the rate."""
-        return self.confirmed_us[-1] + self._window_us if self.confirmed_us else 0
+        return self.confirmed_us[-1] + self.window_us if self.confirmed_us else 0
 
     @property
     def _interval_us(self) -> int:
         return ceil(SECOND_US / self.per_second)
 
     @property
-    def _window_us(self) -> int:
+    def window_us(self) -> int:
         """A second, or the time that a fractional rate needs for a whole number of entries."""
         return ceil(SECOND_US * ceil(self.per_second) / self.per_second)
