@@ -44,6 +44,8 @@ class Hold(HoldGrain, frozen=True, omit_defaults=True):
     is_shared: bool = False
     only_if_idle: bool = False
     """If True, a busy grain replies False at once."""
+    may_prepare_early: bool = False
+    """True if the reply to a call may carry the write. Many remote grains save more by sharing one `Prepare`."""
 
     def arrive(self, cell: TypedCell, sender: Sender, headers: Headers | None) -> bool:
         if self.only_if_idle and not cell.is_idle and isinstance(sender, ReplyTo):
