@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class OwnHold(Holders):
-    """It only keeps other calls waiting, so it has no `HoldProcess` and no task."""
+    """A hold that only keeps other calls waiting, and so has no `HoldProcess` and no task."""
 
     def __init__(self, cell: TypedCell, request: Hold) -> None:
         super().__init__(cast("WaitingGrainActor", cell.actor), cell)
