@@ -88,6 +88,7 @@ class TypedArguments(_MethodCodec):
         self._method = method
         self.parameters: Final = tuple(parameters)
         """Parameters in the order in which they are sent: keyword-only ones last."""
+        self.names: Final = tuple(parameter.name for parameter in parameters)
         self.required_count: Final = max((n for n, p in enumerate(parameters, start=1) if p.required), default=0)
         """Arguments that are always sent. A keyword-only one without a default may follow others with one."""
         self._codecs = tuple(AnnotationCodec(parameter.annotation) for parameter in parameters)

@@ -48,12 +48,13 @@ ACTIVE_S: Final = 30.0
 SOON_US: Final = 250_000
 """An entry that is due within this time could be late if its queue waited for the next poll."""
 
-PAUSE_PER_ENTRY_S: Final = 0.001
+PAUSE_PER_ENTRY_S: Final = 0.000_25
 """The pause after a round of wakes, for each entry that it has announced."""
 
-PAUSE_MAX_S: Final = 0.01
-"""Above 1,000 jobs per second, each pause would be longer than the last. A longer one saves no measurable CPU time:
-on a saturated member, entries also accumulate during each read."""
+PAUSE_MAX_S: Final = 0.03
+"""Above 4,000 jobs per second, each pause would be longer than the last. A member is then saturated, and each read and
+write of a queue costs as much as five jobs.
+"""
 
 log = get_logger(__name__)
 

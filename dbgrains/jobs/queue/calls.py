@@ -101,7 +101,7 @@ def skips_duplicates(cluster: CoreCluster, kind: str, method: str) -> bool:
 def names_of_parameters(method: GrainMethod) -> tuple[str, ...]:
     """The names of a method's parameters. Empty for a protobuf method, whose request is self-describing."""
     arguments = method.arguments
-    return tuple(one.name for one in arguments.parameters) if isinstance(arguments, TypedArguments) else ()
+    return arguments.names if isinstance(arguments, TypedArguments) else ()
 
 
 def headers_for(reminder: StoredReminder, progress: Progress, call: StoredCall | None = None) -> dict[str, str]:

@@ -218,6 +218,11 @@ class Over:
 type Step = Next | KeepAsFailed | Over
 
 
+def is_job(plan: str) -> bool:
+    """For a plan as it is stored. Inside a JSON string, the quotes would be escaped."""
+    return '"call":{' in plan
+
+
 def is_skipped(plan: Plan, progress: Progress, due_us: int, now_us: int) -> bool:
     """True if missed="skip" skips this due time."""
     return plan.missed == "skip" and not progress.pauses and now_us - due_us > SKIPPED_AFTER_S * SECOND_US

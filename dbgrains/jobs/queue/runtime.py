@@ -180,7 +180,10 @@ class ReminderRuntime:
             except StorageUnavailableError as error:
                 error.mark_as_write()
                 raise
-        self.notify_queue_of(grain, self.store.now_us + delay_us if due_us is None else due_us)
+        if due_us is None and not delay_us:
+            self.wake_queue_of(grain)
+        else:
+            self.notify_queue_of(grain, self.store.now_us + delay_us if due_us is None else due_us)
         return job
 
     async def _store_keyed(

@@ -199,8 +199,8 @@ def call_of(cluster: CoreCluster, kind: str, method: str, due_us: int, call: Sto
 def job_call(method: GrainMethod, call: StoredCall) -> CallMessage:
     """The message with the stored arguments. Raises SerializationError if a parameter has moved since."""
     present = names_of_parameters(method)
-    moved = [one for one in call.parameters if one in present and call.parameters.index(one) != present.index(one)]
-    if moved:
+    stored = () if call.parameters == present else call.parameters
+    if moved := [name for name in stored if name in present and stored.index(name) != present.index(name)]:
         raise SerializationError(
             f"{method.full_name}: this call was stored for the parameters ({', '.join(call.parameters)}), and "
             f"{moved[0]!r} is now in another position: ({', '.join(present)}). Restore the former order"

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 PAUSE_S: Final = 0.5
 """Backoff while the store is unavailable, or the lease is in doubt."""
 
-FRESH_S: Final = 0.1
+FRESH_S: Final = 0.25
 FRESH_MAX: Final = 4 * PAGE_MAX
 """This many entries may start for this long after their page was read. Any other is read again, as it may be gone."""
 
