@@ -99,3 +99,27 @@ def test_jobs_max_holds_while_a_member_leaves():
     simulate(scenario, [Render.kind(jobs_max=3)], members=2)
 
     assert (list(peak.values()), len(done)) == ([3, 3], 100)
+
+
+@pytest.mark.gate
+def test_jobs_keep_their_order_behind_a_long_one_on_another_member():
+    started = {name: [] for name in "abcd"}
+
+    class Exporter(Grain):
+        async def export(self, number: int) -> None:
+            started[self.context.identity].append(number)
+            await asyncio.sleep(47 if number == 2 else 0.1)
+
+    class Shop(Grain, transactional=True):
+        async def close_days(self) -> None:
+            for number in range(30):
+                for name in started:
+                    await self.outbox.call_later(number / 2, self.context.grain(Exporter, name).export, number)
+
+    async def scenario(sim, client):
+        await client.process.run(client.cluster.grain(Shop, "a").close_days())
+        await sim.until(lambda: not entries(sim), 120)
+
+    simulate(scenario, [Shop, Exporter], members=3, call_timeout_s=10)
+
+    assert started == {name: list(range(30)) for name in started}

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from dbgrains.api.cluster import Cluster
-from tests.support.recipes import workflow_recipes
+from tests.support.recipes import recipes, workflow_recipes
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -75,3 +75,22 @@ async def test_cancel_during_step_records_outcome(monkeypatch, step, status):
         await asyncio.gather(run.result(), return_exceptions=True)
 
         assert await purchase.cancel() == status
+
+
+async def test_webhooks_keep_their_order_through_failures(monkeypatch: pytest.MonkeyPatch):
+    posts: list[tuple[str, str]] = []
+
+    async def post(url: str, event: str, *, idempotency_key: str) -> None:
+        posts.append((url, event))
+        if url == "dead" or (event == "1" and posts.count((url, event)) < 3):
+            raise ConnectionError("no answer")
+
+    monkeypatch.setattr(recipes, "post", post)
+    async with Cluster("recipes", kinds=[recipes.Endpoint]) as cluster:
+        for event in "0123":
+            for url in ("dead", "flaky"):
+                await cluster.outbox.call(cluster.grain(recipes.Endpoint, f"acme {url}").add, event)
+        await cluster.pass_time(timedelta(minutes=1))
+
+    assert [event for url, event in posts if url == "flaky"] == list("011123")
+    assert {event for url, event in posts if url == "dead"} == {"0"}
