@@ -143,7 +143,11 @@ class GroupLimit:
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
         task = Context().run(self._tasks.spawn, work, "dbgrains group limit")
-        task.add_done_callback(lambda _: task.cancelled() or self._cell.deactivate())
+        task.add_done_callback(self._deactivate_unless_cancelled)
+
+    def _deactivate_unless_cancelled(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled():  # the limit is idle, or the next activation must read its record again
+            self._cell.deactivate()
 
     async def _serve_forever(self) -> None:
         """Returns when the limit has been unused for `IDLE_S`."""

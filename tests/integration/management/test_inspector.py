@@ -217,6 +217,6 @@ async def test_query_does_not_activate_grain(fixture: ClusterFixture):
     assert all(member.activation_count == 0 for member in fixture.members)
     with pytest.raises(
         ClusterStateError,
-        match=r"no member of cluster .* hosts kind 'oder'; they host: dbgrains.reminders, order, store",
+        match=r"no member of cluster .* hosts kind 'oder'; they host: dbgrains.group, dbgrains.reminders, order, store",
     ):
         await explain(inspector, "oder", "nobody")
