@@ -85,7 +85,7 @@ async def _store(cluster: Cluster, jobs: Callable[[int], _Job], count: int, due_
 
 
 async def _until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 - the grains only count
+    while not condition():
         await asyncio.sleep(0.05)
 
 
