@@ -2,7 +2,7 @@
 
 LONG_RUNS := age bench-page chaos collector compose-test deposits fuzz maintenance matrix migration mutants orders packages \
     peers proof registries rehearsal reminders repairs rolling sim soak states stops twins workflows
-PEERS ?= remote_peers producer durable_http transfers workflows steady_state outbox delays
+PEERS ?= remote_peers producer durable_http transfers workflows steady_state outbox delays tenants
 PEERS_ENV ?= .matrix/peers
 OPTIMIZED := .matrix/optimized
 PEERS_PYTHON ?= $(if $(shell command -v micromamba),$(OPTIMIZED)/bin/python,$(PYTHON))

@@ -20,7 +20,7 @@ SUBJECTS: Final = {
     ),
     "http": ("gateway", "durable_http", "transfers", "steady_state"),
     "workflows": ("workflows", "long_workflows", "backlog", "heavy_steps", "cluster_limit"),
-    "jobs": ("reminders", "outbox", "delays", "cheap_jobs"),
+    "jobs": ("reminders", "outbox", "delays", "tenants", "cheap_jobs"),
     "state": ("states", "values", "scaling", "find", "list_page", "storage", "on_postgres", "checkout"),
     "topics": ("producer", "pubsub", "many_subscribers", "large_topic"),
     "activations": (

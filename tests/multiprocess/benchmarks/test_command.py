@@ -74,6 +74,17 @@ async def test_delays_cover_each_system(tmp_path: Path):
 
 
 @pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
+async def test_tenants_cover_each_system(tmp_path: Path):
+    done = await benchmarks("tenants", "--quick", "--peers", "--json", str(tmp_path / "out.json"))
+
+    assert done.returncode == 0, done.stderr
+    rows = json.loads((tmp_path / "out.json").read_text())
+    systems = Counter(row["name"].rpartition(": ")[2] for row in rows)
+    assert systems >= Counter({"dbgrains on Redis": 2, "dbgrains on PostgreSQL": 2, "Celery": 2})
+    assert all(row["value"] > 0 for row in rows)
+
+
+@pytest.mark.skipif(binaries() is None, reason="PostgreSQL is not installed")
 async def test_checkout_is_compared_with_asyncpg(tmp_path: Path):
     done = await benchmarks("checkout", "--quick", "--json", str(tmp_path / "out.json"))
 
