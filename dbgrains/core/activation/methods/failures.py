@@ -117,7 +117,10 @@ def grain_error(
             name_driver_error(wrapped, reported._driver_type_name)
     wrapped.__cause__ = error
     wrapped.follow(reported)  # takes over whether the outcome is unknown, and whether and when to retry
-    if wrapped.retryable and not is_repeatable and has_effects(CURRENT_TURN.get() or cell._mailbox_turn):
+    turn = CURRENT_TURN.get() or cell._mailbox_turn
+    if isinstance(error, TimeoutError) and turn is not None and turn.has_unreported_write:
+        wrapped.leave_open()  # `turn_timeout_s`, or the grain's own timeout, has interrupted a write
+    if wrapped.retryable and not is_repeatable and has_effects(turn):
         wrapped.forbid_retry()
     return with_kept_class(wrapped, class_record_of(error)) if isinstance(error, GrainError) else wrapped
 
