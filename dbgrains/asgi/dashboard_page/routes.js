@@ -27,7 +27,7 @@ const FILTERS = {
   kinds: "Filter kinds and methods",
   extensions: "Filter topics",
   topic: "Filter subscribers",
-  reminders: "Filter by grain, method or error",
+  reminders: "Filter by grain, method, group or error",
   workflows: "Runs of one identity",
 };
 
