@@ -74,8 +74,10 @@ class Routing:
         kind_max = 2 * busy_at
         sender_max = self._calls_max if has_sender else kind_max
         method = hosted_method(cluster, kind, name)
-        if method is None or method.mode is TurnMode.FREE:
+        if method is None:
             return False, Limits(kind_max, sender_max, WINDOW_MAX if jobs_max is None else kind_max)
+        if method.mode is TurnMode.FREE:  # its calls wait in no mailbox, so those of one flow need not delay another
+            return False, Limits(kind_max, sender_max, kind_max, line_max=self._calls_max)
         if method.mode is TurnMode.SHARED:
             return jobs_max is None, Limits(kind_max, sender_max, WINDOW_MAX if jobs_max is None else kind_max)
         if (

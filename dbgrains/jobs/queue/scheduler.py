@@ -6,11 +6,15 @@ The tickets of one flow wait in a *line*, first in, first out. The lines take tu
 
 A ticket must pass the `gates` of its receiver, line, sender, group and kind. If one is full, its line is *parked*
 there, and costs nothing until that gate has a permit again. The lines at a gate take turns in the same way.
+
+The permits of a group's limit take a request, and are returned if they stay unused. A busy receiver or kind is full
+again by the time one arrives, so a line could miss both forever. One that has had its turn there *keeps* the permit.
 """
 
 from __future__ import annotations
 
 from bisect import insort
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterable
 from math import inf
 from operator import attrgetter
@@ -27,7 +31,9 @@ _ORDER: Final = attrgetter("at_us", "key")
 class _Line(Slots):
     """Exists while its flow has tickets that wait or are in flight. Its `parents`: kind, group and sender."""
 
-    __slots__ = ("flow", "host", "is_in_rotation", "mailbox", "parents", "path", "tickets", "woken_by")
+    __slots__ = (
+        "flow", "had_turn", "host", "is_in_rotation", "kept", "mailbox", "parents", "path", "tickets", "woken_by",
+    )  # fmt: skip
 
     def __init__(self, flow: Flow, host: Gate | None, parents: list[Slots], mailbox: Mailbox, limit: int) -> None:
         super().__init__(flow, parents[-1], limit, busy_at=inf, few=1)
@@ -38,6 +44,10 @@ class _Line(Slots):
         self.is_in_rotation = False
         """True while it is ready or parked."""
         self.woken_by: Gate | None = None
+        self.had_turn = False
+        """True if its first ticket was woken by any gate but its own."""
+        self.kept: tuple[Gate, Gate] | None = None
+        """The gate whose permit it keeps, and the one that was full."""
 
 
 class Scheduler:
@@ -54,12 +64,16 @@ class Scheduler:
         self._mailboxes: dict[object, Mailbox] = {}
         self._ready: dict[Gate | None, Rotation[_Line]] = {}
         """The lines that are not parked, by host, in the order of the hosts' turns."""
+        self._permits_at = Counter[tuple[Gate, Gate]]()
+        """The permits of a ticket's gate that are kept for another gate, or are in flight in a mailbox."""
 
     def add(self, ticket: Ticket) -> None:
         """Queue a new ticket, or return a released one to its place."""
         line = self._lines.get(ticket.flow) or self._new_line(ticket)
         ticket.flow = line.flow  # so that a backlog shares it
         insort(line.tickets, ticket, key=_ORDER)
+        if line.kept is not None and line.tickets[0].gate is not line.kept[0]:
+            self._return_kept(line)
         self.waiting += 1
         if not line.is_in_rotation:
             self._make_ready(line)
@@ -95,6 +109,7 @@ class Scheduler:
                 for part in parts:
                     self.wake(part)
         if ticket.gate is not None:
+            self._uncount((ticket.gate, line.mailbox))
             ticket.gate.on_release(ticket)
         if line.mailbox.parked:
             self.wake(line.mailbox)
@@ -110,6 +125,7 @@ class Scheduler:
                 self.release(ticket, now)
         for flow, dropped in waiting.items():  # an empty line is deleted at its next turn
             line = self._lines[flow]
+            self._return_kept(line)
             line.tickets = [ticket for ticket in line.tickets if ticket not in dropped]
             self.waiting -= len(dropped)
 
@@ -142,8 +158,11 @@ class Scheduler:
         line, ticket = lines.first, None
         if (woken_by := line.woken_by) is not None:
             line.woken_by = woken_by.woken = None
+            line.had_turn |= bool(line.tickets) and woken_by is not line.tickets[0].gate
         if line.tickets and (full := self._full_gate(line, has_waited=woken_by is not None)) is not None:
             lines.pop()
+            if line.had_turn and woken_by is not None and woken_by is line.tickets[0].gate:
+                self._keep_permit(line, woken_by, full)
             full.parked = full.parked or Rotation()
             full.parked.add(line.path, line)
             self.wake(full)
@@ -161,7 +180,7 @@ class Scheduler:
         """The gate at which the line must wait, if any. Unless it has just waited, parked lines precede it."""
         ticket, now = line.tickets[0], self._now
         gates = [line.mailbox, line, *reversed(line.parents)]
-        if ticket.gate is not None:
+        if ticket.gate is not None and line.kept is None:
             gates.append(ticket.gate)  # last, so that it gets permits only for tickets that can use them
         for gate in gates:
             is_parked_first = gate.parked is not None and gate.woken is None
@@ -170,8 +189,31 @@ class Scheduler:
                 return gate
         return None
 
+    def _keep_permit(self, line: _Line, gate: Gate, full: Gate) -> None:
+        """A group keeps one permit per full gate, so that a slow receiver or kind leaves it the others."""
+        if gate is not full and gate.permits > 0 and (gate, full) not in self._permits_at:
+            gate.permits -= 1
+            line.kept = gate, full
+            self._permits_at[line.kept] += 1
+
+    def _return_kept(self, line: _Line) -> None:
+        if line.kept is not None:
+            self._uncount(line.kept)
+            line.kept[0].on_release(line.tickets[0])
+            line.kept = None
+
+    def _uncount(self, gates: tuple[Gate, Gate]) -> None:
+        if (count := self._permits_at.pop(gates)) > 1:
+            self._permits_at[gates] = count - 1
+
     def _take_from(self, line: _Line) -> Ticket:
         ticket = line.tickets.pop(0)
+        if ticket.gate is not None:
+            self._permits_at[ticket.gate, line.mailbox] += 1
+            if line.kept is not None:
+                self._uncount(line.kept)
+                ticket.gate.permits += 1
+        line.had_turn, line.kept = False, None
         self.waiting -= 1
         ticket.taken_at, ticket.deadline = self._now, line.mailbox.enter(self._now)
         for slots in (*line.parents, line):
@@ -204,7 +246,7 @@ class Scheduler:
             needs_order = flow.is_queued and flow.work == "jobs"
             mailbox = self._mailboxes[receiver] = Mailbox(receiver, self._timeout_s if needs_order else None)
         mailbox.lines += 1
-        line = self._lines[flow] = _Line(flow, host, parents, mailbox, limits.sender_max)
+        line = self._lines[flow] = _Line(flow, host, parents, mailbox, limits.line_max or limits.sender_max)
         return line
 
     def _delete_if_unused(self, line: _Line) -> None:

@@ -41,6 +41,8 @@ class Limits(msgspec.Struct, frozen=True, gc=False):
     receiver_max: int
     adapts: bool = False
     """True if a slow receiver gets fewer calls than `receiver_max`."""
+    line_max: int | None = None
+    """For one flow. By default, `sender_max`."""
 
 
 class Ticket(msgspec.Struct, eq=False):

@@ -125,6 +125,20 @@ def test_slow_endpoint_takes_one_slot_and_keeps_its_order(seed):
     run(scenario, seed)
 
 
+@pytest.mark.parametrize("limit", [{"concurrency": 2}, {"per_second": 5}])
+@pytest.mark.parametrize("others_are_limited", [False, True])
+def test_group_gets_turns_at_a_receiver_that_others_keep_busy(seed, limit, others_are_limited):
+    async def scenario(sim, client, site):
+        others = limit if others_are_limited else {}
+        await send(client, range(100, 200), seconds=0.3, endpoint="shared", group="others", **others)
+        await send(client, range(5), seconds=0.3, endpoint="shared", **limit)
+
+        await sim.until(lambda: set(site.done) >= set("01234"), timeout_s=25)
+        assert [job for job in site.done if len(job) == 1] == list("01234")
+
+    run(scenario, seed)
+
+
 def test_members_take_turns(seed):
     async def scenario(sim, client, site):
         await send(client, range(60), seconds=7, concurrency=1)

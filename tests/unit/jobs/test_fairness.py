@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from dbgrains import Cluster, ConfigError, Grain, Reminders, workflow
+from dbgrains import Cluster, ConfigError, Grain, Reminders, reentrant, workflow
 from dbgrains.jobs.queue import backlog
 from dbgrains.jobs.queue.gates import WINDOW_FIRST
 from dbgrains.testing import virtual_clock
@@ -16,6 +16,10 @@ class Endpoint(Grain):
     async def deliver(self, label: str, seconds: float = 0) -> None:
         STARTED.append(label)
         await asyncio.sleep(seconds)
+
+    @reentrant
+    async def relay(self, label: str, seconds: float = 0) -> None:
+        await self.deliver(label, seconds)
 
     @workflow
     async def follow_up(self, label: str) -> None:
@@ -125,6 +129,17 @@ async def test_hanging_calls_leave_slots_to_other_receivers_senders_and_groups(c
 
     assert [STARTED.count(label) for label in ("first", "last", "grouped")] == [11, 10, 10]
     assert max(STARTED.count(tenant) for tenant in names(40)) <= 40
+
+
+@in_cluster(calls_max=100)
+async def test_hanging_jobs_of_a_reentrant_method_leave_their_receiver_to_other_groups(cluster):
+    relay = cluster.grain(Endpoint, "gateway").relay
+    for _ in range(120):
+        await cluster.outbox.options(group="stuck").call(relay, "stuck", 3600)
+    await cluster.outbox.options(group="healthy").call(relay, "healthy")
+    await asyncio.sleep(1)
+
+    assert (STARTED.count("stuck"), STARTED.count("healthy")) == (100, 1)
 
 
 @in_cluster(Endpoint.kind(jobs_max=10))

@@ -147,6 +147,7 @@ def test_limits_hold_and_no_slot_stays_unused(seed, number):
     scheduler.wake(rate)
     while in_flight := in_flight + scheduler.take(0):
         scheduler.release(in_flight.pop(), 0)
+    assert not scheduler._permits_at
     assert (scheduler.waiting, scheduler._lines, scheduler._slots, scheduler._mailboxes) == (0, {}, {}, {})
 
 
@@ -183,6 +184,40 @@ def test_line_that_needs_an_empty_mailbox_is_not_starved():
         if alone in in_flight:
             break
     assert in_flight[0] is alone
+
+
+class Permits(Gate):
+    returned = 0
+
+    def on_release(self, ticket):
+        self.returned += 1
+
+
+def test_group_that_misses_a_full_kind_keeps_one_permit_until_its_turn_or_its_cancellation():
+    scheduler, _ = scheduler_with()
+    gate, one_slot = Permits(), Limits(1, 10**6, 10**6)
+    limited = [ticket_for(flow_of(number, group="limited"), number, one_slot, gate) for number in range(3)]
+    for ticket in limited:
+        scheduler.add(ticket)
+    for number in range(10):
+        scheduler.add(ticket_for(flow_of("other"), number, one_slot))
+
+    def unused_after_a_late_grant(count):
+        gate.permits = count
+        scheduler.wake(gate)
+        assert not scheduler.take(0)
+        unused, gate.permits = gate.permits, 0
+        return unused
+
+    [running] = scheduler.take(0)
+    assert unused_after_a_late_grant(3) == 3
+    while gate.parked is None or gate.parked.size < 3:
+        scheduler.release(running, 0)
+        [running] = scheduler.take(0)
+    assert unused_after_a_late_grant(3) == 2
+
+    scheduler.drop(limited, 0)
+    assert gate.returned == 1
 
 
 def test_later_calls_in_a_mailbox_time_out_first():
