@@ -125,7 +125,8 @@ async def call_from_here(cluster: CoreCluster, request: CallReminded) -> None:
     if host is None or host.address == cluster.system.address:
         is_exclusive = call is not None and runs_exclusively(cluster, identity.kind, call)
         slots = REMINDERS.require(cluster).job_slots
-        await slots.run(job, identity, send, jobs_max=jobs_max, is_exclusive=is_exclusive)
+        options = None if call is None else call.options
+        await slots.run(job, identity, send, jobs_max=jobs_max, is_exclusive=is_exclusive, options=options)
     else:
         request = replace(request, headers=dict(headers), is_placed=True)
         await cluster.system.root.request_async(PID(host.address, REMINDERS_ID), request, timeout_s)

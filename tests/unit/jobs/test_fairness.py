@@ -151,6 +151,17 @@ async def test_hanging_receivers_with_backlogs_leave_no_slot_of_jobs_max_unused(
     assert (STARTED.count("stuck"), STARTED.count("healthy")) == (9, 50)
 
 
+@in_cluster(Endpoint.kind(jobs_max=10))
+async def test_senders_take_turns_at_the_slots_of_jobs_max(cluster):
+    await cluster.grain(Tenant, "big").send(names(200), seconds=1)
+    await asyncio.sleep(2.5)
+    before = len(STARTED)
+    await cluster.grain(Tenant, "small").send(["own"])
+    await asyncio.sleep(5)
+
+    assert STARTED.index("small") <= before + 1
+
+
 @pytest.mark.parametrize("endpoint", [Endpoint, Endpoint.kind(jobs_max=2)])
 def test_jobs_keep_their_order_behind_one_that_outlasts_several_timeouts(endpoint):
     @in_cluster(endpoint)
