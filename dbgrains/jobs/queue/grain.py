@@ -82,7 +82,7 @@ class QueueActor:
         self._tasks = TaskSet(log, "reminder queue failed")
         self._starts: QueueStarts
         self._calls: dict[Key, Call] = {}
-        """Those of `_starts`."""
+        """The calls in flight of `_starts`."""
         self._clock = SetBackDetector()
         self._changes: list[ReminderChange] = []
         """Outcomes that are not written yet."""

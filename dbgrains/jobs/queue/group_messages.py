@@ -51,6 +51,6 @@ class AuditPermits(msgspec.Struct, frozen=True):
 
 class PermitsInUse(msgspec.Struct, frozen=True):
     held: list[str]
-    """Those that the member has, or waits for, to start jobs."""
+    """The permits that the member has, or waits for, to start jobs."""
     running: list[str]
-    """Those whose attempts run on the member."""
+    """The permits whose attempts run on the member."""
