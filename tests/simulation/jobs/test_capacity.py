@@ -53,7 +53,7 @@ def test_failed_jobs_count_until_they_are_removed():
     async def main(cluster):
         mailer = cluster.grain(Mailer, "main")
         jobs = await mailer.send("dead", 20, delay_s=0)
-        await asyncio.sleep(3600)
+        await asyncio.sleep(60)
 
         assert [await cluster.outbox.status(job) for job in jobs] == ["failed"] * 8
         assert not await mailer.send("dead", 1)

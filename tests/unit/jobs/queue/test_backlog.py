@@ -87,7 +87,9 @@ class Queue:
             assert started == (keys[: len(started)] if flow.receiver.identity in self.stuck else keys)
 
 
-@pytest.mark.parametrize("number", range(25))
+@pytest.mark.parametrize(
+    "number", [0, 1, 2, *(pytest.param(more, marks=pytest.mark.thorough) for more in range(3, 40))]
+)
 def test_random_backlog_starts_whole_and_in_order(seed, number):
     draw = random.Random(f"{seed} {number}")
     senders, receivers = draw.choice([1, 3, 30, 2000]), draw.choice([2, 5, 40, 2000])

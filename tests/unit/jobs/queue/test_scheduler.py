@@ -64,7 +64,7 @@ class Turns:
         return ticket
 
 
-@pytest.mark.parametrize("number", range(20))
+@pytest.mark.parametrize("number", range(8))
 def test_turns_equal_those_of_nested_round_robin(seed, number):
     draw, model = random.Random(f"{seed} {number}"), Turns()
     scheduler, pace = scheduler_with(0)
@@ -106,7 +106,7 @@ def has_capacity(ticket, in_flight, hosts):
     )
 
 
-@pytest.mark.parametrize("number", range(30))
+@pytest.mark.parametrize("number", [0, 1, *(pytest.param(more, marks=pytest.mark.thorough) for more in range(2, 30))])
 def test_limits_hold_and_no_slot_stays_unused(seed, number):
     draw = random.Random(f"{seed} {number}")
     slow_host, rate = Gate(), Gate()

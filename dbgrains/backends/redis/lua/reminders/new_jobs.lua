@@ -7,8 +7,10 @@ for i = 1, #KEYS / 2 do
   local member, time = ARGV[3 * i - 2], ARGV[3 * i - 1]
   local due = time:sub(1, 1) == '+' and now + int(time) or int(time)
   local entry = dec(now) .. '\n' .. dec(due) .. '\n' .. ARGV[3 * i]
-  answer[i + 1] = redis.call('HSETNX', KEYS[2 * i - 1], member:match('[^|]*$'), entry)
+  local field = member:match('|([^|]*)$')
+  answer[i + 1] = redis.call('HGET', KEYS[2 * i - 1], field) and 0 or 1
   if answer[i + 1] == 1 then
+    redis.call('HSET', KEYS[2 * i - 1], field, entry)
     redis.call('ZADD', KEYS[2 * i], dec(math.max(due, now)), member)
   end
 end
