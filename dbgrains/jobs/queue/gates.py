@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, override
 
 from dbgrains.jobs.queue.rotation import Rotation
@@ -12,6 +13,7 @@ if TYPE_CHECKING:
 FEW: Final = 4
 """The calls that a sender or group may have in flight although its kind is busy."""
 
+WINDOW_MIN: Final = 2
 WINDOW_FIRST: Final = 16
 WINDOW_MAX: Final = 64
 QUICK_S: Final = 1.0
@@ -82,11 +84,11 @@ class Mailbox(Gate):
     one before. When those have used up half of the timeout, the mailbox gets no further call until it is empty.
     """
 
-    __slots__ = ("_deadline", "_timeout_s", "calls", "key", "lines")
+    __slots__ = ("_deadline", "_left_at", "_timeout_s", "calls", "key", "lines")
 
     def __init__(self, key: object, timeout_s: float | None) -> None:
         """`timeout_s` is None if the calls need no order."""
-        self.key, self._timeout_s, self._deadline = key, timeout_s, 0.0
+        self.key, self._timeout_s, self._deadline, self._left_at = key, timeout_s, 0.0, -inf
         self.permits = WINDOW_FIRST
         """The window: the calls that it may have in flight, if they adapt to its speed."""
         self.parked = self.woken = None
@@ -107,6 +109,9 @@ class Mailbox(Gate):
         self._deadline = now + timeout_s if self.calls == 1 else self._deadline - timeout_s / DEADLINE_STEPS
         return self._deadline
 
-    def leave(self, duration_s: float) -> None:
+    def leave(self, sent_at: float, now: float) -> None:
+        """Adapt the window to the receiver's time per call. The wait behind the previous call is not part of that."""
         self.calls -= 1
-        self.permits = min(WINDOW_MAX, self.permits + 1) if duration_s < QUICK_S else max(1, self.permits // 2)
+        is_quick = (now - max(sent_at, self._left_at)) * self.permits < QUICK_S
+        self.permits = min(WINDOW_MAX, self.permits + 1) if is_quick else max(WINDOW_MIN, self.permits // 2)
+        self._left_at = now

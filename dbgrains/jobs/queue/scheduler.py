@@ -97,7 +97,7 @@ class Scheduler:
         """Free the slots of a ticket that was taken."""
         assert ticket.taken_at is not None
         self._now, line = now, self._lines[ticket.flow]
-        line.mailbox.leave(now - ticket.taken_at)
+        line.mailbox.leave(ticket.taken_at, now)
         ticket.taken_at = None
         for slots in (*line.parents, line):  # a line that waits for the kind precedes this one
             slots.calls -= 1

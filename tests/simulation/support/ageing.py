@@ -49,6 +49,7 @@ CACHES = {
     "FrameEncoder",
     "Inbound.targets",
     "LocationCache",
+    "OutboxCapacity._new_jobs",
     "PublishKeys._keys",
     "QueueActivator._active_until",
     "Rendezvous._owners",

@@ -10,8 +10,9 @@ from itertools import pairwise
 
 import pytest
 
-from dbgrains import DbgrainsError, Grain, GrainError, Reminders, workflow
+from dbgrains import Grain, Reminders, workflow
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.simulation.workflows.limits import insist, stored_by_limits
 from tests.support.parameters import thorough_after_first
 
 MANY_RUNS = int(os.environ.get("DBGRAINS_LIMIT_RUNS", "150"))
@@ -66,20 +67,6 @@ def simulate(scenario, seed, *, seconds_max, **numbers):
         await sim.until(lambda: not stored_by_limits(sim), timeout_s=45)  # sooner than an audit could clean up
 
     Simulation(Stage(kinds=lambda sim: [Order], extensions=lambda sim: [Reminders()]), seed=seed).run(run)
-
-
-def stored_by_limits(sim):
-    return [state for key, state in sim.shard().states.items() if key.startswith("dbgrains.limit/")]
-
-
-async def insist(client, call):
-    while True:
-        try:
-            return await client.process.run(call())
-        except GrainError:
-            raise
-        except DbgrainsError:
-            await asyncio.sleep(0.5)
 
 
 async def start(client, order):

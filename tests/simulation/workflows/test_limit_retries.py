@@ -8,7 +8,7 @@ import pytest
 from dbgrains import Grain, Reminders, workflow
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.workflows.replay.claims import QUEUED_MAX
-from tests.simulation.workflows.test_cluster_limit import insist, stored_by_limits
+from tests.simulation.workflows.limits import insist, stored_by_limits
 
 
 class Printer:

@@ -113,7 +113,7 @@ async def test_senders_take_turns_at_a_slow_receiver(cluster):
     await cluster.grain(Tenant, "small").send(["only"])
     await asyncio.sleep(10)
 
-    assert STARTED.index("small") <= before + 2
+    assert STARTED.index("small") <= before + 3
 
 
 @in_cluster(calls_max=40)

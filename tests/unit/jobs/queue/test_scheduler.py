@@ -233,14 +233,14 @@ def test_later_calls_in_a_mailbox_time_out_first():
     assert [round(ticket.deadline, 2) for ticket in scheduler.take(290)] == [590, 589.93]
 
 
-@pytest.mark.parametrize(("duration_s", "window"), [(0.01, 64), (2, 1)])
-def test_window_follows_the_speed_of_its_receiver(duration_s, window):
+@pytest.mark.parametrize(("duration_s", "windows"), [(0.001, {64}), (0.1, range(5, 12)), (2, {2})])
+def test_window_follows_the_speed_of_its_receiver(duration_s, windows):
     scheduler, _ = scheduler_with()
     for number in range(500):
         scheduler.add(ticket_for(flow_of(), number, Limits(10**6, 10**6, 64, adapts=True)))
-    for round_ in range(5):
-        taken = scheduler.take(round_ * duration_s)
-        for ticket in taken:
-            scheduler.release(ticket, (round_ + 1) * duration_s)
+    in_flight = []
+    for number in range(200):
+        in_flight += scheduler.take(number * duration_s)
+        scheduler.release(in_flight.pop(0), (number + 1) * duration_s)
 
-    assert len(taken) == window
+    assert len(in_flight) + 1 in windows
