@@ -22,10 +22,10 @@ import uvloop
 
 from benchmarks.fixtures.seeding import a_database
 from dbgrains import Cluster, ClusterConfig, Grain
-from dbgrains.jobs.outbox import Outbox
 from dbgrains.jobs.queue.job_entries import new_job
 from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.jobs.queue.store import DuePage, FullReminderStore, Place, StoredReminder, exact_time_us
+from dbgrains.outbox.outbox import Outbox
 
 CLUSTER: Final = "backlog"
 SENDERS: Final = 20

@@ -13,7 +13,7 @@ from dbgrains.jobs.queue.rules import ATTEMPTS, JobStatus
 
 if TYPE_CHECKING:
     from dbgrains.api.cluster import Cluster
-    from dbgrains.jobs.outbox import Outbox, OutboxWithOptions
+    from dbgrains.outbox.outbox import Outbox, OutboxWithOptions
 
 
 class _BlockingCluster(Protocol):

@@ -41,7 +41,7 @@ def is_database_full(error: BaseException) -> bool:
     if isinstance(error, RequestTimeoutError):  # of a publish; the caller may have wrapped the topic's error
         return error.outcome is Outcome.NOT_STARTED and _has_mark(error.__cause__ or error)
     raised, text = (error.raised, error.text) if isinstance(error, ActorFailedError) else (type(error), error)
-    # `jobs/attempts` reports a failure of its own write as a plain RequestError.
+    # `outbox/attempts` reports a failure of its own write as a plain RequestError.
     return raised in (StorageUnavailableError, RequestError) and _has_mark(text)
 
 

@@ -14,12 +14,12 @@ from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.core.membership.heartbeat import GossipKeys, MemberHeartbeat
 from dbgrains.interfaces.capabilities import gauge_of, has_member, renewal_latency_of, storage_of
 from dbgrains.interfaces.plugins import StoredLookup
-from dbgrains.jobs.extension import Reminders
 from dbgrains.jobs.queue.group_backlogs import oldest_and_largest
 from dbgrains.jobs.queue.messages import BacklogReport, GroupBacklog, JobProblems
 from dbgrains.management.member.activity import longest_turns
 from dbgrains.management.member.databases import DATABASES
 from dbgrains.management.member.messages import TurnRow
+from dbgrains.outbox.extension import Reminders
 from dbgrains.process.process_memory import tightest_limit
 from dbgrains.pubsub.topics import Topics
 from dbgrains.telemetry.call_metrics import CallMetrics, DurationHistogram

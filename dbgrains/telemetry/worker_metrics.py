@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, cast
 from weakref import WeakKeyDictionary
 
 from dbgrains.api.cluster import Cluster
+from dbgrains.core.cluster.cluster import CoreCluster
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.management.client.inspector import Inspector
 from dbgrains.management.member.messages import MetricsReport, ReportMetrics
+from dbgrains.management.member.operator import METRICS_REPORTERS
 from dbgrains.process.web_worker import server_id
 from dbgrains.telemetry.prometheus import page
 
@@ -47,8 +49,12 @@ async def page_of_workers(cluster: Cluster, port: int | None) -> bytes:
     return merge_pages(found for _, found in sorted(pages.items())) + "".join(silent).encode()
 
 
-def report_metrics(cluster: Cluster, asked: ReportMetrics) -> MetricsReport:
+def _report_metrics(asked_member: CoreCluster, asked: ReportMetrics) -> MetricsReport:
+    cluster = cast("Cluster", asked_member)
     return MetricsReport(page(cluster).decode() if _serves(cluster, asked) else "")
+
+
+METRICS_REPORTERS.append(_report_metrics)
 
 
 def _host(address: str) -> str:

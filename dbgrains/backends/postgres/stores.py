@@ -16,7 +16,7 @@ from dbgrains.backends.postgres.url import parse_url
 from dbgrains.config import check_count, check_positive, check_text
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError
-from dbgrains.jobs.extension import Reminders
+from dbgrains.outbox.extension import Reminders
 from dbgrains.pubsub.topics import Topics
 
 if TYPE_CHECKING:

@@ -3,7 +3,7 @@
 `store` defines the storage protocol, and `dbgrains/backends/redis/reminders` implements it for Redis. The store divides
 its entries into queues. One `grain` per queue calls the entries that are due, and `rules` decides what follows a call,
 without I/O. `activator` keeps these grains active and spreads them over the members. `runtime` is the internal side of
-the public `Reminders` (`jobs/extension`), and `service` responds to other processes. `sending` makes each call, and
+the public `Reminders` (`outbox/extension`), and `service` responds to other processes. `sending` makes each call, and
 `calls` identifies it.
 
 What starts next is decided without I/O, by one `scheduler` per member, with its `tickets`, `gates` and `rotation`.

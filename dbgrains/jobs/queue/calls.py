@@ -59,7 +59,7 @@ class CallId(NamedTuple):
 
     @property
     def original(self) -> CallId:
-        """The id that the application has. It also stands for the job's reruns: see `jobs/rerun`."""
+        """The id that the application has. It also stands for the job's reruns: see `outbox/rerun`."""
         return CallId(self.grain, ".".join(self.number.split(".")[:2]))
 
     @property

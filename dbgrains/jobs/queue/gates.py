@@ -1,14 +1,11 @@
-"""The limits at which the scheduler's lines wait. No I/O."""
+"""The gates that limit calls in flight. No I/O."""
 
 from __future__ import annotations
 
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, override
+from typing import Final, override
 
-from dbgrains.jobs.queue.rotation import Rotation
-
-if TYPE_CHECKING:
-    from dbgrains.jobs.queue.tickets import Ticket
+from dbgrains.jobs.queue.tickets import Gate, Ticket
 
 FEW: Final = 4
 """The calls that a sender or group may have in flight although its kind is busy."""
@@ -21,29 +18,6 @@ QUICK_S: Final = 1.0
 
 DEADLINE_STEPS: Final = 4096
 """The deadlines in a mailbox are this fraction of the timeout apart: 73 ms by default."""
-
-
-class Gate:
-    """Lets a ticket start for one of its `permits`, which its owner adds with `Pacer.allow`, and may take back."""
-
-    __slots__ = ("parked", "permits", "woken")
-
-    def __init__(self, permits: int = 0) -> None:
-        self.permits = permits
-        self.parked: Rotation[Any] | None = None
-        """The lines that wait here."""
-        self.woken: object = None
-        """The line that was parked here, and has a permit reserved until its turn."""
-
-    def free_for(self, ticket: Ticket, now: float) -> int:
-        """How many such tickets may start now."""
-        return self.permits
-
-    def on_empty(self) -> None:
-        """Called, possibly repeatedly, while a ticket waits for a permit. It must not call the scheduler."""
-
-    def on_release(self, ticket: Ticket) -> None:
-        """Called for the `gate` of a ticket that has used a permit, when it ends. It must not call the scheduler."""
 
 
 class Slots(Gate):

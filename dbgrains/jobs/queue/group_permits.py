@@ -19,8 +19,8 @@ from weakref import WeakValueDictionary
 from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import DbgrainsError, Outcome, RequestError
-from dbgrains.jobs.queue.gates import Gate
 from dbgrains.jobs.queue.group_messages import WAIT_S, Permits, PermitsInUse, ReportPermits, TakePermits
+from dbgrains.jobs.queue.tickets import Gate
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import PERMIT_HEADER, UNSURE_HEADER
 from dbgrains.model.identity import GROUP_KIND, encoded

@@ -23,10 +23,9 @@ from dbgrains.actor.pid import PID
 from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError
-from dbgrains.jobs.queue.gates import Gate
 from dbgrains.jobs.queue.messages import REMINDERS_ID, GetHolds
 from dbgrains.jobs.queue.scheduler import Scheduler
-from dbgrains.jobs.queue.tickets import Flow, Limits, Ticket
+from dbgrains.jobs.queue.tickets import Flow, Gate, Limits, Ticket
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity, shard_of
 from dbgrains.model.placement import PlacementRequest, RendezvousStrategy
@@ -114,13 +113,13 @@ class Pacer:
         """Start all tickets that may start now."""
         while self.scheduler.waiting and (taken := self.scheduler.take(self._now())):
             self._latest_grain = taken[-1].key[0]
-            by_owner: dict[Callable[[Sequence[Ticket]], asyncio.Future[None] | None], list[Ticket]] = {}
+            by_owner: dict[Callable[[Sequence[Ticket]], Awaitable[None] | None], list[Ticket]] = {}
             for ticket in taken:
                 by_owner.setdefault(ticket.start, []).append(ticket)
             for start, tickets in by_owner.items():
                 if (starting := start(tickets)) is not None:
-                    self._starts.add(starting)
-                    starting.add_done_callback(self._starts.discard)
+                    self._starts.add(started := asyncio.ensure_future(starting))
+                    started.add_done_callback(self._starts.discard)
 
     def allow(self, gate: Gate, count: int) -> None:
         """Add permits to the gate of some tickets."""

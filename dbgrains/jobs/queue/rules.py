@@ -171,7 +171,7 @@ class Progress(msgspec.Struct, frozen=True, omit_defaults=True):
     waiting: dict[str, str | int] | None = None
     """This and `steps` mark a job that is half-way through its steps: see `stepped_jobs`."""
     running: bool = False
-    """True if an attempt of a job has written this entry, and has no outcome yet: see `jobs.attempts`."""
+    """True if an attempt of a job has written this entry, and has no outcome yet: see `outbox.attempts`."""
     losses: int = 0
     """Consecutive attempts that ended without an outcome."""
     steps: int = 0

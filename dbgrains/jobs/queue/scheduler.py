@@ -20,9 +20,9 @@ from math import inf
 from operator import attrgetter
 from typing import Final
 
-from dbgrains.jobs.queue.gates import Gate, Mailbox, Slots
+from dbgrains.jobs.queue.gates import Mailbox, Slots
 from dbgrains.jobs.queue.rotation import URGENT, Rotation
-from dbgrains.jobs.queue.tickets import Flow, Ticket
+from dbgrains.jobs.queue.tickets import Flow, Gate, Ticket
 from dbgrains.model.identity import ClusterIdentity
 
 _ORDER: Final = attrgetter("at_us", "key")

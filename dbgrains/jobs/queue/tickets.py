@@ -1,17 +1,14 @@
-"""What the scheduler knows of due work: its `Ticket`, its `Flow` and its `Limits`."""
+"""What the scheduler knows of due work: its `Ticket`, its `Flow`, its `Limits`, and a `Gate` that it must pass."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Literal
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Literal
 
 import msgspec
 
+from dbgrains.jobs.queue.rotation import Rotation
 from dbgrains.model.identity import ClusterIdentity
-
-if TYPE_CHECKING:
-    from dbgrains.jobs.queue.gates import Gate
 
 type Key = tuple[str, str]
 """The grain and name of an entry."""
@@ -45,6 +42,29 @@ class Limits(msgspec.Struct, frozen=True, gc=False):
     """For one flow. By default, `sender_max`."""
 
 
+class Gate:
+    """Lets a ticket start for one of its `permits`, which its owner adds with `Pacer.allow`, and may take back."""
+
+    __slots__ = ("parked", "permits", "woken")
+
+    def __init__(self, permits: int = 0) -> None:
+        self.permits = permits
+        self.parked: Rotation[Any] | None = None
+        """The lines that wait here."""
+        self.woken: object = None
+        """The line that was parked here, and has a permit reserved until its turn."""
+
+    def free_for(self, ticket: Ticket, now: float) -> int:
+        """How many such tickets may start now."""
+        return self.permits
+
+    def on_empty(self) -> None:
+        """Called, possibly repeatedly, while a ticket waits for a permit. It must not call the scheduler."""
+
+    def on_release(self, ticket: Ticket) -> None:
+        """Called for the `gate` of a ticket that has used a permit, when it ends. It must not call the scheduler."""
+
+
 class Ticket(msgspec.Struct, eq=False):
     """One version of a due entry, without its arguments."""
 
@@ -53,7 +73,7 @@ class Ticket(msgspec.Struct, eq=False):
     at_us: int
     flow: Flow
     limits: Limits
-    start: Callable[[Sequence[Ticket]], asyncio.Future[None] | None]
+    start: Callable[[Sequence[Ticket]], Awaitable[None] | None]
     """Starts the tickets that the scheduler has chosen, in order. The result is done when their calls were sent."""
     gate: Gate | None = None
     """A further limit, whose permits come from outside the scheduler."""

@@ -12,7 +12,7 @@ from dbgrains import readonly
 from dbgrains.api.grain import Grain
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import DbgrainsError
-from dbgrains.jobs.extension import Reminders
+from dbgrains.outbox.extension import Reminders
 from dbgrains.state.value import State
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from tests.simulation.support.random_faults import strike

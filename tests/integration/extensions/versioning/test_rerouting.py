@@ -290,7 +290,7 @@ async def test_operators_see_mixed_versions():
 async def test_outbox_calls_run_on_newer_member(method: str, arguments: tuple[Any, ...], is_tracked: bool, monkeypatch):
     store, losses = MemoryReminderStore(), []
     monkeypatch.setattr("dbgrains.jobs.queue.starts.is_tracked", lambda *_, **__: is_tracked)
-    monkeypatch.setattr("dbgrains.jobs.attempts.after_loss", lambda *args: losses.append(args) or after_loss(*args))
+    monkeypatch.setattr("dbgrains.outbox.attempts.after_loss", lambda *args: losses.append(args) or after_loss(*args))
     async with cluster_of(1, kinds=[Old], client=True, extensions=lambda: [Reminders(store)]) as cluster:
         client, older = cluster.client, cluster.members[0]
         await client.outbox.call(client.grain(Old, "0").add, "tea")

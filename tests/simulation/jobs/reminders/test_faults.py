@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from dbgrains.api.grain import Grain
-from dbgrains.jobs.extension import Reminders
 from dbgrains.jobs.queue.messages import QUEUE_KIND
 from dbgrains.jobs.queue.store import QUEUES_MIN
 from dbgrains.jobs.reminders.schedule import to_us
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.model.identity import ClusterIdentity, shard_of
 from dbgrains.model.topology import Member
+from dbgrains.outbox.extension import Reminders
 from dbgrains.state.transaction import transaction
 from dbgrains.state.value import State
 from dbgrains.testing.simulation.simulation import Simulation, Stage, simulated_config

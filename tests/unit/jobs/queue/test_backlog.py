@@ -7,11 +7,10 @@ import pytest
 
 from dbgrains.jobs.queue import backlog
 from dbgrains.jobs.queue.backlog import Backlog
-from dbgrains.jobs.queue.gates import Gate
 from dbgrains.jobs.queue.memory import ReminderTable
 from dbgrains.jobs.queue.scheduler import Scheduler
 from dbgrains.jobs.queue.store import Place
-from dbgrains.jobs.queue.tickets import Flow, Limits, Ticket
+from dbgrains.jobs.queue.tickets import Flow, Gate, Limits, Ticket
 from dbgrains.model.identity import ClusterIdentity
 
 PAGE = 16

@@ -19,12 +19,12 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.api.grain import Grain
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import ClusterNotRunningError, StorageUnavailableError
-from dbgrains.jobs.extension import Reminders
 from dbgrains.jobs.queue.memory import MemoryReminderStore
 from dbgrains.jobs.queue.messages import QUEUE_KIND
 from dbgrains.jobs.queue.rules import Plan
 from dbgrains.jobs.queue.store import ReminderChange
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
+from dbgrains.outbox.extension import Reminders
 from dbgrains.state.session import session_of
 from dbgrains.state.value import State
 from dbgrains.telemetry.request_context import RequestContext

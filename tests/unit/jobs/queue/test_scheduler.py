@@ -5,10 +5,10 @@ from collections import Counter
 
 import pytest
 
-from dbgrains.jobs.queue.gates import FEW, Gate
+from dbgrains.jobs.queue.gates import FEW
 from dbgrains.jobs.queue.rotation import URGENT_TURNS
 from dbgrains.jobs.queue.scheduler import Scheduler
-from dbgrains.jobs.queue.tickets import Flow, Limits, Ticket
+from dbgrains.jobs.queue.tickets import Flow, Gate, Limits, Ticket
 from dbgrains.model.identity import ClusterIdentity
 
 UNLIMITED = Limits(10**6, 10**6, 10**6)

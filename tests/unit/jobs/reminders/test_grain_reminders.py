@@ -13,11 +13,11 @@ from dbgrains.api.cluster import Cluster
 from dbgrains.api.grain import Grain
 from dbgrains.core.grains.grain import oneway, reentrant
 from dbgrains.errors import ConfigError, GrainError
-from dbgrains.jobs.extension import Reminders
 from dbgrains.jobs.queue.memory import MemoryReminderStore
 from dbgrains.jobs.queue.messages import GiveUpReminder, ListReminders, RetryReminder
 from dbgrains.jobs.queue.service import ReminderService
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
+from dbgrains.outbox.extension import Reminders
 
 DAY = timedelta(days=1)
 

@@ -11,13 +11,13 @@ import pytest
 from dbgrains import Cluster, Grain, State, transaction
 from dbgrains.backends.redis.reminders import RedisReminderStore
 from dbgrains.errors import GrainError, ReminderOutdatedError
-from dbgrains.jobs.extension import Reminders
 from dbgrains.jobs.queue.calls import headers_for
 from dbgrains.jobs.queue.memory import MemoryReminderStore
 from dbgrains.jobs.queue.messages import REMINDERS_ID, CallReminded
 from dbgrains.jobs.queue.rules import Progress
 from dbgrains.jobs.reminders.schedule import to_us
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
+from dbgrains.outbox.extension import Reminders
 
 DAY = timedelta(days=1)
 

@@ -16,7 +16,6 @@ from dbgrains.config.durations import check_seconds
 from dbgrains.core.grains.kind import ClusterKind, SystemKind
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.interfaces.capabilities import capability, storage_of
-from dbgrains.jobs.installation import install_reminders
 from dbgrains.jobs.queue.calls import receiver_of
 from dbgrains.jobs.queue.grain import QueueActor
 from dbgrains.jobs.queue.group_limit import GroupLimit
@@ -28,9 +27,10 @@ from dbgrains.jobs.queue.rate_waits import RateWaits
 from dbgrains.jobs.queue.service import register_messages
 from dbgrains.jobs.queue.store import CreatesReminderStore, PassesTime, latest_us
 from dbgrains.jobs.reminders.times import as_timedelta
-from dbgrains.jobs.runtime import JobRuntime
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import GROUP_KIND
+from dbgrains.outbox.installation import install_reminders
+from dbgrains.outbox.runtime import JobRuntime
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster

@@ -27,7 +27,6 @@ from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.reference import GrainReference, attribute_of, own_reference, recorded_call
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import ReminderWrite
-from dbgrains.jobs.outbox import Outbox, stored_call
 from dbgrains.jobs.queue.calls import CallId, calling_outbox, is_publish
 from dbgrains.jobs.queue.failed_keys import free_key, must_give_way
 from dbgrains.jobs.queue.job_entries import find_job, latest_id, new_job, parse_job_id, status_of, with_successor
@@ -35,9 +34,10 @@ from dbgrains.jobs.queue.key_entries import KeyEntries
 from dbgrains.jobs.queue.rules import JobStatus, Plan, StoredCall, Successor
 from dbgrains.jobs.queue.stepped_jobs import is_stopped
 from dbgrains.jobs.queue.store import separate_databases_error
-from dbgrains.jobs.rerun import Rerun
 from dbgrains.model.headers import FAILURE_HEADER
 from dbgrains.model.identity import key_form
+from dbgrains.outbox.outbox import Outbox, stored_call
+from dbgrains.outbox.rerun import Rerun
 from dbgrains.state.checks.mistakes import JOB_AT_EACH_ACTIVATION, report
 from dbgrains.state.session import session_of
 

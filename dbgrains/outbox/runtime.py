@@ -7,15 +7,15 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from dbgrains.core.cluster.slots import JOB_TRACKER
-from dbgrains.jobs.attempts import check_reminder, record_attempt
-from dbgrains.jobs.grain_outbox import GrainOutbox
-from dbgrains.jobs.outbox import Outbox
 from dbgrains.jobs.queue.calls import job_of, parse_job_header
 from dbgrains.jobs.queue.job_entries import ended_jobs
 from dbgrains.jobs.queue.runtime import ReminderRuntime
 from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.jobs.queue.store import FullReminderStore, database_time_us
 from dbgrains.model.headers import PERMIT_HEADER
+from dbgrains.outbox.attempts import check_reminder, record_attempt
+from dbgrains.outbox.grain_outbox import GrainOutbox
+from dbgrains.outbox.outbox import Outbox
 from dbgrains.state.receipts.job_journal import has_stored_steps
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from dbgrains.jobs.queue.slot import REMINDERS
 
 if TYPE_CHECKING:
     from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.jobs.extension import Reminders
-    from dbgrains.jobs.runtime import JobRuntime
+    from dbgrains.outbox.extension import Reminders
+    from dbgrains.outbox.runtime import JobRuntime
 
 REMINDERS_EXTENSION: Final[Slot[Reminders]] = Slot(REMINDERS.name, REMINDERS.missing)
 """The object that applications see as `cluster.reminders`."""
