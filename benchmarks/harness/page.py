@@ -17,7 +17,7 @@ IN_MANUAL: Final = (
 
 SELECTION: Final = (
     *IN_MANUAL, "lookups", "pubsub", "gossip", "activation", "steady_state", "local_request", "remote_request",
-    "long_workflows", "gateway", "states", "transports", "overload", "features", "on_postgres",
+    "long_workflows", "gateway", "states", "transports", "overload", "features", "on_postgres", "checkout", "tenants",
 )  # fmt: skip
 """The published benchmarks, most important first."""
 
