@@ -5,7 +5,6 @@ Each is imported on first access, because some tools need pytest or an extra. Th
 
     cluster_fixture                    several members in one process; start here
     redis_server                       a real Redis server
-    redis_deployments                  real Sentinel and Redis Cluster deployments
     postgres_server                    a real PostgreSQL server
     fake_consul, fake_kubernetes       fake registries with fault injection, built on `fake_server`
     member_process                     members as subprocesses that can be killed or paused

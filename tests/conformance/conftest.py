@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Mapping
 
 import pytest
 
-from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
+from tests.support.redis_deployments import ClusterServers
 from tests.support.redis_servers import REDIS_SERVERS
 
 

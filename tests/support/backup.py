@@ -11,13 +11,14 @@ from dbgrains import (
     RedisIdentityStorage,
 )
 from dbgrains.backup.databases import ExportBackend, PostgresExportBackend, RedisExportBackend
-from dbgrains.backup.export import Exported, Imported, export_grains, import_grains
+from dbgrains.backup.export import Exported, export_grains
 from dbgrains.backup.file_format import (
     FORMAT,
     ExportWriter,
     Head,
     check_export,
 )
+from dbgrains.backup.restore import Imported, import_grains
 
 
 def redis_place(name: str, url: str) -> RedisExportBackend:

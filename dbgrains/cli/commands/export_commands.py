@@ -26,8 +26,9 @@ from dbgrains.backup.databases import (
     RedisExportBackend,
     schemas_in,
 )
-from dbgrains.backup.export import Exported, Imported, export_grains, import_grains
+from dbgrains.backup.export import Exported, export_grains
 from dbgrains.backup.file_format import FORMAT, FORMAT_WITHOUT_TOPICS, LINE_MB_MAX, ExportWriter, Head, check_export
+from dbgrains.backup.restore import Imported, import_grains
 from dbgrains.backup.topics import ImportedTopics, import_topics
 from dbgrains.cli.observer import CLUSTER_VARIABLE, DEFAULT_REDIS_URL, POSTGRES_VARIABLE, Address
 from dbgrains.cli.options import AsJson, inspects_cluster

@@ -31,11 +31,11 @@ from dbgrains.interfaces.state_index import IndexWrite
 from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, SaveCode, SaveReply, Write
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from dbgrains.testing.redis_deployments import SentinelServers
 from tests.conformance.support.activation import Activation
 from tests.integration.support.redis_storage import storage_on
 from tests.long.chaos.proxy import Proxy, Way
 from tests.support.claims import claim
+from tests.support.redis_deployments import SentinelServers
 from tests.support.redis_replica import paused, replicated
 from tests.support.redis_servers import ALL_SERVERS, Redis62
 from tests.support.waiting import until

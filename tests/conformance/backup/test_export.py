@@ -28,7 +28,7 @@ from dbgrains import (
     transaction,
 )
 from dbgrains.backup.databases import PostgresExportBackend, RedisExportBackend
-from dbgrains.backup.export import Exported, Imported
+from dbgrains.backup.export import Exported
 from dbgrains.backup.file_format import (
     FORMAT,
     ExportedGrain,
@@ -37,6 +37,7 @@ from dbgrains.backup.file_format import (
     Head,
     read_export,
 )
+from dbgrains.backup.restore import Imported
 from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.jobs.queue.calls import FORGET
 from dbgrains.jobs.queue.rules import Plan, Progress
@@ -45,9 +46,9 @@ from dbgrains.model.identity import key_form, shard_of
 from dbgrains.state.session import IMPORTED, is_partial
 from dbgrains.testing.cluster_fixture import open_storage
 from dbgrains.testing.postgres_server import PostgresServer
-from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from tests.support.backup import exported, imported, postgres_place, redis_place
+from tests.support.redis_deployments import ClusterServers
 
 MANY = 2_500
 """Entries of a map that needs several parts."""

@@ -19,9 +19,9 @@ from dbgrains import (
 )
 from dbgrains.jobs.queue.calls import CallId
 from dbgrains.testing.postgres_server import PostgresServer
-from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.support.accounts import Account, on_redis
+from tests.support.redis_deployments import ClusterServers
 from tests.support.waiting import until
 
 NAMES = "abcdef"

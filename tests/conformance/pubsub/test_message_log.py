@@ -7,8 +7,8 @@ import pytest
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.testing.conformance.message_log import MakeStore, MessageLogSuite
-from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
+from tests.support.redis_deployments import ClusterServers
 
 TIMEOUT_S = 10.0
 

@@ -26,10 +26,10 @@ from dbgrains import (
 )
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.testing.postgres_server import PostgresServer
-from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.support.accounts import on_redis
 from tests.support.old_steps import fail_after_a_step
+from tests.support.redis_deployments import ClusterServers
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow

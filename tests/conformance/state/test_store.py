@@ -18,11 +18,11 @@ from dbgrains.state.database_store import PagedDatabaseStore
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.testing.conformance.state_index import IndexedStoreSuite
 from dbgrains.testing.conformance.state_store import StateStoreSuite
-from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.support.activation import IDENTITY, Activation
 from tests.conformance.support.storage_factories import Factory, MemoryFactory, ServerFactory
 from tests.support.claims import claim
+from tests.support.redis_deployments import ClusterServers
 
 
 class InMemory:

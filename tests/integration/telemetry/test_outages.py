@@ -29,8 +29,8 @@ from dbgrains.cli.doctor.command import examine
 from dbgrains.cli.observer import Address
 from dbgrains.telemetry.prometheus import MetricsServer, page
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from dbgrains.testing.redis_deployments import SentinelServers
 from dbgrains.testing.redis_server import EmbeddedRedis, free_port
+from tests.support.redis_deployments import SentinelServers
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(180)

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from redis import Redis
 
-from dbgrains.testing.redis_deployments import SentinelServers
 from dbgrains.testing.redis_server import RedisServer
 from tests.support.postgres_standby import PostgresPair, Server
+from tests.support.redis_deployments import SentinelServers
 
 _SYNC_AT_ONCE = {"repl-diskless-sync-delay": 0}
 

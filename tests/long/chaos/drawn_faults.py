@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from dbgrains.testing.redis_deployments import SentinelServers
 from dbgrains.testing.redis_server import RedisServer, embedded_binary
 from tests.long.chaos.deployment import Deployment
 from tests.long.chaos.faults_of_redis import BEHIND, start_with_other_settings
 from tests.long.chaos.proxy import Proxy, Way
 from tests.long.chaos.soaks import FAULTS as REDIS_FAULTS
+from tests.support.redis_deployments import SentinelServers
 
 CLOCK_LIBRARIES = sorted(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"))
 

@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import groupby
 
-from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.long.chaos import (
     faults_of_members,
@@ -23,6 +22,7 @@ from tests.long.chaos.judge import double_activations, lost_updates
 from tests.long.chaos.member import DATABASE, Used, now
 from tests.long.chaos.network import Network, what_is_missing
 from tests.long.chaos.row import Outcome, Row, Stand
+from tests.support.redis_deployments import ClusterServers, SentinelServers
 
 ROWS = [
     *faults_of_members.ROWS,

@@ -13,7 +13,6 @@ from redis.crc import key_slot
 from dbgrains import Cluster, RequestError
 from dbgrains.model.identity import key_form, shard_of
 from dbgrains.testing.member_process import MemberProcess, ProcessFailedError
-from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import RedisServer
 from tests.long.chaos.deployment import NODES, Deployment
 from tests.long.chaos.judge import failures, longest_s, lost_updates, owners, recovery_s
@@ -22,6 +21,7 @@ from tests.long.chaos.proxy import Way
 from tests.long.chaos.removal import Removal, remove
 from tests.long.chaos.row import Outcome, Row
 from tests.long.chaos.soaks import Outage, counted_twice, not_told
+from tests.support.redis_deployments import ClusterServers, SentinelServers
 from tests.support.waiting import until
 
 

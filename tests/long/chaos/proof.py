@@ -31,7 +31,6 @@ import structlog
 
 from dbgrains import RequestError
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from dbgrains.testing.redis_deployments import SentinelServers
 from dbgrains.testing.redis_server import free_port
 from tests.long.chaos.accounts import Account, Book
 from tests.long.chaos.bank_deployment import a_bank
@@ -57,6 +56,7 @@ from tests.long.chaos.page import write_page
 from tests.long.chaos.soaks import rounds
 from tests.long.chaos.supervised import WORKER_FAULTS, SupervisedDeployment
 from tests.support.progress import say
+from tests.support.redis_deployments import SentinelServers
 
 IDENTITIES = 24
 PAUSE_S = 0.3

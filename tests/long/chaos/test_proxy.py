@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from redis.asyncio import Redis
 
-from dbgrains.testing.redis_deployments import SentinelServers
 from tests.long.chaos.proxy import Proxy, Way
+from tests.support.redis_deployments import SentinelServers
 
 
 async def test_connection_survives_cut_intact():

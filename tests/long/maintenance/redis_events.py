@@ -5,10 +5,10 @@ from asyncio import to_thread
 from contextlib import closing
 
 from dbgrains import LeaseConfig
-from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis
 from tests.long.maintenance.certificates import certificates
 from tests.long.maintenance.service import running
+from tests.support.redis_deployments import ClusterServers, SentinelServers
 from tests.support.waiting import until
 
 TIMEOUT_S = 20

@@ -39,11 +39,11 @@ from dbgrains import (
 )
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.postgres_server import PostgresServer
-from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from dbgrains.testing.simulation.simulation import Simulation, Stage
 from dbgrains.testing.simulation.storm import quiet
 from tests.multiprocess.support.announce import announce_and_stay
+from tests.support.redis_deployments import ClusterServers
 
 STORES: Final = ("redis", "cluster", "postgres", "memory")
 AT_FIRST: Final = 1_000_000

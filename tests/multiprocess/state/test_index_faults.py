@@ -12,8 +12,8 @@ import pytest
 from dbgrains import Cluster, ClusterStateError, DbgrainsError
 from dbgrains.testing.member_process import MemberProcess
 from dbgrains.testing.postgres_server import PostgresServer, binaries
-from dbgrains.testing.redis_deployments import SentinelServers
 from tests.multiprocess.state.indexed_orders import Order, shop
+from tests.support.redis_deployments import SentinelServers
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.thorough, pytest.mark.timeout(400)]

@@ -97,7 +97,7 @@ async def test_slow_worker_is_omitted(shop: ClusterFixture, port: int, monkeypat
 
 async def test_unsupported_worker_is_named(shop: ClusterFixture, port: int, monkeypatch: pytest.MonkeyPatch):
     asked, other = shop.members
-    monkeypatch.setattr("dbgrains.management.member.operator.METRICS_REPORTERS", [])  # as in a process without a metrics page
+    monkeypatch.setattr("dbgrains.management.member.operator.METRICS_REPORTERS", [])  # no metrics page
 
     page = (await worker_metrics.page_of_workers(asked, port)).decode()
 

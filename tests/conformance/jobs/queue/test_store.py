@@ -14,8 +14,8 @@ from dbgrains.jobs.queue.memory import MemoryReminderStore
 from dbgrains.jobs.queue.store import Place, latest_us
 from dbgrains.model.identity import shard_of
 from dbgrains.testing.conformance.reminder_store import MakeStore, ReminderStoreSuite
-from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import RedisServer
+from tests.support.redis_deployments import ClusterServers, SentinelServers
 from tests.support.waiting import until
 
 TIMEOUT_S = 10.0

@@ -14,10 +14,10 @@ from dbgrains.interfaces.state_store import MapWrite, ReminderWrite, SaveCode, S
 from dbgrains.jobs.queue.store import PAGE_MAX, Place
 from dbgrains.lookups.db.storage import Claimed, LeaseTerms
 from dbgrains.model.identity import shard_of
-from dbgrains.testing.redis_deployments import ClusterServers
 from dbgrains.testing.redis_server import RedisServer
 from tests.conformance.support.storage_factories import Factory, MemoryFactory, ServerFactory
 from tests.support.claims import claim
+from tests.support.redis_deployments import ClusterServers
 
 GRAIN = "cart/ada%2F%7B"
 HOUR_US = 3_600_000_000

@@ -28,10 +28,10 @@ from dbgrains.lookups.db.storage import (
     SaveCode,
 )
 from dbgrains.model.identity import shard_of
-from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import DebianRedis, EmbeddedRedis, RedisServer, embedded_binary
 from tests.integration.support.redis_storage import OPEN, once_available, storage_on
 from tests.support.claims import claim, generation_of
+from tests.support.redis_deployments import ClusterServers, SentinelServers
 from tests.support.redis_servers import Redis62, needs_redis, needs_redis_62
 from tests.support.waiting import until
 

@@ -34,10 +34,10 @@ from dbgrains.interfaces.state_store import Write
 from dbgrains.jobs.queue.store import Place
 from dbgrains.lookups.db.storage import SaveCode
 from dbgrains.testing.cluster_fixture import open_storage
-from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
 from dbgrains.testing.redis_server import EmbeddedRedis, RedisServer
 from tests.integration.support.redis_storage import storage_on
 from tests.support.claims import claim
+from tests.support.redis_deployments import ClusterServers, SentinelServers
 from tests.support.redis_replica import paused, replicated
 from tests.support.redis_servers import ALL_SERVERS
 from tests.support.waiting import until

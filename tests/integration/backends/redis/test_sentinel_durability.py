@@ -8,7 +8,7 @@ import pytest
 
 from dbgrains import Cluster, DbgrainsError, Grain, RedisIdentityStorage, State, transaction
 from dbgrains.testing.cluster_fixture import open_storage
-from dbgrains.testing.redis_deployments import SentinelServers
+from tests.support.redis_deployments import SentinelServers
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(180)]

@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from dbgrains import DbgrainsError, Outcome
-from dbgrains.testing.redis_deployments import SentinelServers
 from dbgrains.testing.redis_server import EmbeddedRedis
 from tests.long.chaos.proxy import Proxy
 from tests.multiprocess.state.across.wallet_member import PATIENCE_S, a_bank
 from tests.support.postgres_standby import PostgresPair, Server
+from tests.support.redis_deployments import SentinelServers
 from tests.support.waiting import until
 from tests.support.wallets import OPENING_BALANCE, Payment
 

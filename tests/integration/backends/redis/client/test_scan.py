@@ -10,7 +10,7 @@ from dbgrains.backends.redis.client.opening import RedisAccess
 from dbgrains.backends.redis.client.scan import scan
 from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.errors import StorageUnavailableError
-from dbgrains.testing.redis_deployments import ClusterServers, SentinelServers
+from tests.support.redis_deployments import ClusterServers, SentinelServers
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough

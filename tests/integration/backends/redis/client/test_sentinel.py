@@ -3,7 +3,7 @@
 import pytest
 
 from dbgrains import Cluster, StorageAuthError
-from dbgrains.testing.redis_deployments import SentinelServers
+from tests.support.redis_deployments import SentinelServers
 
 pytestmark = pytest.mark.thorough
 
