@@ -14,6 +14,7 @@ The other files, by subject:
     one actor       cells/, supervision
     addressing      process, process_registry, reply, dead_letter
     queues          mailbox/, callback
+    time, workers   system_base, timer_wheel, scheduler/
     leases          fence
     tracing         propagation
 """

@@ -6,20 +6,23 @@ A dead letter is counted, published as a `DeadLetter` event, and logged with a r
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from dbgrains.actor.messages import Terminated, TerminatedWhy, Watch
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
+from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import DbgrainsError, NotHereError, Outcome
+from dbgrains.logs.log_summary import LogSummary
 from dbgrains.logs.logger import get_logger
 from dbgrains.logs.throttle import LogThrottle
 from dbgrains.model.headers import OWN_MESSAGE_HEADER
 from dbgrains.serialization.message_copy import copied
 
 if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
+    from dbgrains.actor.system_base import SystemBase
 
 _log = get_logger(__name__)
 
@@ -44,10 +47,17 @@ class DeadLetterResponse:
 class DeadLetters:
     """Handles the dead letters of one system."""
 
-    def __init__(self, system: ActorSystem) -> None:
-        self._system = system
+    def __init__(
+        self,
+        system: SystemBase,
+        config: ActorSystemConfig,
+        summary: LogSummary,
+        publish: Callable[[DeadLetter], None],
+        render: Callable[[object], str],
+    ) -> None:
+        self._system, self._publish, self._render = system, publish, render
+        self.summary = summary
         self.count = 0
-        config = system.config
         self._throttle = LogThrottle(config.dead_letter_log_count_max, config.dead_letter_log_interval_s)
 
     def process_for(self, pid: PID) -> Process:
@@ -67,9 +77,9 @@ class DeadLetters:
         self._log(target, message, error)
         if OWN_MESSAGE_HEADER in (headers or ()) and not isinstance(sender, ReplyTo):
             about = {"target": str(target), "help": "a one-way call to itself would reach its next activation"}
-            self._system.summary.warning("message from a grain to itself was lost", about, type=type(message).__name__)
+            self.summary.warning("message from a grain to itself was lost", about, type=type(message).__name__)
         if not isinstance(message, DeadLetter):  # avoid infinite recursion
-            self._system.event_stream.publish(DeadLetter(target, copied(message), sender, headers))
+            self._publish(DeadLetter(target, copied(message), sender, headers))
         if isinstance(sender, ReplyTo):
             sender.fail(error if error is not None else NotHereError(f"no actor {target}; nothing was run"))
         elif sender is not None and not isinstance(message, DeadLetterResponse):
@@ -80,7 +90,7 @@ class DeadLetters:
         if suppressed is not None:
             reason = {} if error is None else {"error": str(error)}
             _log.info(
-                "dead letter", target=str(target), message=self._system.render(message), **reason,
+                "dead letter", target=str(target), message=self._render(message), **reason,
                 not_logged_before=suppressed,
             )  # fmt: skip
 

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, cast, get_args
 
 from dbgrains.actor.callback import QUEUE_MAX, Callback
-from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.dead_letter import DeadLetterProcess
 from dbgrains.actor.pid import PID
 from dbgrains.concurrency.tasks import TaskSet
@@ -23,7 +22,7 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.serialization.message_copy import copied
 
 if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
+    from dbgrains.actor.process_registry import ProcessRegistry
 
 _log = get_logger(__name__)
 
@@ -35,7 +34,7 @@ CLOSE_GRACE_S: Final = 0.5
 class Subscription[E]:
     """The subscription of one handler."""
 
-    __slots__ = ("_callback", "_cell", "_events", "_handler", "_stream", "_where")
+    __slots__ = ("_callback", "_events", "_handler", "_process", "_stream", "_where")
 
     def __init__(
         self,
@@ -53,8 +52,7 @@ class Subscription[E]:
             # The stream caches subscriptions by event class. So match every class, and test each event in the filter.
             self._events = cast("type[E]", object)
             self._where = lambda event: isinstance(event, events) and (where is None or where(event))
-        process = stream._system.registry.resolve(handler) if isinstance(handler, PID) else None
-        self._cell = process if isinstance(process, Cell) else None
+        self._process = stream._registry.resolve(handler) if isinstance(handler, PID) else None
         self._callback = None if isinstance(handler, PID) else Callback(handler, stream.tasks, queue_max)
 
     @property
@@ -83,8 +81,8 @@ class Subscription[E]:
                 self._callback(copied(event))
 
     def _post(self, subscriber: PID, event: E) -> None:
-        process = self._stream._system.registry.resolve(subscriber)
-        if isinstance(process, DeadLetterProcess) or (self._cell is not None and self._cell.is_stopped):
+        process = self._stream._registry.resolve(subscriber)
+        if isinstance(process, DeadLetterProcess) or (self._process is not None and self._process.is_stopped):
             self.unsubscribe()  # the actor has stopped; a new one with this name must subscribe itself
         else:
             process.post_user(copied(event))
@@ -105,8 +103,8 @@ def _depends_only_on_class(events: Any) -> bool:
 class EventStream:
     """Publishes each event to the subscriptions for its type."""
 
-    def __init__(self, system: ActorSystem) -> None:
-        self._system = system
+    def __init__(self, registry: ProcessRegistry) -> None:
+        self._registry = registry
         self._subscriptions: dict[Subscription[Any], None] = {}
         self._by_type: dict[type, tuple[Subscription[Any], ...]] = {}
         self.tasks = TaskSet(_log, "event handler failed")
@@ -154,7 +152,9 @@ class EventStream:
 
     async def close(self) -> None:
         """Remove all subscriptions. Async handlers get a short grace period, and are then cancelled."""
-        callbacks = [one._callback for one in self._subscriptions if one._callback is not None]
+        callbacks = [
+            subscription._callback for subscription in self._subscriptions if subscription._callback is not None
+        ]
         self._subscriptions.clear()
         self._by_type.clear()
         await self.tasks.idle(CLOSE_GRACE_S)

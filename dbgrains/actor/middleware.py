@@ -36,12 +36,14 @@ from inspect import (
 )
 from typing import TYPE_CHECKING
 
+from dbgrains.actor.messages import Lifecycle
 from dbgrains.concurrency.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, handling_of
 
 if TYPE_CHECKING:
     from dbgrains.actor.context import Context
-    from dbgrains.actor.props import ContextDecorator, Receive, ReceiveMiddleware
+    from dbgrains.actor.propagation import Propagation
+    from dbgrains.actor.props import ContextDecorator, Receive, ReceiveMiddleware, ReceiveNext
 
 
 def compose_receive(
@@ -139,7 +141,7 @@ def _is_unstarted(turn: Coroutine[object, None, object]) -> bool:
 
 
 def _any_unfinished(turns: list[Coroutine[object, None, object]]) -> bool:
-    return any(getcoroutinestate(one) != CORO_CLOSED for one in turns)
+    return any(getcoroutinestate(turn) != CORO_CLOSED for turn in turns)
 
 
 async def _warn_if_running(
@@ -147,7 +149,7 @@ async def _warn_if_running(
 ) -> None:
     if _any_unfinished(turns):
         await asyncio.sleep(0)  # the layer may have cancelled its task
-        if any(getcoroutinestate(one) == CORO_SUSPENDED for one in turns):
+        if any(getcoroutinestate(turn) == CORO_SUSPENDED for turn in turns):
             about = {"middleware": repr(layer), "help": "await or cancel it: `context` belongs to the next message now"}
             context.system.summary.warning("receive middleware has left a handler running", about)
 
@@ -185,3 +187,15 @@ def compose_decorators(decorators: Sequence[ContextDecorator]) -> ContextDecorat
     if len(decorators) == 1:
         return decorators[0]
     return lambda context: reduce(lambda inner, decorate: decorate(inner), reversed(decorators), context)
+
+
+def restore_context(propagation: Propagation, name: str = "") -> ReceiveMiddleware:
+    """Return receive middleware that restores the context for plain actors. `name` overrides the message type."""
+
+    def receive(context: Context, following: ReceiveNext) -> object:
+        message = context.message
+        if isinstance(message, Lifecycle):
+            return following(context)
+        return propagation.run(context, name or type(message).__name__, context.headers, lambda: following(context))
+
+    return receive

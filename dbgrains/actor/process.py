@@ -198,6 +198,11 @@ class Process:
         """
         raise NotImplementedError
 
+    @property
+    def is_stopped(self) -> bool:
+        """True if this is an actor that has stopped."""
+        return False
+
     def _try_shed(self, item: tuple[object, Sender, Headers | None, float | None], waited_s: float = 0.0) -> bool:
         """Fail a request and return True if it would not finish in time. `waited_s` is its time in a link's buffer."""
         return False

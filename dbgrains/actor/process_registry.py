@@ -8,15 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.pid import LOCAL_ADDRESS, PID
 from dbgrains.actor.process import Process
 from dbgrains.errors import InvalidIdentityError, NameTakenError
 from dbgrains.model.identity import check_name, plain
-
-if TYPE_CHECKING:
-    from dbgrains.actor.dead_letter import DeadLetters
 
 type Finder = Callable[[], Process | None]
 """Looks up the process for one ID. The result can change from call to call."""
@@ -28,8 +24,9 @@ type FinderOf = Callable[[str], Finder | None]
 class ProcessRegistry:
     """The addressable processes of one system."""
 
-    def __init__(self, dead_letters: DeadLetters) -> None:
-        self._dead_letters = dead_letters
+    def __init__(self, stand_in: Callable[[PID], Process]) -> None:
+        """`stand_in` returns the process that takes the messages for a PID that does not exist."""
+        self._stand_in = stand_in
         self._processes: dict[str, Process] = {}
         self._namespaces: dict[str, FinderOf] = {}
         self._last_id = 0
@@ -106,7 +103,7 @@ class ProcessRegistry:
                 return process
         elif self.remote is not None and pid.address != self.address:
             return self.remote(pid)
-        return self._dead_letters.process_for(pid)
+        return self._stand_in(pid)
 
     def local_processes(self) -> list[Process]:
         return list(self._processes.values())

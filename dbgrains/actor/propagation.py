@@ -18,16 +18,13 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
 
 from dbgrains.actor.fence import with_header
-from dbgrains.actor.messages import STARTED, Lifecycle
+from dbgrains.actor.messages import STARTED
 from dbgrains.actor.process import Headers
 from dbgrains.concurrency.awaitables import is_awaitable
 from dbgrains.model.headers import CAUSE_HEADER, QUEUED_HEADER, UNTRACED_HEADER
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable
-
-    from dbgrains.actor.context import Context
-    from dbgrains.actor.props import ReceiveMiddleware, ReceiveNext
 
 
 TRACE_NAMES: Final = frozenset({"traceparent", "tracestate"})
@@ -147,17 +144,6 @@ class Propagation:
         """Bind `callback` to the current context."""
         headers = self.carried()
         return lambda argument: self.run(context, method, headers, lambda: callback(argument))
-
-    def middleware(self, name: str = "") -> ReceiveMiddleware:
-        """Return receive middleware that restores the context for plain actors. `name` overrides the message type."""
-
-        def receive(context: Context, following: ReceiveNext) -> object:
-            message = context.message
-            if isinstance(message, Lifecycle):
-                return following(context)
-            return self.run(context, name or type(message).__name__, context.headers, lambda: following(context))
-
-        return receive
 
 
 def around_step(context: Any, step: str) -> AbstractContextManager[object]:

@@ -14,8 +14,8 @@ from dbgrains.errors.failure_text import summary_of, text_of
 from dbgrains.serialization.message_copy import copied
 
 if TYPE_CHECKING:
-    from dbgrains.actor.cells.cell import Cell
-    from dbgrains.actor.system import ActorSystem
+    from dbgrains.actor.dead_letter import DeadLetters
+    from dbgrains.actor.fence import Fenced
 
 
 class SharedRequest:
@@ -94,7 +94,7 @@ class FencedReply(_WrappedReply):
 
     __slots__ = ("_cell",)
 
-    def __init__(self, cell: Cell, sender: ReplyTo) -> None:
+    def __init__(self, cell: Fenced, sender: ReplyTo) -> None:
         self._cell = cell
         self.sender = sender
 
@@ -102,10 +102,10 @@ class FencedReply(_WrappedReply):
         if self._cell.may_act:
             self.sender.reply(message, headers)
         else:
-            self.sender.fail(self._cell._fenced_error())
+            self.sender.fail(self._cell.fenced_error())
 
     def fail(self, error: DbgrainsError) -> None:
-        self.sender.fail(error if self._cell.may_act else self._cell._fenced_error())
+        self.sender.fail(error if self._cell.may_act else self._cell.fenced_error())
 
     def for_next_receiver(self) -> ReplyTo:
         following = self.sender.for_next_receiver()
@@ -179,12 +179,12 @@ class RemoteReply(_WrappedReply):
     dead letter here, or a warning is logged if its outcome is unknown.
     """
 
-    __slots__ = ("_headers", "_message", "_system", "_target")
+    __slots__ = ("_dead_letters", "_headers", "_message", "_target")
 
     def __init__(
-        self, system: ActorSystem, target: PID, message: object, sender: ReplyTo, headers: Headers | None
+        self, dead_letters: DeadLetters, target: PID, message: object, sender: ReplyTo, headers: Headers | None
     ) -> None:
-        self._system = system
+        self._dead_letters = dead_letters
         self._target = target
         self._message = message
         self._headers = headers
@@ -196,11 +196,11 @@ class RemoteReply(_WrappedReply):
     def fail(self, error: DbgrainsError) -> None:
         if self.sender.hides_errors:
             if error.outcome in (Outcome.NOT_STARTED, Outcome.REJECTED):
-                self._system.dead_letters.add(self._target, self._message, self.sender, self._headers, error)
+                self._dead_letters.add(self._target, self._message, self.sender, self._headers, error)
                 return
             if not isinstance(error, ActorFailedError | NoReplyError):  # these come from its turn
                 about = {"target": str(self._target), "help": "call `respond` before `forward`, or use `send`"}
-                self._system.summary.warning("forwarded request may not have run", about, error=str(error))
+                self._dead_letters.summary.warning("forwarded request may not have run", about, error=str(error))
         self.sender.fail(error)
 
 

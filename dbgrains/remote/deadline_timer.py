@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING
 from dbgrains.util.clock import SWEEP_S
 
 if TYPE_CHECKING:
-    from dbgrains.actor.future import Bucket
     from dbgrains.actor.system import ActorSystem
+    from dbgrains.actor.timer_wheel import Bucket
     from dbgrains.errors import DbgrainsError
 
 
 class DeadlineTimer:
     """Calls `callback(now)` at the time `at`.
 
-    The wheel (`actor.future`) is cheap, but up to two ticks late. That is too late here: the caller's own timeout would
+    The timer wheel is cheap, but up to two ticks late. That is too late here: the caller's own timeout would
     fire first and report "may have run", although this side knows that the request has not started. So the timer leaves
     the wheel two ticks early, and waits out the rest on the event loop. Most timers are cancelled long before that.
     """

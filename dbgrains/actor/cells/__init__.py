@@ -2,8 +2,8 @@
 
     cell, turns, lifecycle, actor_cell              the class in four layers: hot paths, and what subclasses override
     children, watching, receive_timeout             objects that a cell creates on first use
-    rejection, shared_requests, urgent              the uncommon cases of a turn
-    lifecycle_turns, system_messages, teardown      the steps of a start, restart and stop
+    shared_requests, urgent                         the uncommon cases of a turn
+    lifecycle_turns                                 the turns of a start, restart and stop
     status, queries                                 the status bits, and what other packages may ask instead
 
 Only `actor/` and the core, which subclasses the cell, use its status and the fields of its current turn.

@@ -29,7 +29,7 @@ from dbgrains.actor.context import CapturedContext, Context
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.future import Future
 from dbgrains.actor.mailbox import NO_HEADERS
-from dbgrains.actor.messages import STARTS_AND_ENDS, Unwatch, Watch
+from dbgrains.actor.messages import RECEIVE_TIMEOUT, STARTS_AND_ENDS, Unwatch, Watch
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, ReplyTo, Sender, passed_on
 from dbgrains.actor.process_registry import check_actor_name
@@ -316,7 +316,11 @@ class ActorCell(LifecycleCell):
         if self._status & ENDED:
             return
         self.cancel_receive_timeout()
-        self._rare_state().receive_timer = ReceiveTimer(self, seconds)
+        self._rare_state().receive_timer = ReceiveTimer(self._system, seconds, self._post_receive_timeout)
+
+    def _post_receive_timeout(self) -> None:
+        if self.is_idle:  # a long turn does not count as idle time
+            self.post_user(RECEIVE_TIMEOUT, None, FencedHeaders.of(self, None))
 
     def cancel_receive_timeout(self) -> None:
         rare = self._rare

@@ -21,11 +21,10 @@ from operator import attrgetter, is_
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
 
-from dbgrains.actor.cells.rejection import fail_pill_request, reject_message
 from dbgrains.actor.cells.status import ALWAYS_BOX, ENDED, MAY_WAIT, PHASE_BITS, RUNNING, STOPPED, UNSTARTED, Phase
 from dbgrains.actor.cells.watching import Watched, Watchers, Watching
-from dbgrains.actor.fence import Fence
-from dbgrains.actor.mailbox import Mailbox, Queued
+from dbgrains.actor.fence import Fence, FencedHeaders
+from dbgrains.actor.mailbox import Mailbox, Overflow, Queued
 from dbgrains.actor.mailbox.backpressure import FullQueue, WaitEntry, WaitingLine, held_bytes
 from dbgrains.actor.messages import PoisonPill, Stop
 from dbgrains.actor.pid import PID
@@ -33,7 +32,7 @@ from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.actor.reply import SharedRequest
 from dbgrains.actor.supervision import ChildStats
 from dbgrains.actor.timers import Timers
-from dbgrains.errors import FencedError, NotHereError, OverloadedError, RequestError
+from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, NotHereError, OverloadedError, RequestError
 
 if TYPE_CHECKING:
     from dbgrains.actor.cells.children import Children
@@ -211,7 +210,7 @@ class Cell(Process):
     def check_fence(self) -> None:
         """Raise `FencedError` unless the lease is valid. Call this before any outgoing effect."""
         if self.fence is not None and self.is_fenced():
-            raise self._fenced_error()
+            raise self.fenced_error()
 
     @property
     def may_act(self) -> bool:
@@ -230,7 +229,7 @@ class Cell(Process):
         fence = self.fence
         return fence is not None and fence.boottime() >= fence.valid_until
 
-    def _fenced_error(self) -> FencedError:
+    def fenced_error(self) -> FencedError:
         return FencedError(f"{self.describe()} is fenced: its lease has expired or is in doubt; the outcome is unknown")
 
     def reject_requests(self) -> None:
@@ -241,7 +240,7 @@ class Cell(Process):
         if rejection is None:
             return
         for item in self.box.take(lambda item: self._is_waited_for(item[1])):
-            reject_message(self, item, rejection())
+            self._reject_message(item, rejection())
 
     def _is_waited_for(self, sender: Sender) -> bool:
         return isinstance(sender, ReplyTo) and not sender.has_response
@@ -269,7 +268,7 @@ class Cell(Process):
 
             def reject(item: Queued, error: OverloadedError) -> None:
                 box.gave_up(item)  # for the mailbox's statistics
-                reject_message(self, item, error)
+                self._reject_message(item, error)
 
             def describe() -> FullQueue:
                 return FullQueue(f"the mailbox of {self.describe()}", f"{len(box)} messages")
@@ -285,13 +284,47 @@ class Cell(Process):
         """True if the sender limits the number of such messages, so the process-wide wait limit does not apply."""
         return False
 
+    def _handle_overflow(self, item: Queued, box: Mailbox) -> None:
+        """Apply a full mailbox's policy to a message: it waits, is rejected, or becomes a dead letter."""
+        message, sender, headers, deadline = item
+        # An actor cannot block on its own mailbox, so its own message waits instead. Self-renewing timers need this.
+        is_own = type(headers) is FencedHeaders and headers.cell is self
+        may_wait = (
+            isinstance(sender, ReplyTo)
+            or deadline is not None  # from `send_wait`, perhaps passed on by the grain's previous activation
+            or (is_own and self._system.waiting_lines.have_capacity(held_bytes(message)))
+        )
+        if may_wait and box.overflow is Overflow.WAIT:
+            self._wait_for_capacity(item, box)
+            return
+        error = OverloadedError(
+            f"the mailbox of {self.describe()} is full ({len(box)} messages); nothing was run", is_final=True
+        )
+        if box.overflow is Overflow.ERROR:
+            self._reject_message(item, error)
+        else:
+            self._system.dead_letters.add(self.self, message, sender, headers, error)
+
+    def _reject_message(self, item: Queued, error: DbgrainsError) -> None:
+        """Reject a message. It becomes a dead letter unless a caller is certain to receive the error."""
+        message, sender, headers, _ = item
+        if isinstance(sender, ReplyTo) and not sender.hides_errors:
+            sender.fail(error)
+        else:
+            self._system.dead_letters.add(self.self, message, sender, headers, error)
+
+    def _fail_pill_request(self, sender: Sender) -> None:
+        """Fail a PoisonPill that was sent as a request: it never gets a response."""
+        if isinstance(sender, ReplyTo):
+            sender.fail(NoReplyError(f"{self.describe()} does not respond to a PoisonPill: use poison_and_wait"))
+
     def _reject_stopping(self, item: Queued) -> None:
         """Dispose of a message that will not run because the actor is stopping."""
         message, sender, headers, _ = item
         if type(message) is not PoisonPill:
             self._system.dead_letters.add(self.self, message, sender, headers, self.rejection())
         else:
-            fail_pill_request(self, sender)
+            self._fail_pill_request(sender)
 
     def _reject_queued(self) -> None:
         """Turn all queued messages into dead letters. Their senders get `rejection()`."""

@@ -1,26 +1,27 @@
-"""The `Children` of one actor, and that actor as their supervisor (`Parent`)."""
+"""The `Children` of one actor, and the supervisors: that actor (`Parent`), or a `Guardian` for top-level actors."""
 
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from types import CoroutineType
 from typing import TYPE_CHECKING
 
 from dbgrains.actor.cells.status import ENDED, SUSPENDED
-from dbgrains.actor.messages import RESTARTING
+from dbgrains.actor.messages import RESTARTING, STARTED
 from dbgrains.actor.pid import PID
-from dbgrains.actor.supervision import (
-    DEFAULT_STRATEGY,
-    Escalated,
-    Failure,
-    Supervising,
-    SupervisorStrategy,
-    apply_strategy,
-)
+from dbgrains.actor.supervision import DEFAULT_STRATEGY, ChildStats, Escalated, Resume, Supervisor, SupervisorStrategy
+from dbgrains.errors.failure_text import repr_of
+from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
     from dbgrains.actor.cells.cell import Cell
     from dbgrains.actor.cells.lifecycle import LifecycleCell
+    from dbgrains.actor.system import ActorSystem
+
+_log = get_logger(__name__)
 
 
 class Children:
@@ -63,6 +64,45 @@ class Children:
 
     def __len__(self) -> int:
         return len(self._by_id)
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """System message to a parent that has its own `handle_failure`: `child` has failed on `message`."""
+
+    child: LifecycleCell
+    reason: BaseException
+    message: object
+
+
+class Supervising:
+    """The shared implementation of `Supervisor`. Subclasses resolve PIDs to cells."""
+
+    __slots__ = ()
+
+    _system: ActorSystem
+
+    def _cells_of(self, pids: Sequence[PID]) -> list[LifecycleCell]:
+        raise NotImplementedError
+
+    def now(self) -> float:
+        return self._system.clock.now()
+
+    @property
+    def random(self) -> random.Random:
+        return self._system.random
+
+    def resume_children(self, *children: PID) -> None:
+        for cell in self._cells_of(children):
+            cell.post_system(Resume())
+
+    def restart_children(self, reason: BaseException, *children: PID, after_s: float = 0.0) -> None:
+        for cell in self._cells_of(children):
+            cell.restart(reason, after_s)
+
+    def stop_children(self, *children: PID) -> None:
+        for cell in self._cells_of(children):
+            cell.stop_cell()
 
 
 class Parent(Supervising):
@@ -118,6 +158,59 @@ class Parent(Supervising):
         return hash(self._cell)
 
 
+class Guardian(Supervising):
+    """The supervisor of top-level actors. Actors with the same strategy object count as siblings."""
+
+    def __init__(self, cell: LifecycleCell) -> None:
+        self._system = cell._system
+        self._strategy: SupervisorStrategy = cell.props.guardian or DEFAULT_STRATEGY
+        self._failed_cell = cell
+
+    def handle(self, cell: LifecycleCell, reason: BaseException, message: object) -> None:
+        apply_strategy(self._strategy, self, cell, reason, message)
+
+    def _cells(self) -> list[LifecycleCell]:
+        strategy = self._failed_cell.props.guardian
+        if strategy is None:
+            return [self._failed_cell]
+        siblings: list[LifecycleCell] = [cell for cell in self._system.root_cells() if cell.props.guardian is strategy]
+        return siblings if self._failed_cell in siblings else [self._failed_cell, *siblings]
+
+    @property
+    def children(self) -> Sequence[PID]:
+        return [cell.self for cell in self._cells()]
+
+    def escalate_failure(self, reason: BaseException, message: object) -> None:
+        _log.error("failure escalated beyond the root: the actor is stopped", actor=self._failed_cell.describe())
+        self._failed_cell.stop_cell()
+
+    def _cells_of(self, pids: Sequence[PID]) -> list[LifecycleCell]:
+        ids = {pid.id for pid in pids}
+        return [cell for cell in self._cells() if cell.id in ids]
+
+
+def apply_strategy(
+    strategy: SupervisorStrategy, supervisor: Supervisor, child: LifecycleCell, reason: BaseException, message: object
+) -> None:
+    """Let `strategy` decide what happens to `child`. If the strategy raises, the child is stopped."""
+    rare = child._rare_state()
+    if rare.stats is None:
+        rare.stats = ChildStats()
+    rare.stats.failed_starts = rare.stats.failed_starts + 1 if message is STARTED else 0
+    try:
+        response: object = strategy.handle_failure(supervisor, child.self, rare.stats, reason, message)  # type: ignore[func-returns-value]
+        if response is not None:
+            if isinstance(response, CoroutineType):
+                response.close()
+            raise TypeError(
+                f"handle_failure returned {type(response).__name__}, which is ignored; expected a plain def that "
+                "calls the methods of its supervisor"
+            )
+    except Exception as error:  # noqa: BLE001 - without a decision, the child would stay suspended forever
+        _log.error("supervisor strategy failed: the actor is stopped", actor=child.describe(), error=repr_of(error))
+        child.stop_cell()
+
+
 def children_of(cell: Cell) -> list[LifecycleCell]:
     """A snapshot of the children's cells, oldest first."""
     return [] if cell._rare is None else list(cell._rare.children or ())
@@ -145,7 +238,7 @@ def is_undecided(cell: Cell) -> bool:
     """True if this actor has failed and its supervisor has not decided yet."""
     rare = cell._rare
     is_decided = rare is not None and (
-        any(not isinstance(one, Failure) for one in rare.system or ())  # a `Failure` is about one of its children
+        any(not isinstance(queued, Failure) for queued in rare.system or ())  # a `Failure` is about a child
         or rare.restart_handle is not None
         or rare.postponed_restart is not None
     )

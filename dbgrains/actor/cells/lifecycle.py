@@ -16,16 +16,25 @@ Without a valid lease:
 A failure suspends the cell until its supervisor has decided (`supervision.py`). Exceptions in Stopping, Stopped and
 Restarting are only logged.
 
-Start at `LifecycleCell.start`, or in `system_messages.py`.
+Start at `LifecycleCell.start`, or at `_run_system_messages`.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, cast
 
-from dbgrains.actor.cells.children import Parent, awaits_children, children_of, stop_undecided
+from dbgrains.actor.cells.children import (
+    Failure,
+    Guardian,
+    Parent,
+    awaits_children,
+    children_of,
+    is_undecided,
+    stop_undecided,
+)
 from dbgrains.actor.cells.lifecycle_turns import (
     first_lifecycle_step,
     mark_started,
@@ -38,6 +47,7 @@ from dbgrains.actor.cells.lifecycle_turns import (
 from dbgrains.actor.cells.status import (
     ALWAYS_BOX,
     ASYNC,
+    BUSY,
     ENDED,
     MAY_WAIT,
     OF_ONE_TURN,
@@ -51,20 +61,18 @@ from dbgrains.actor.cells.status import (
     UNSTARTED,
     Phase,
 )
-from dbgrains.actor.cells.system_messages import queue_system_message, run_system_messages
-from dbgrains.actor.cells.teardown import cancel_instance_work, discard_unstarted, stop_early
 from dbgrains.actor.cells.turns import TurnCell
-from dbgrains.actor.cells.urgent import push_urgent
-from dbgrains.actor.cells.watching import Watchers, send_terminated
-from dbgrains.actor.messages import RESTARTING, STARTED, Terminated, Unwatch, Watch
+from dbgrains.actor.cells.urgent import cancel_continuation, push_urgent
+from dbgrains.actor.cells.watching import Watched, Watchers, send_terminated
+from dbgrains.actor.messages import RESTARTING, STARTED, Stop, Terminated, Unwatch, Watch
 from dbgrains.actor.messages import STOPPED as STOPPED_MESSAGE
 from dbgrains.actor.messages import STOPPING as STOPPING_MESSAGE
 from dbgrains.actor.middleware import compose_decorators, compose_receive
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Actor, FunctionActor, ReceiveMiddleware
-from dbgrains.actor.reply import actor_failed
+from dbgrains.actor.reply import Continuation, actor_failed
 from dbgrains.actor.scheduler.workers import Waiting
-from dbgrains.actor.supervision import Failure, Guardian, Restart, Resume
+from dbgrains.actor.supervision import Escalated, Restart, Resume, SupervisorStrategy
 from dbgrains.errors import RequestError
 from dbgrains.errors.failure import is_failure
 from dbgrains.errors.failure_text import repr_of
@@ -209,13 +217,63 @@ class LifecycleCell(TurnCell):
             if watched is not None:
                 push_urgent(self, watched)
         else:
-            queue_system_message(self, message)
+            self._queue_system_message(message)
 
     def _run_lifecycle_step(self) -> Waiting | None:
-        step = run_system_messages if self._status & SYSTEM else start_on_worker
+        step = LifecycleCell._run_system_messages if self._status & SYSTEM else start_on_worker
         self._status |= SYSTEM_TURN
         self._system.workers.turns += 1
         return first_lifecycle_step(self, step)
+
+    def _queue_system_message(self, message: object) -> None:
+        rare = self._rare_state()
+        if rare.system is None:
+            rare.system = deque()
+        rare.system.append(message)
+        self._status |= SYSTEM
+        if not self._status & BUSY:
+            self._schedule()
+
+    async def _run_system_messages(self) -> None:
+        """Handle the queued system messages in order, including those that arrive while one of them waits."""
+        rare = self._rare
+        assert rare is not None
+        while rare.system:
+            message = rare.system.popleft()
+            if isinstance(message, Stop):
+                # A grain may postpone its stop to finish queued calls. It then posts another Stop.
+                if self._phase is not Phase.ACTIVE or not self._defers_stop():
+                    await self._stop()
+            elif isinstance(message, Restart):
+                await self._restart(message.reason)
+            elif isinstance(message, Resume):
+                self._continue_after_failure()
+            elif isinstance(message, Failure):  # of a child, for this actor's own `handle_failure`
+                self._supervisor.decide(cast("SupervisorStrategy", self.actor), message)
+            elif isinstance(message, Escalated):  # a child's failure now counts as this actor's
+                if not self._status & ENDED:
+                    self._suspend()
+                    self._on_failure(message.reason, message.message)
+            else:
+                _log.warning("unknown system message", actor=self.describe(), message=type(message).__name__)
+        rare.system = None
+        self._status &= ~SYSTEM  # no system message is queued any more
+
+    def _continue_after_failure(self) -> None:
+        """Continue with the same instance after a failure, as the supervisor has decided."""
+        if self._status & ENDED:
+            return
+        if self._actor is None:  # the constructor failed, so there is nothing to resume
+            self.restart(RuntimeError("resumed before it was created"))
+            return
+        self._enter(Phase.ACTIVE)
+        if self._rare is not None and self._rare.children:
+            # A child whose failure was escalated to this actor is still suspended, and resumes with it. A child whose
+            # `Failure` is still queued here will get a decision of its own.
+            awaiting_decision = {queued.child for queued in self._rare.system or () if isinstance(queued, Failure)}
+            for child in self._rare.children:
+                if is_undecided(child) and child not in awaiting_decision:
+                    child.post_system(Resume())
 
     # --- failure ------------------------------------------------------------------------------------------
 
@@ -292,14 +350,14 @@ class LifecycleCell(TurnCell):
         """
         if not self._status & STOPPED:
             _log.debug("actor marked as stopped, but its turn is still running", actor=self.describe())
-            stop_early(self)
+            self._stop_early()
 
     def _lifecycle_step_failed(self, error: BaseException) -> None:
         if not self._status & STOPPED:
             _log.warning(
                 "actor marked as stopped, but its turn is still running", actor=self.describe(), error=repr_of(error)
             )
-            stop_early(self)
+            self._stop_early()
 
     # --- restart ------------------------------------------------------------------------------------------
 
@@ -325,7 +383,7 @@ class LifecycleCell(TurnCell):
         """
         if self._status & ENDED:
             return
-        discard_unstarted(self)
+        self._discard_unstarted()
         if self.is_fenced():
             self._rare_state().postponed_restart = reason  # the restart then runs from the beginning
             self._suspend()
@@ -334,7 +392,7 @@ class LifecycleCell(TurnCell):
         children = self.children
         stop_undecided(children_of(self))  # first, because Restarting may wait for a failed child
         await run_teardown_turn(self, RESTARTING)
-        cancel_instance_work(self)
+        self._cancel_instance_work()
         if self._rare is not None and self._rare.watching:
             # The new instance must not get `Terminated` for old children, including those spawned in Restarting.
             for child in (*children, *self.children):
@@ -364,17 +422,17 @@ class LifecycleCell(TurnCell):
         Stopping may send messages, so it needs a valid lease. Stopped only cleans up, and runs without one.
         """
         if self._status & ENDED:
-            # `stop_early` has reported the actor as stopped while a turn was stuck. Only Stopped is left to run.
+            # `_stop_early` has reported the actor as stopped while a turn was stuck. Only Stopped is left to run.
             if self._status & STOPPED and self._actor is not None:
                 await run_teardown_turn(self, STOPPED_MESSAGE)
                 self._actor = None
             return
-        discard_unstarted(self)
+        self._discard_unstarted()
         self._enter(Phase.STOPPING)
         self._status &= ~PARKED  # a stop does not wait for the lease
         if self.fence is not None:
             self.fence.forget(self)
-        cancel_instance_work(self)
+        self._cancel_instance_work()
         if not self.is_fenced():
             # Failed children wait for a supervision decision that will never come, and Stopping may wait for them.
             stop_undecided(children_of(self))
@@ -393,7 +451,7 @@ class LifecycleCell(TurnCell):
         """
         if self._status & STOPPED:
             return
-        cancel_instance_work(self)
+        self._cancel_instance_work()
         self._enter(Phase.STOPPED)
         self._status &= ~(SYSTEM | PARKED)  # neither system messages nor a renewed lease schedule it again
         self._reject_queued()
@@ -413,6 +471,57 @@ class LifecycleCell(TurnCell):
                     self._system.registry.resolve(watched).post_system(Unwatch(self.self))
             if self._parent is not None and (siblings := self._parent._rare_state().children):
                 siblings.remove(self)
+
+    def _cancel_instance_work(self) -> None:
+        """Cancel the timers, timeouts and continuations of this instance, and set its cancellation event."""
+        rare = self._rare
+        if rare is None:
+            return
+        if rare.cancellation is not None:
+            rare.cancellation.set()
+            rare.cancellation = None
+        for timer in (rare.restart_handle, rare.receive_timer):
+            if timer is not None:
+                timer.cancel()
+        rare.restart_handle = rare.receive_timer = rare.postponed_restart = None
+        if rare.timers is not None:
+            rare.timers.close()
+            rare.timers = None
+        reentering, rare.reentering = rare.reentering, None
+        for continuation in reentering or ():
+            if continuation.owns_task:
+                continuation.done.cancel()
+            cancel_continuation(self, continuation)
+        if rare.urgent:
+            # Watches survive a restart, so the next instance still gets their `Terminated` messages.
+            kept: deque[Continuation | Watched] = deque(turn for turn in rare.urgent if isinstance(turn, Watched))
+            for turn in rare.urgent:
+                if isinstance(turn, Continuation):
+                    cancel_continuation(self, turn)
+            rare.urgent = kept
+
+    def _discard_unstarted(self) -> None:
+        """Discard an instance that never got Started, so that it gets no Restarting, Stopping or Stopped either."""
+        if self._phase is Phase.STARTING:
+            self._actor = None
+
+    def _stop_early(self) -> None:
+        """Report the actor as stopped now, although one of its turns is stuck, so that watchers and the parent
+        continue.
+
+        The actor and its children still get Stopped when their current turns end, so that they can release resources.
+        """
+        actor = self._actor
+        self._finalize()
+        rare = self._rare_state()
+        for child in children_of(self):
+            child.stop_cell()
+        if actor is not None:
+            # `_finalize` has dropped the actor. Put it back, and replace all queued system messages with one Stop.
+            # `_stop` then finds a stopped cell that still has an actor, and runs only its Stopped turn.
+            self._actor = actor
+            rare.system = deque()
+            self._queue_system_message(Stop())
 
     # --- children -----------------------------------------------------------------------------------------
 

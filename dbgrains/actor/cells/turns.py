@@ -18,7 +18,6 @@ from collections.abc import Callable
 from typing import ClassVar, Final
 
 from dbgrains.actor.cells.cell import Cell
-from dbgrains.actor.cells.rejection import fail_pill_request, handle_overflow, reject_message
 from dbgrains.actor.cells.shared_requests import (
     mark_responded,
     settle_replaced_sender,
@@ -135,7 +134,7 @@ class TurnCell(Cell):
         if isinstance(sender, ReplyTo):
             rejection = None if self.fence is None else self.fence.rejection
             if rejection is not None:  # no lease is expected soon
-                reject_message(self, item, rejection())
+                self._reject_message(item, rejection())
                 return
             sender.queued()
         box = self._make_box()
@@ -147,7 +146,7 @@ class TurnCell(Cell):
         if not status & (BUSY | BLOCKED):  # otherwise `_release` schedules it, when its turn or its block ends
             self._schedule()
         if refused is not None:  # after scheduling, because a rejection can run code that changes the status
-            handle_overflow(self, refused, box)
+            self._handle_overflow(refused, box)
         if len(box) == PURGE_LENGTH_MIN:  # not `>=`: the purge repeats itself until the mailbox is empty
             self._system.caller_sweep.add(self._purge_abandoned, PURGE_INTERVAL_S)
 
@@ -272,7 +271,7 @@ class TurnCell(Cell):
                 self._system.dead_letters.add(sender, message, None, headers)
         elif sender is not None:
             if self.fence is not None and self.is_fenced() and type(sender) is not UnfencedReply:
-                sender.fail(self._fenced_error())
+                sender.fail(self.fenced_error())
             else:
                 sender.reply(message, headers)
 
@@ -281,14 +280,14 @@ class TurnCell(Cell):
         failed = self._failed(error)
         for sender in senders:
             if isinstance(sender, ReplyTo):
-                sender.fail(self._fenced_error() if self.is_fenced() else failed)
+                sender.fail(self.fenced_error() if self.is_fenced() else failed)
 
     def _no_reply_to_message(self) -> RequestError:
         return self._no_reply(self._message)
 
     def _no_reply(self, message: object) -> RequestError:
         if self.is_fenced():
-            return self._fenced_error()
+            return self.fenced_error()
         return NoReplyError(
             f"{self.describe()} finished {type(message).__name__} without a response, and without taking its sender. "
             "Return a value, or call context.respond."
@@ -403,7 +402,7 @@ class TurnCell(Cell):
             return False
         if type(message) is PoisonPill:
             self.stop_cell()
-            fail_pill_request(self, sender)
+            self._fail_pill_request(sender)
             return False
         if isinstance(sender, ReplyTo):
             if self._system._load.is_shedding and self._try_shed(item):  # rejected because of overload

@@ -29,8 +29,8 @@ from dbgrains.errors import DbgrainsError, OverloadedError, QueueTimeoutError
 from dbgrains.util.clock import SWEEP_S
 
 if TYPE_CHECKING:
-    from dbgrains.actor.future import Bucket
-    from dbgrains.actor.system import ActorSystem
+    from dbgrains.actor.system_base import SystemBase
+    from dbgrains.actor.timer_wheel import Bucket
 
 EARLY_SHARE: Final = 0.05
 
@@ -189,7 +189,7 @@ class WaitingLine[Item]:
 class WaitingLines:
     """The limit that all wait queues of a process share."""
 
-    def __init__(self, system: ActorSystem, config: WaitingLineConfig | None) -> None:
+    def __init__(self, system: SystemBase, config: WaitingLineConfig | None) -> None:
         self.config = config
         """None disables waiting."""
         self.count = 0

@@ -20,7 +20,7 @@ from dbgrains.concurrency.tasks import settle
 from dbgrains.concurrency.time_slice import SLICE_S
 
 if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
+    from dbgrains.actor.system_base import SystemBase
 
 BEGUN_MAX: Final = 100
 """Most callers that start in one event-loop iteration. Each typically takes 20 to 50 µs."""
@@ -33,7 +33,7 @@ class TimeBudget:
 
     __slots__ = ("_ends_at", "_is_scheduled", "_stopwatch", "_system", "_waiting")
 
-    def __init__(self, system: ActorSystem) -> None:
+    def __init__(self, system: SystemBase) -> None:
         self._system = system
         self._stopwatch = system.stopwatch
         self._waiting: deque[Slices] = deque()
@@ -106,9 +106,9 @@ class Slices:
         "pieces",
     )
 
-    def __init__(self, system: ActorSystem) -> None:
-        self._system = system
-        self._budget = system.time_budget
+    def __init__(self, budget: TimeBudget) -> None:
+        self._system = budget._system
+        self._budget = budget
         self.pieces: deque[Callable[[], object]] = deque()
         self.is_waiting = False
         """True while the time budget serves this queue."""

@@ -10,18 +10,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from dbgrains.actor.scheduler.budget import Slices
+from dbgrains.actor.scheduler.budget import Slices, TimeBudget
 
 if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
+    from dbgrains.actor.system_base import SystemBase
 
 
 class CallerSweep:
     """Runs the checks of one actor system within its time budget. Checks with the same interval share one timer."""
 
-    def __init__(self, system: ActorSystem) -> None:
+    def __init__(self, system: SystemBase, budget: TimeBudget) -> None:
         self._system = system
-        self._slices = Slices(system)
+        self._slices = Slices(budget)
         self._checks: dict[float, dict[Callable[[], None], None]] = {}
 
     def add(self, check: Callable[[], None], within_s: float) -> None:

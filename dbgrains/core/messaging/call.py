@@ -5,7 +5,7 @@ Every attempt uses the same `ClusterCall` as its reply target. The error of a fa
 
 Where an interrupted call is handled (docs/design/calls.md has the rules):
 
-* The caller's deadline expires: the timer wheel in `actor/future` calls `ClusterCall.expire`, up to 100 ms late. That
+* The caller's deadline expires: `actor/timer_wheel` calls `ClusterCall.expire`, up to 100 ms late. That
   finds the stage through the send queue and `Dispatcher.discard`. A call that started inline uses `Future.expire`.
 * The receiver notices the deadline first: `TurnCell._expired` in the mailbox, `WaitingGrainActor._admit_later`
   behind readers, `WaitingLine.expire` in a wait queue.

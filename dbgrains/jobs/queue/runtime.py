@@ -102,7 +102,7 @@ class ReminderRuntime:
         self.call_timeout_s = call_timeout_s
         self.workflows: dict[str, WorkflowLoad] = {}
         """The workflows that this member hosts."""
-        self.slices = Slices(cluster.system)
+        self.slices = Slices(cluster.system.time_budget)
         """The event-loop time budget in which this member's queues start their calls."""
         self._service = ReminderService(self)
         self._requests = asyncio.Semaphore((None if store is None else store.requests_max) or REQUESTS_MAX)

@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain, islice, takewhile
 from typing import Final
 
+from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.mailbox import BoundedMailbox, Mailbox, Queued, WaitingMailbox
 from dbgrains.actor.messages import PoisonPill
@@ -119,7 +120,8 @@ def _new_front(mailbox: Mailbox, items: Sequence[Queued], urgent_ids: set[int], 
 def _is_own_message(item: Queued, mailbox: Mailbox) -> bool:
     """True for a message that the grain has sent to itself, as with `context.timers`."""
     _, sender, headers, _ = item
-    return not isinstance(sender, ReplyTo) and type(headers) is FencedHeaders and headers.cell.box is mailbox
+    origin = headers.cell if type(headers) is FencedHeaders else None
+    return not isinstance(sender, ReplyTo) and isinstance(origin, Cell) and origin.box is mailbox
 
 
 def _has_timed_out(item: Queued, now: float) -> bool:

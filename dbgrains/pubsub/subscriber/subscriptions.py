@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, TypeGuard, get_origin
 
 from dbgrains.actor.callback import Callback
 from dbgrains.actor.cells.cell import Cell
+from dbgrains.actor.middleware import restore_context
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.core.activation.activation import GrainCell
@@ -179,7 +180,7 @@ class HandlerActors:
         parent = self._system.root if grain is None or not _is_method_of(grain, handler) else grain
         props = _props_of(handler)
         if self._system.propagation is not None:
-            props = props.with_receive_middleware(self._system.propagation.middleware(_label(handler)))
+            props = props.with_receive_middleware(restore_context(self._system.propagation, _label(handler)))
         pid = parent.spawn_prefix(props, "topic-handler-")
         name = topic, handler_key(handler)
         if name in self._local_ids:

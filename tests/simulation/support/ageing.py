@@ -62,7 +62,9 @@ SLOWDOWN = 60
 
 SLOW_POLLS = {
     "dbgrains.actor.future.SWEEP_S": 4,
-    "dbgrains.actor.future._TICKS_PER_S": 1 / 4,
+    "dbgrains.actor.future.TICKS_PER_S": 1 / 4,
+    "dbgrains.actor.timer_wheel.SWEEP_S": 4,
+    "dbgrains.actor.timer_wheel.TICKS_PER_S": 1 / 4,
     "dbgrains.core.activation.lifecycle.collector.SCAN_INTERVAL_MIN_S": 30,
     "dbgrains.core.activation.lifecycle.drain_forecast.INTERVAL_S": 30,
     "dbgrains.core.cluster.heartbeat.LAG_INTERVAL_S": 30,

@@ -8,10 +8,11 @@ from itertools import pairwise
 
 import pytest
 
-from dbgrains.actor.future import EXPIRED_PER_STEP, Future
+from dbgrains.actor.future import Future
 from dbgrains.actor.pid import PID
 from dbgrains.actor.props import Props
 from dbgrains.actor.system import ActorSystem
+from dbgrains.actor.timer_wheel import EXPIRED_PER_STEP
 from dbgrains.config import ActorSystemConfig
 from dbgrains.errors import NotHereError, Outcome, RequestCancelledError, RequestTimeoutError
 from tests.support.waiting import until

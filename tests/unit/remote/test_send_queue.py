@@ -116,7 +116,7 @@ async def test_mass_failure_is_sliced_and_ordered(reason: str):
             super().fail(error)
             ended.append(self.number)
 
-    box = send_queue(count_max=10_000, bytes_max=10**9, slices=Slices(ActorSystem()))
+    box = send_queue(count_max=10_000, bytes_max=10**9, slices=Slices(ActorSystem().time_budget))
     calls = [Numbered(number) for number in range(3 * FAILED_INLINE_MAX)]
     for call in calls:
         box.request("t", 1, call, 10.0)
@@ -141,7 +141,7 @@ async def test_resend_returns_later_requests_too():
     class Repeatable(ToGrain):
         repeatable = True
 
-    box, lost, for_another = send_queue(10_000, 10**9, slices=Slices(ActorSystem())), Repeatable(), Call()
+    box, lost, for_another = send_queue(10_000, 10**9, slices=Slices(ActorSystem().time_budget)), Repeatable(), Call()
     behind = [ToGrain() for _ in range(3 * FAILED_INLINE_MAX)]
     box.request("with a key", 1, lost, 10.0)
     box.take(10, 10_000)
@@ -173,7 +173,7 @@ def test_too_many_requests_are_not_returned(monkeypatch):
 
 
 async def test_mass_failure_can_be_awaited():
-    box = send_queue(count_max=10_000, bytes_max=10**9, slices=Slices(ActorSystem()))
+    box = send_queue(count_max=10_000, bytes_max=10**9, slices=Slices(ActorSystem().time_budget))
     calls = [Call() for _ in range(3 * FAILED_INLINE_MAX)]
     for call in calls:
         box.request("t", 1, call, 10.0)

@@ -18,7 +18,6 @@ from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.actor.cells.rejection import fail_pill_request
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import POISON_PILL, PoisonPill, Stopping
 from dbgrains.actor.process import ReplyTo
@@ -89,7 +88,7 @@ class ActivationStopper:
         self.lost_work = LostWork(activator)
         """Tracks whether a shutdown has lost pending saves or `on_stopping` hooks."""
         self.summary = LogSummary(log)
-        self._slices = Slices(activator.system)
+        self._slices = Slices(activator.system.time_budget)
         """Spreads the timeouts of thousands of activations, which expire together, over event-loop iterations."""
         self._kinds_warned_of_skipped_hook: set[str] = set()
         self._outage_began_at = self._outage_seen_at = -inf
@@ -363,7 +362,7 @@ class ActivationStopper:
         """Park messages that `cell` will not run, for the next activation. `first` puts them ahead of parked ones."""
         for message, sender, _, _ in items:
             if type(message) is PoisonPill:
-                fail_pill_request(cell, sender)
+                cell._fail_pill_request(sender)
         # A pill and a tick of the grain's own timer are meant for this activation only.
         items = [item for item in items if type(item[0]) is not PoisonPill and timer_of(item[2]) is None]
         pending = cell.hosted.pending_of(cell)

@@ -13,6 +13,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
+from dbgrains.actor.middleware import restore_context
 from dbgrains.actor.propagation import Propagation, Propagator
 from dbgrains.core.activation.idempotency.outside_transaction import add_deduplication
 from dbgrains.core.activation.methods.across import enable_across
@@ -52,7 +53,7 @@ def prepare_kind(kind: ClusterKind, interceptors: Sequence[Interceptor]) -> Clus
     if isinstance(kind, GrainKind):
         props = kind.props.with_producer(GrainProducer(kind, interceptors))
     elif propagators and kind.propagates_context:
-        props = kind.props.with_receive_middleware(Propagation(propagators).middleware())
+        props = kind.props.with_receive_middleware(restore_context(Propagation(propagators)))
     else:
         return kind
     prepared = copy(kind)

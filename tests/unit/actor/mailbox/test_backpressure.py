@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from dbgrains.actor.future import EXPIRED_PER_STEP
 from dbgrains.actor.mailbox.backpressure import FullQueue, WaitingLine
 from dbgrains.actor.system import ActorSystem
+from dbgrains.actor.timer_wheel import EXPIRED_PER_STEP
 from dbgrains.config import WaitingLineConfig
 from dbgrains.errors import OverloadedError, QueueTimeoutError
 from dbgrains.testing import virtual_clock

@@ -23,7 +23,7 @@ def _work_for(seconds: float) -> None:
 
 @pytest.fixture
 def slices() -> Slices:
-    return Slices(ActorSystem())
+    return Slices(ActorSystem().time_budget)
 
 
 @pytest.mark.gate
@@ -64,7 +64,7 @@ async def test_requeued_work_goes_last(slices: Slices):
 
 async def test_queues_share_slice_fairly():
     system = ActorSystem()
-    topics, links = Slices(system), Slices(system)
+    topics, links = Slices(system.time_budget), Slices(system.time_budget)
     done: list[str] = []
     done_before: list[int] = []
 
@@ -86,7 +86,7 @@ async def test_queues_share_slice_fairly():
 
 async def test_closed_queue_does_not_affect_others():
     system = ActorSystem()
-    ended, going_on = Slices(system), Slices(system)
+    ended, going_on = Slices(system.time_budget), Slices(system.time_budget)
     done: list[str] = []
     ended.add(functools.partial(done.append, "never"))
     going_on.add(functools.partial(done.append, "first"))
@@ -108,7 +108,7 @@ def test_queue_resumes_in_next_event_loop():
 
     async def first() -> Slices:
         system.begin_here()
-        slices = Slices(system)
+        slices = Slices(system.time_budget)
         slices.add(functools.partial(done.append, "lost with its loop"))
         return slices
 
