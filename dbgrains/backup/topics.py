@@ -20,7 +20,7 @@ from dbgrains.backends.topic_database import TopicDatabase, started
 from dbgrains.backup.file_format import MB, ExportedBatch, ExportedTopic, ExportWriter, read_topics
 from dbgrains.backup.throttle import throttled
 from dbgrains.pubsub.codec import read_stored_keys
-from dbgrains.pubsub.engine.cursors import FAILED_PREFIX, NEW_PREFIX
+from dbgrains.pubsub.engine.cursor import FAILED_PREFIX, NEW_PREFIX
 from dbgrains.pubsub.engine.publish_keys import keys_to_index
 from dbgrains.pubsub.message_log import KEY_KEEP_S, Changed, LogSummary, MessageLog, StoredBatch
 from dbgrains.pubsub.rules import Position

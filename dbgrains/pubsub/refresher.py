@@ -13,7 +13,7 @@ from dbgrains.errors import DbgrainsError
 from dbgrains.util.backoff import backoff_s
 
 if TYPE_CHECKING:
-    from dbgrains.pubsub.runtime import TopicRuntime
+    from dbgrains.pubsub.host import TopicHost
     from dbgrains.pubsub.subscriber.subscription_client import SubscriptionClient
 
 FIRST_RETRY_S: Final = 1.0
@@ -22,7 +22,7 @@ FIRST_RETRY_S: Final = 1.0
 class Refresher:
     """Runs one refresh at a time. `upkeep` calls `refresh_if_due` at each tick."""
 
-    def __init__(self, runtime: TopicRuntime, subscriptions: SubscriptionClient) -> None:
+    def __init__(self, runtime: TopicHost, subscriptions: SubscriptionClient) -> None:
         self._runtime, self._subscriptions = runtime, subscriptions
         self.due_at = 0.0
         self._is_started = False

@@ -18,13 +18,13 @@ from dbgrains.errors.failure_text import failure_fields
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.model.topology import is_older
+from dbgrains.pubsub.host import TopicHost
 from dbgrains.pubsub.message_log import optional_log_of
 from dbgrains.pubsub.messages import CHECK_SUBSCRIPTIONS
 from dbgrains.pubsub.persistence.expiry import SweptLog, sweep_forever
 from dbgrains.pubsub.persistence.reactivation import reactivate
 from dbgrains.pubsub.persistence.retention import Retention
 from dbgrains.pubsub.refresher import Refresher
-from dbgrains.pubsub.runtime import TopicRuntime
 from dbgrains.pubsub.subscriber.subscription_client import SubscriptionClient
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ log = get_logger(__name__)
 class Upkeep:
     """Runs from the join of a cluster until it starts to leave."""
 
-    def __init__(self, runtime: TopicRuntime, subscriptions: SubscriptionClient, retention: Retention) -> None:
+    def __init__(self, runtime: TopicHost, subscriptions: SubscriptionClient, retention: Retention) -> None:
         self._runtime, self._subscriptions, self._retention = runtime, subscriptions, retention
         self.refresher = Refresher(runtime, subscriptions)
         self._ticker: asyncio.Task[None] | None = None
@@ -87,7 +87,7 @@ class Upkeep:
         """
         runtime = self._runtime
         yield from runtime.delivery.tick()
-        yield from runtime.failovers.tick()
+        yield from runtime.delivery.failovers.tick()
         for name, topic in list(runtime.topics.items()):
             is_active = runtime.topics.get(name) is topic  # it may have been deactivated during a `yield`
             if is_active and (topic.dispatcher.is_busy or topic.dispatcher.log.is_persistent):

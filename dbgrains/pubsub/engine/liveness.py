@@ -13,7 +13,7 @@ from dbgrains.pubsub.messages import LOCAL, Location, SubscriberRemoved
 from dbgrains.remote.handshake import CLIENT_PREFIX
 
 if TYPE_CHECKING:
-    from dbgrains.pubsub.engine.cursors import Cursor
+    from dbgrains.pubsub.engine.cursor import Cursor
     from dbgrains.pubsub.engine.log import Log
     from dbgrains.pubsub.runtime import TopicRuntime
 

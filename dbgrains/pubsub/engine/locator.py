@@ -10,7 +10,8 @@ from dbgrains.errors import DbgrainsError
 from dbgrains.pubsub.messages import LOCAL
 
 if TYPE_CHECKING:
-    from dbgrains.pubsub.engine.cursors import Cursor, Cursors
+    from dbgrains.pubsub.engine.cursor import Cursor
+    from dbgrains.pubsub.engine.cursors import Cursors
     from dbgrains.pubsub.engine.log import Log
     from dbgrains.pubsub.engine.searches import Searches
     from dbgrains.pubsub.runtime import TopicRuntime

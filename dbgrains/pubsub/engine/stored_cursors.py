@@ -10,8 +10,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
+from dbgrains.pubsub.engine.cursor import NEW_PREFIX
 from dbgrains.pubsub.engine.cursor_history import CursorHistory
-from dbgrains.pubsub.engine.cursors import NEW_PREFIX
 from dbgrains.pubsub.message_log import Changed
 from dbgrains.pubsub.rules import Position
 

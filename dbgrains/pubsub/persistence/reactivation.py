@@ -18,7 +18,7 @@ from dbgrains.util.backoff import backoff_s
 from dbgrains.wire.pubsub_pb2 import ReadKept
 
 if TYPE_CHECKING:
-    from dbgrains.pubsub.runtime import TopicRuntime
+    from dbgrains.pubsub.host import TopicHost
 
 CONCURRENCY: Final = 50
 
@@ -28,7 +28,7 @@ TIMEOUT_S: Final = 60.0
 BACKOFF_MAX_S: Final = 10.0
 
 
-async def reactivate(runtime: TopicRuntime, store: object, only: Sequence[str] | None = None) -> None:
+async def reactivate(runtime: TopicHost, store: object, only: Sequence[str] | None = None) -> None:
     """Activate some topics, or all that the store lists as active. Retries indefinitely: nothing else would do it."""
     left: dict[str, None] | None = None
     for attempt in count():
@@ -49,7 +49,7 @@ async def reactivate(runtime: TopicRuntime, store: object, only: Sequence[str] |
         await asyncio.sleep(backoff_s(attempt, first_s=1.0, max_s=BACKOFF_MAX_S, jitter=0.5, random=random))
 
 
-async def reactivate_late(runtime: TopicRuntime, store: object, timeout_s: float) -> None:
+async def reactivate_late(runtime: TopicHost, store: object, timeout_s: float) -> None:
     """Activate on other members the unfinished topics that were activated here during this member's shutdown.
 
     The other members may have listed the active topics before these were recorded.
@@ -63,7 +63,7 @@ async def reactivate_late(runtime: TopicRuntime, store: object, timeout_s: float
             runtime.summary.warning("failed to reactivate persistent topics", about, member=runtime.system.id)
 
 
-async def _activate_each(runtime: TopicRuntime, store: object, topics: Iterator[str], left: dict[str, None]) -> None:
+async def _activate_each(runtime: TopicHost, store: object, topics: Iterator[str], left: dict[str, None]) -> None:
     """Activate topics and remove them from `left`, except those that are still on a leaving member."""
     cluster = runtime.cluster
     for topic in topics:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -60,9 +59,6 @@ WaitFor = Literal["accepted", "delivered"]
 
 MESSAGE_OVERHEAD_BYTES: Final = 16
 """Maximum overhead per message in a batch."""
-
-BATCH_FRACTION: Final = 0.5
-"""Maximum batch size as a fraction of the largest message. A delivery also needs space for subscriber ids."""
 
 DELIVERY_GRACE_S: Final = 5.0
 """Time that a publisher waits for deliveries beyond the duration of all attempts."""
@@ -128,7 +124,7 @@ class Publisher:
         self.grain_context: GrainCell | None = getattr(requests, "context", None)
         """The activation on whose behalf it publishes; None outside grains."""
         self._config = config
-        self._bytes_max = sys.maxsize if serializers is None else int(serializers.message_bytes_max * BATCH_FRACTION)
+        self._bytes_max = runtime.batch_bytes_max
         """The size limit of one publish."""
         self.delivery_timeout_s = DELIVERY_GRACE_S + longest_s(
             timeout_s=config.subscriber_timeout_s,

@@ -16,7 +16,7 @@ membership, which knows whether the member has announced its departure.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -58,8 +58,14 @@ class _WatchedTopic:
 class FailoverWatch:
     """Watches the non-persistent topics to which an actor of this process is subscribed with `on_gap`."""
 
-    def __init__(self, runtime: TopicRuntime) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        runtime: TopicRuntime,
+        record_crash: Callable[[str, str, int], None],
+        report_restart: Callable[[str, str, int], bool],
+    ) -> None:
+        """Both callbacks are methods of the `Deliverer`. They take a topic, a subscriber's local id and an epoch."""
+        self._runtime, self._record_crash, self._report_restart = runtime, record_crash, report_restart
         self._topics: dict[str, _WatchedTopic] = {}
         self._members = self._unreachable = frozenset[str]()
         """The membership with which the hosts were last compared."""
@@ -102,7 +108,7 @@ class FailoverWatch:
     def _set_activation(self, watched: _WatchedTopic, epoch: int, host_id: str) -> None:
         if self._has_died(watched.host_id):
             for local_id in watched.subscribers:
-                self._runtime.delivery.inbox(watched.name, local_id).crashed_epoch = watched.epoch
+                self._record_crash(watched.name, local_id, watched.epoch)
             if not host_id:  # a subscribe has activated the topic, and no message may follow
                 self._start_check(watched)
         watched.epoch, watched.host_id = epoch, host_id
@@ -153,9 +159,10 @@ class FailoverWatch:
         waiting = list(watched.subscribers)
 
         def report_to_idle_subscribers() -> bool:
-            report = runtime.delivery.report_restart
             waiting[:] = [
-                one for one in waiting if one in watched.subscribers and not report(watched.name, one, last.epoch)
+                local_id
+                for local_id in waiting
+                if local_id in watched.subscribers and not self._report_restart(watched.name, local_id, last.epoch)
             ]
             return bool(waiting)
 

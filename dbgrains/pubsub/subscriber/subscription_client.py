@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from dbgrains.actor.scheduler.budget import Slices
     from dbgrains.core.messaging.client import Requests
     from dbgrains.model.identity import ClusterIdentity
+    from dbgrains.pubsub.host import TopicHost
     from dbgrains.pubsub.rules import TopicGap
-    from dbgrains.pubsub.runtime import TopicRuntime
     from dbgrains.pubsub.subscriber_store import SubscriberStore
 
 
@@ -69,7 +69,7 @@ class SubscriptionClient:
     `requests` is the cluster, or the cluster as a grain sees it.
     """
 
-    def __init__(self, runtime: TopicRuntime) -> None:
+    def __init__(self, runtime: TopicHost) -> None:
         self.store: SubscriberStore | None = None
         """Set while this process hosts topics."""
         self.order = ChangeOrder(runtime.slices)
@@ -206,7 +206,7 @@ class SubscriptionClient:
         own.position, own.former_id = changed.position, ""
         is_persistent = bool(changed.position)
         if own.on_gap is not None and not is_persistent:
-            self._runtime.failovers.add(topic, wanted.local_id, changed.epoch)
+            self._runtime.delivery.failovers.add(topic, wanted.local_id, changed.epoch)
 
     async def _subscribe_starting(
         self,
@@ -304,7 +304,7 @@ class SubscriptionClient:
             return
         if runtime.handlers.has(who.id) and self._own.has(topic, who.id):
             self._own.muted.add((topic, who.id))
-            runtime.failovers.remove(topic, who.id)
+            runtime.delivery.failovers.remove(topic, who.id)
             runtime.delivery.forget(topic, who.id)
 
     async def _unsubscribe_own(

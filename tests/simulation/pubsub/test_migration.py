@@ -206,7 +206,7 @@ def test_loss_during_move_is_counted_once(seed: int, is_kept: bool):
         raise ValueError("cannot bear it")
 
     async def scenario(sim: Simulation) -> None:
-        moving.home.cluster.pubsub._runtime.report = lambda report: None  # each comes too late
+        moving.home.cluster.pubsub._runtime.delivery._on_report = lambda report: None  # each comes too late
         await moving.client.process.run(moving.publisher.publish("news", 1))
         await sim.sleep(0.1)
         await moving.end_topic(sim, "deactivates")
