@@ -54,7 +54,7 @@ class Acceptor:
         self._endpoints.allow((peer.address, peer.member_id))
         endpoint = self._endpoints.client(peer) if peer.is_client else None
         admission = parts.admission
-        guard = None if admission is None else admission.guard(connection.peer_names, peer, parts.inbound)
+        guard = None if admission is None else admission.guard(connection.peer_names, peer, parts.inbound.serializers)
         link = Link(
             connection=connection,
             peer=peer,

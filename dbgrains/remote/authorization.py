@@ -18,8 +18,7 @@ if TYPE_CHECKING:
     from dbgrains.logs.logger import Logger
     from dbgrains.remote.frame import Extras
     from dbgrains.remote.handshake import Hello
-    from dbgrains.remote.inbound import Inbound
-    from dbgrains.remote.serializer import Decode, WireType
+    from dbgrains.remote.serializer import Decode, Serializers, WireType
 
 REJECTIONS_LOGGED_MAX: Final = 10
 """Log lines per second about rejected peers. The next line reports how many were suppressed."""
@@ -47,7 +46,7 @@ class Admission(Protocol):
         """The reason why a certificate with these names does not permit the role in `peer`. None if it does."""
         ...
 
-    def guard(self, names: Sequence[str], peer: Hello, inbound: Inbound) -> Guard | None:
+    def guard(self, names: Sequence[str], peer: Hello, serializers: Serializers) -> Guard | None:
         """The restrictions for a stream that this peer has opened, if any."""
         ...
 

@@ -18,7 +18,7 @@ from dbgrains.interfaces.state_store import StoredValues
 if TYPE_CHECKING:
     from asyncpg import Record
 
-    from dbgrains.backends.postgres.state import PostgresStateStore
+    from dbgrains.backends.postgres.cluster_database import ClusterDatabase
 
 BATCHED_BYTES_MAX: Final = 64_000
 """A grain with more bytes in its values is opened alone, which limits the reply to a batch."""
@@ -71,9 +71,9 @@ class Opened(NamedTuple):
 class Opener:
     """Opens the grains of a store, in batches if possible."""
 
-    def __init__(self, states: PostgresStateStore) -> None:
-        self._states = states
-        self._pool = states.pool
+    def __init__(self, database: ClusterDatabase) -> None:
+        self._database = database
+        self._pool = database.pool
         self._group: GroupCommit[tuple[str, int], Opened] = GroupCommit("postgres", self._open_batch)
         self._in_flight = 0
         """Opens without a result. The first does not start a batch, which would only delay it."""
@@ -89,7 +89,7 @@ class Opener:
             self._in_flight -= 1
 
     async def _open_alone(self, grain: str, token: int) -> Opened:
-        cluster = self._states.cluster
+        cluster = self._database.cluster
         async with self._pool.connection() as connection:
             token, version, write_id = await connection.fetchrow(_RAISE_TOKEN, cluster, grain, token) or (0, 0, "")
             rows = await connection.fetch(GET_VALUES, cluster, grain) if version else ()
@@ -99,7 +99,7 @@ class Opener:
         async with self._pool.connection() as connection:
             asked = batch.seal()
             tokens = dict(sorted(asked))  # the highest for each grain
-            arguments = self._states.cluster, list(tokens), list(tokens.values())
+            arguments = self._database.cluster, list(tokens), list(tokens.values())
             if len(tokens) > 1:  # planned each time: a plan for a small table would scan it once per grain
                 rows = await (await connection.prepare(_OPEN_BATCH, name="")).fetch(*arguments)
             else:

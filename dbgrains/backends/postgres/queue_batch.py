@@ -20,7 +20,7 @@ from dbgrains.jobs.queue.store import PAGE_MAX, ReminderChange
 if TYPE_CHECKING:
     from asyncpg import Record
 
-    from dbgrains.backends.postgres.state import PostgresStateStore
+    from dbgrains.backends.postgres.cluster_database import ClusterDatabase
 
 BACKLOG_MIN: Final = 32
 """A queue with this many due entries is read alone, which limits the reply to a batch."""
@@ -83,8 +83,8 @@ class DueRead(NamedTuple):
 class DueBatches:
     """Reads several queues with two statements: the snapshot of the second must be newer than the first one's locks."""
 
-    def __init__(self, states: PostgresStateStore, statements: QueueStatements) -> None:
-        self._states = states
+    def __init__(self, database: ClusterDatabase, statements: QueueStatements) -> None:
+        self._database = database
         self._statements = statements
         self._group: GroupCommit[DueRead, _DueRows] = GroupCommit("postgres", self._send, values_max=QUEUES)
 
@@ -93,8 +93,8 @@ class DueBatches:
         return await self._group.write(read, values=1, size=0) if pinned_epoch() is None else None
 
     async def _send(self, batch: Batch[DueRead]) -> Sequence[_DueRows | None]:
-        states = self._states
-        async with states.pool.connection() as connection:
+        database = self._database
+        async with database.pool.connection() as connection:
             if len(reads := batch.seal()) < 2:
                 return [None] * len(reads)
             queues, *cursors, _ = zip(*reads, strict=True)
@@ -102,7 +102,7 @@ class DueBatches:
             if not (locked := _locked_queues(clock)):
                 return [None] * len(reads)
             now_us = clock[0]["now_us"]
-            rows = await states._plan_guard.fetch(connection, _DUE, (states.cluster, now_us, queues, *cursors))
+            rows = await database._plan_guard.fetch(connection, _DUE, (database.cluster, now_us, queues, *cursors))
         pages: dict[int, list[Record]] = defaultdict(list)
         for row in sorted(rows, key=itemgetter("number", "at_us", "grain", "name")):
             pages[row["number"]].append(row)

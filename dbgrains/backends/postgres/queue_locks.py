@@ -22,8 +22,8 @@ from dbgrains.model.identity import shard_of
 if TYPE_CHECKING:
     from asyncpg import Record
 
+    from dbgrains.backends.postgres.cluster_database import ClusterDatabase
     from dbgrains.backends.postgres.driver import Connection
-    from dbgrains.backends.postgres.state import PostgresStateStore
 
 QUEUES: Final = QUEUES_MIN
 """Part of the stored format: each row holds its queue number."""
@@ -74,9 +74,9 @@ class QueueStatements:
     has timed out changes nothing.
     """
 
-    def __init__(self, states: PostgresStateStore, clock: StoreClock) -> None:
-        self._states = states
-        self._pool = states.pool
+    def __init__(self, database: ClusterDatabase, clock: StoreClock) -> None:
+        self._database = database
+        self._pool = database.pool
         self._clock = clock
 
     async def execute(self, sql: str, queue: int, arguments: Sequence[object] = ()) -> None:
@@ -119,6 +119,6 @@ class QueueStatements:
         return rows if server_us < deadline_us else ()
 
     def _lock_arguments(self, queues: Sequence[int], lock_timeout: str, deadline_us: int) -> tuple[object, ...]:
-        cluster = self._states.cluster
+        cluster = self._database.cluster
         cluster_key, _ = queue_lock(cluster, 0)
-        return cluster, lock_timeout, cluster_key, queues, self._states.passed_us, deadline_us
+        return cluster, lock_timeout, cluster_key, queues, self._database.passed_us, deadline_us

@@ -19,7 +19,7 @@ from dbgrains.remote.authorization import RejectionLog
 
 if TYPE_CHECKING:
     from dbgrains.remote.handshake import Hello
-    from dbgrains.remote.inbound import Inbound
+    from dbgrains.remote.serializer import Serializers
 
 log = get_logger(__name__)
 
@@ -75,11 +75,11 @@ class Access:
         reason = f"{name_of(names)} has no permissions in this cluster: its AccessPolicy lists none of its names"
         return self._rejected(policy, names, reason)
 
-    def guard(self, names: Sequence[str], peer: Hello, inbound: Inbound) -> ClientGuard | None:
+    def guard(self, names: Sequence[str], peer: Hello, serializers: Serializers) -> ClientGuard | None:
         """The filter for the messages of this peer's stream. None for a member, which may do everything."""
         if self.policy is None or not peer.is_client or self.policy.allows(names, Action.JOIN):
             return None
-        return ClientGuard(self, self.policy, names, peer.address, inbound.serializers)
+        return ClientGuard(self, self.policy, names, peer.address, serializers)
 
     def _rejection(self, policy: AccessPolicy, who: Names, action: Action, what: str) -> str | None:
         reason = policy.refusal(who, action, what)
