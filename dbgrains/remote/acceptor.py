@@ -10,11 +10,11 @@ from typing import Final
 from dbgrains.errors import ConnectionLostError
 from dbgrains.logs.logger import get_logger
 from dbgrains.remote.authorization import RejectionLog
-from dbgrains.remote.endpoint import RemoteParts
 from dbgrains.remote.endpoint_manager import EndpointManager
 from dbgrains.remote.events import EndpointRejected
 from dbgrains.remote.handshake import HandshakeRefusedError, Hello, Lane, RejectionCode, respond
 from dbgrains.remote.link import Link
+from dbgrains.remote.parts import RemoteParts
 from dbgrains.remote.transport import Connection
 
 HANDSHAKES_MAX: Final = 512

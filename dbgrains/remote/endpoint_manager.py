@@ -17,10 +17,11 @@ from dbgrains.errors import ConfigError, DbgrainsError, NotHereError, Unreachabl
 from dbgrains.errors.failure_text import failure_fields
 from dbgrains.logs.logger import get_logger
 from dbgrains.remote.block_list import BlockList
-from dbgrains.remote.endpoint import ClientEndpoint, DialingEndpoint, Endpoint, RemoteParts
+from dbgrains.remote.endpoint import ClientEndpoint, DialingEndpoint, Endpoint
 from dbgrains.remote.events import EndpointConnected, EndpointTerminated
 from dbgrains.remote.gone_peers import GonePeers
 from dbgrains.remote.handshake import CLIENT_PREFIX, Hello, Lane
+from dbgrains.remote.parts import RemoteParts
 from dbgrains.remote.probes import greet_blocked, successor_of
 from dbgrains.remote.transport.addresses import split
 
@@ -72,9 +73,12 @@ class EndpointManager:
         watches: RemoteWatches,
         block_list: BlockList,
         resend_watches: Callable[[Iterable[tuple[PID, PID]]], None],
+        on_goodbye: Callable[[Endpoint], None],
     ) -> None:
         """`resend_watches` takes (watched, watcher) pairs."""
         self.parts = parts
+        self.on_goodbye = on_goodbye
+        """Called when a peer announces that it is leaving, before its queued requests fail."""
         self.peers: dict[PeerKey, Peer] = {}
         self.joined_at = -math.inf
         """When this process became a member: `inf` while it is joining, and `-inf` if it has not started to."""

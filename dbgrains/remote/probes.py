@@ -13,7 +13,7 @@ from dbgrains.util.backoff import backoff_s
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from dbgrains.remote.endpoint import RemoteParts
+    from dbgrains.remote.parts import RemoteParts
     from dbgrains.remote.watch import PeerKey
 
 TIMEOUT_S: Final = 1.0
