@@ -77,7 +77,7 @@ async def _save_through_outage(session: StateSession) -> bool:
 def report_lost_saves(session: StateSession) -> None:
     """Log that an activation has ended with pending saves."""
     context = session.context
-    context.hosted.activator.stopping.lost_work.record_saves()
+    context.hosted.activator.stopping.record_lost_saves()
     context.system.summary.error(
         "changes are lost, because their grain stopped before save_later could save them",
         {"identity": context.identity, "states": [value.name for value in session.values if value.has_pending_save]},

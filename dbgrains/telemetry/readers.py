@@ -91,7 +91,7 @@ def read_saves_overdue(cluster: Cluster) -> Iterable[Sample]:
 
 
 def read_shed(cluster: Cluster) -> Iterable[Sample]:
-    return [({"kind": kind.name}, kind.shed_count) for kind in _hosted(cluster)]
+    return [({"kind": kind.name}, kind.load.shed_count) for kind in _hosted(cluster)]
 
 
 def read_deadlocks(cluster: Cluster) -> Iterable[Sample]:

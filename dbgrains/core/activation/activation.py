@@ -31,16 +31,15 @@ from dbgrains.actor.messages import STARTED, Lifecycle
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import FOLLOW_UP, SELF_LOOP, Headers, ReplyTo, Sender
 from dbgrains.core.activation.one_way import is_accepted_oneway
-from dbgrains.core.activation.short_outage import wait_for_lease
 from dbgrains.core.activation.turns import queries as turn_queries
 from dbgrains.core.activation.turns.call_chain import begin_call
 from dbgrains.core.activation.turns.deadlock import deadlock_error, mailbox_waits_for
 from dbgrains.core.activation.turns.effects import Operation, has_effects, record_effect
-from dbgrains.core.activation.turns.keyed_method import key_of_call
 from dbgrains.core.activation.turns.open_transaction import check_direct_effect
 from dbgrains.core.activation.turns.running_turns import RunningTurns
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn, responsible_turns
 from dbgrains.core.grains.context import ActivationContext
+from dbgrains.core.grains.idempotency_key import key_of_call
 from dbgrains.core.grains.identity import Identity
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
@@ -134,7 +133,7 @@ class GrainCell(ActorCell):
     @property
     def idempotency_key(self) -> str | None:
         """See `ActivationContext.idempotency_key`."""
-        return key_of_call(self)
+        return key_of_call(self.kind, self.identity, self.headers)
 
     @property
     def is_loading(self) -> bool:
@@ -232,6 +231,10 @@ class GrainCell(ActorCell):
     ) -> object:
         return callback(done)
 
+    async def _wait_for_lease(self) -> bool:
+        """Only methods wait for an expired lease: see `short_outage.wait_for_lease`."""
+        return False
+
     async def _request(
         self, target: PID, message: object, timeout: float | timedelta | None, headers: Headers | None
     ) -> object:
@@ -241,7 +244,7 @@ class GrainCell(ActorCell):
         *call chain*: the calls that wait for this one, from which a receiver can detect a deadlock.
         """
         check_direct_effect("send a message directly")
-        await wait_for_lease(self)
+        await self._wait_for_lease()
         turn = self.current_turn()
         if turn is None:  # no turn awaits the request, so it only counts as a side effect
             with Operation(responsible_turns(self)):
@@ -287,7 +290,7 @@ class GrainCell(ActorCell):
 
     async def _send_wait(self, target: PID, message: object, timeout: float | timedelta | None) -> None:
         check_direct_effect("send a message directly")
-        await wait_for_lease(self)
+        await self._wait_for_lease()
         with Operation(responsible_turns(self)):
             await super()._send_wait(target, message, timeout)
 

@@ -5,6 +5,7 @@ Plain requests from other members skip this module when their grain is active: t
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -12,9 +13,10 @@ from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX
-from dbgrains.core.activation.methods.invoker import GrainActor, InlineGrainActor
+from dbgrains.core.activation.methods.inline_invoker import InlineGrainActor
+from dbgrains.core.activation.methods.invoker import GrainActor
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
-from dbgrains.core.activation.one_way import OnewaySender, accept_buffered
+from dbgrains.core.activation.one_way import OnewaySender, OwnLine
 from dbgrains.core.grains.idempotency_key import sent_digests, unsure_since
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import DbgrainsError
@@ -125,6 +127,19 @@ def _respond_to_activate(cell: GrainCell, sender: Sender, headers: Headers | Non
         if limit is not None and len(cell.hosted.active) >= limit:
             report[MAX_ACTIVE_HEADER] = str(limit)
         sender.reply(cell.self, report or None)
+
+
+def accept_buffered(cell: GrainCell, marks: Collection[str] | None) -> None:
+    """Acknowledge one-way calls although the mailbox is still full, because their callers no longer wait.
+
+    Such a caller would never see a timeout, so its call would be lost. `marks` has a hash of the identity of each
+    calling grain whose calls to accept. None accepts the calls of all grains, but only in the mailbox's wait queue,
+    and not in the separate wait queue of a topic (`OwnLine`).
+    """
+    if cell._running_turns is not None and (line := cell._running_turns.one_way_line) is not None:
+        line.accept_buffered(marks)
+    if marks is not None and (own_line := cell.get(OwnLine)) is not None:
+        own_line.accept_buffered(marks)
 
 
 def _stores_key(cell: GrainCell, message: object) -> bool:

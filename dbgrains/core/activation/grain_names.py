@@ -103,7 +103,7 @@ class _IdentityProcess(Process):
 
     def _try_shed(self, item: Queued, waited_s: float = 0.0) -> bool:
         hosted, shedder = self._activator.kinds.get(self._name.kind), self._activator.shedder
-        return hosted is not None and shedder.try_shed(hosted, self._name.identity, item, waited_s=waited_s)
+        return hosted is not None and shedder.try_shed(hosted.load, self._name.identity, item, waited_s=waited_s)
 
     def post_system(self, message: object) -> None:
         """Ignore the message: only an activation can be stopped or watched, not an identity."""

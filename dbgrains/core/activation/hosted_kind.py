@@ -18,8 +18,9 @@ from dbgrains.core.activation.idempotency.idempotency_caches import IdempotencyC
 from dbgrains.core.activation.methods.call_checks import CallChecks
 from dbgrains.core.activation.pending_activation import ACTIVATING, RECEIVING, PendingActivation, Phase
 from dbgrains.core.activation.request_queue import QueueLimit, RequestQueue
-from dbgrains.core.overload.nested_timeouts import TurnLimit
 from dbgrains.core.overload.overtaking import Overtaking
+from dbgrains.core.overload.shedding import KindLoad
+from dbgrains.core.overload.turn_limit import TurnLimit
 from dbgrains.errors import DbgrainsError, MovedError, StorageUnavailableError
 from dbgrains.util.backoff import backoff_s
 
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.process import Headers, Sender
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.protocols import ActivationHost
-    from dbgrains.core.activation.view import ActivationView
+    from dbgrains.core.grains.context import ActivationContext
     from dbgrains.core.grains.kind import ClusterKind
     from dbgrains.core.grains.method import CallMessage
 
@@ -95,7 +96,7 @@ class HostedKind:
         """The storage keys of the values on which a grain has called `save_later`."""
         self.success_began_at = defaultdict[str, float](lambda: -inf)
         """By method, the latest start of a turn that has succeeded. It has overtaken the older turns that still run."""
-        self.shed_count = 0
+        self.load = KindLoad(self._read_activations)
         self.evicted_count = 0
         """Grains that were deactivated because the member was at a limit. This excludes `max_active`."""
         self.started_count = 0
@@ -120,6 +121,10 @@ class HostedKind:
                 help="register the kind with idle_timeout_s= or max_active=",
             )
 
+    def _read_activations(self) -> tuple[int, int]:
+        """`pending` alone would count stopping grains, and `parked` alone all the calls of one grain."""
+        return min(len(self.pending), self.parked.count), self.started_count
+
     def cell(self, identity: str) -> GrainCell | None:
         """The activation of an identity, in any phase."""
         cell = self.active.get(identity)
@@ -129,7 +134,7 @@ class HostedKind:
 
     def cells(self) -> list[GrainCell]:
         """All activations, in any phase."""
-        return [*self.active.values(), *(one.cell for one in self.pending.values() if one.cell is not None)]
+        return [*self.active.values(), *(pending.cell for pending in self.pending.values() if pending.cell is not None)]
 
     def receiver(self, identity: str) -> GrainCell | None:
         """The activation if it accepts messages to its PID: while it is starting, active or draining."""
@@ -139,7 +144,7 @@ class HostedKind:
         pending = self.pending.get(identity)
         return pending.cell if pending is not None and pending.phase in RECEIVING else None
 
-    def pending_of(self, cell: ActivationView) -> PendingActivation | None:
+    def pending_of(self, cell: ActivationContext) -> PendingActivation | None:
         """The record of `cell` while it is being activated or deactivated. None once another cell has replaced it."""
         pending = self.pending.get(cell.identity)
         return pending if pending is not None and pending.cell is cell else None
@@ -187,7 +192,7 @@ class HostedKind:
                     break
         for identity in passed:
             self.touch(identity)
-        return min(oldest, key=lambda one: (one.has_pending_replies, not one.is_idle), default=None)
+        return min(oldest, key=lambda cell: (cell.has_pending_replies, not cell.is_idle), default=None)
 
     # --- backoff --------------------------------------------------------------------------------------------
 
@@ -246,7 +251,7 @@ class HostedKind:
         """Reset the count when its message runs. `may_reactivate` cannot tell: the same object may be sent twice."""
         starts = self.starts_without_turn.get(identity)
         messages = message.messages if type(message) is MessageBatch else [message]
-        if starts is not None and any(one is starts.message for one in messages):
+        if starts is not None and any(handled is starts.message for handled in messages):
             del self.starts_without_turn[identity]
 
     def _expire_starts(self, identity: str, starts: StartsWithoutTurn) -> None:

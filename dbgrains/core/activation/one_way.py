@@ -6,7 +6,7 @@ the wait queue, and loses its deadline.
 
 No caller retries an accepted call, so the receiver is responsible for it from then on:
 
-    arrival         `post_oneway` replaces the caller with a `OnewaySender`
+    arrival         `TypedCell._post_oneway` replaces the caller with a `OnewaySender`
     full mailbox    `OnewayLine` withholds the acknowledgement
     its turn        the result is discarded, and an error is only logged (`failures.py`)
     deactivation    a call that has not started goes to the next activation, or to `Activator.resend_oneway`
@@ -23,14 +23,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from dbgrains.actor.mailbox import Mailbox, Queued
 from dbgrains.actor.mailbox.backpressure import WaitEntry
 from dbgrains.actor.process import ABANDONED, Headers, ReplyTo, Sender
-from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import DbgrainsError, Outcome
 from dbgrains.model.headers import ONEWAY_CALLER_HEADER, RESENT_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.actor.pid import PID
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.typed_cell import TypedCell
 
 
 class OnewaySender(ReplyTo):
@@ -166,27 +163,3 @@ class OwnLine(NamedTuple):
     """Stored in the context of a grain that has a wait queue outside its mailbox, as a topic does."""
 
     accept_buffered: Callable[[Collection[str]], None]
-
-
-def post_oneway(cell: TypedCell, call: CallMessage, caller: ReplyTo, headers: Headers | None) -> None:
-    """Post a one-way call, and only then acknowledge it: a full mailbox may reject it or block its caller."""
-    if (rejection := call.method.rejection(call)) is not None:  # the caller may have a newer version of the class
-        caller.fail(rejection)
-        return
-    resend = partial(cell._activator.resend_oneway, cell.kind, cell.identity, call, headers)
-    sender = OnewaySender(caller, call.method.accepted, resend)
-    cell.post_user(call, sender, headers)
-    sender.accept()
-
-
-def accept_buffered(cell: GrainCell, marks: Collection[str] | None) -> None:
-    """Acknowledge one-way calls although the mailbox is still full, because their callers no longer wait.
-
-    Such a caller would never see a timeout, so its call would be lost. `marks` has a hash of the identity of each
-    calling grain whose calls to accept. None accepts the calls of all grains, but only in the mailbox's wait queue,
-    and not in the separate wait queue of a topic (`OwnLine`).
-    """
-    if cell._running_turns is not None and (line := cell._running_turns.one_way_line) is not None:
-        line.accept_buffered(marks)
-    if marks is not None and (own_line := cell.get(OwnLine)) is not None:
-        own_line.accept_buffered(marks)

@@ -29,37 +29,33 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass, field
+from contextlib import asynccontextmanager, contextmanager
 from math import inf
-from typing import TYPE_CHECKING, Final, TypeGuard
+from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.cells.status import RUNNING
 from dbgrains.actor.process import Headers
 from dbgrains.config import LAPSED_WAIT_S, LeaseConfig
 from dbgrains.core.activation.hosted_grain import grain_in
-from dbgrains.core.activation.idempotency.keyed_run import Stored, keyed_run_in
+from dbgrains.core.activation.idempotency.keyed_run import Stored
+from dbgrains.core.activation.idempotency.queries import keyed_run_in
 from dbgrains.core.activation.methods.cancellation import PausedTimeouts
+from dbgrains.core.activation.store_outage import CHECK_S, STORE_LIMIT_S, CallId, TurnOutage, is_outage
 from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.activation.turns.open_transaction import transaction_of
 from dbgrains.core.activation.turns.turn import Turn, deadline_of, method_turn
 from dbgrains.core.grains.method import CallMessage, GrainMethod, InvalidValue
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import DbgrainsError, Outcome, RequestError, StorageUnavailableError
-from dbgrains.errors.full_database import is_database_full
 from dbgrains.model.error_messages import REPLY_WITHHELD
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, REMINDER_HEADER, RUN_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.actor.fence import Fence
     from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.protocols import ActivationHost
     from dbgrains.core.activation.view import ActivationView
     from dbgrains.core.grains.context import StoreSession
 
-
-STORE_LIMIT_S: Final = 5.25
-"""Five seconds without the database, and the time to reconnect. Longer waits would pile calls up in a web service."""
 
 RENEWAL_S: Final = 0.75
 """The further wait for a lease that has expired in the outage: the default interval between its renewals."""
@@ -71,27 +67,10 @@ anyway, for `session.SETTLE_WAIT_S` less one request. Much later, the lease expi
 REPLY_S: Final = 0.1
 """A wait ends this long before the call's deadline, so that the caller gets the outage and not a timeout."""
 
-CHECK_S: Final = 0.1
-"""The interval of the probes during a short outage, and at which a waiting method checks whether it can continue."""
-
-LONG_OUTAGE_PROBE_S: Final = 1.0
-
-RELAPSE_S: Final = 1.0
-"""A failure this soon after a successful probe continues the outage, as with a database that can only be read."""
-
 DEADLINE_SKEW_S: Final = 1.0
 """A retry has its call's deadline, but the host computes that from the remaining time, after the network's delay."""
 
-_CallId = tuple[str, str, int, str, str | None]
-"""The kind, identity and fencing token of an activation, and the method and idempotency key of a call."""
-
-
 # --- who waits ------------------------------------------------------------------------------------------------
-
-
-def is_outage(error: BaseException) -> TypeGuard[StorageUnavailableError]:
-    """True if a database was unreachable. A full one, and state of a newer version, raise the same class."""
-    return isinstance(error, StorageUnavailableError) and not (error.is_newer_state or is_database_full(error))
 
 
 def awaits_store(method: GrainMethod, headers: Headers | None) -> bool:
@@ -156,65 +135,6 @@ def _overdue_s(fence: Fence, lease: LeaseConfig) -> float:
 
 
 # --- in a method: its host waits ------------------------------------------------------------------------------
-
-
-class StoreOutage:
-    """The current or latest outage of a member's state store. One task probes it for all calls that wait."""
-
-    def __init__(self, activator: ActivationHost) -> None:
-        self._activator = activator
-        self.began_at = self._ended_at = -inf
-        self._failed: StoreSession | None = None
-        """The session of the latest failure, whose record is probed. None if there is no outage."""
-        self.withheld_calls: dict[_CallId, float] = {}
-        """The deadlines of the calls whose method has run, and whose reply an expired lease has withheld."""
-
-    @property
-    def is_ongoing(self) -> bool:
-        return self._failed is not None
-
-    def record_failure(self, session: StoreSession) -> None:
-        """Start an outage unless there is one."""
-        if self._activator.closed is not None:
-            return
-        if not self.is_ongoing:
-            if (now := asyncio.get_running_loop().time()) - self._ended_at > RELAPSE_S:
-                self.began_at = now
-            self._activator.run_until_closed(self._probe_until_reachable(), "dbgrains store outage")
-        self._failed = session
-
-    def record_failed_load(self, session: StoreSession, error: StorageUnavailableError) -> None:
-        """Record the outage that has failed an activation, and tell its callers how long they may retry."""
-        if is_outage(error) and self._activator.closed is None:
-            self.record_failure(session)
-            error._retry_until = self.began_at + STORE_LIMIT_S
-
-    async def _probe_until_reachable(self) -> None:
-        now = asyncio.get_running_loop().time
-        try:
-            while True:
-                await asyncio.sleep(CHECK_S if now() < self.began_at + STORE_LIMIT_S else LONG_OUTAGE_PROBE_S)
-                assert self._failed is not None
-                with suppress(StorageUnavailableError):
-                    await self._failed.probe()
-                    return
-        finally:
-            self._failed, self._ended_at = None, now()
-
-
-@dataclass(slots=True)
-class TurnOutage:
-    """What an outage has done to one turn."""
-
-    failed_reads: list[StorageUnavailableError] = field(default_factory=list[StorageUnavailableError])
-    """The errors of a `@readonly` method's requests, as opposed to those of its calls or of its own code."""
-    is_retried_by_method: bool = False
-    waited_in_vain_since: float | None = None
-    """The start of the first wait that has failed, and so has used up time for which the lease was still valid."""
-    waited_in_vain_s: float = 0.0
-    """The total duration of such waits."""
-    order: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Held by the task that waits, so that the tasks of an `asyncio.gather` continue in their original order."""
 
 
 def _outage_of(turn: Turn) -> TurnOutage:
@@ -446,7 +366,7 @@ def check_not_withheld(turn: Turn) -> None:
         raise InvalidValue(RequestError(REPLY_WITHHELD, outcome=Outcome.MAY_HAVE_RUN))
 
 
-def _id_of(turn: Turn) -> _CallId:
+def _id_of(turn: Turn) -> CallId:
     cell = turn.cell
     return cell.kind, cell.identity, cell.token, turn.method, (turn.headers or {}).get(IDEMPOTENCY_HEADER)
 

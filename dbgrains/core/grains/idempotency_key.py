@@ -12,8 +12,16 @@ from typing import Final
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.process import Headers
 from dbgrains.errors import ConfigError
-from dbgrains.model.headers import DIGEST_HEADER, IDEMPOTENCY_HEADER, KEEP_HEADER, REPACKED_DIGEST_HEADER, UNSURE_HEADER
-from dbgrains.model.identity import exact_name
+from dbgrains.model.headers import (
+    DIGEST_HEADER,
+    IDEMPOTENCY_HEADER,
+    KEEP_HEADER,
+    OUTBOX_HEADER,
+    REMINDER_HEADER,
+    REPACKED_DIGEST_HEADER,
+    UNSURE_HEADER,
+)
+from dbgrains.model.identity import exact_name, key_form
 
 KEEP_S: Final = 86_400
 """How long an application's key is stored, unless its kind sets `keep_keys`."""
@@ -25,6 +33,9 @@ TRAVEL_TIME_MAX_S: Final = 5.0
 
 KEY_CHARACTERS_MAX: Final = 256
 
+QUEUE_HEADERS: Final = frozenset({OUTBOX_HEADER, REMINDER_HEADER})
+"""A job or a reminder has one of these, and a key that dbgrains has chosen."""
+
 
 def with_key(headers: Headers | None, key: str | None) -> Headers | None:
     """Return `headers` with the idempotency key added, if there is one."""
@@ -34,6 +45,14 @@ def with_key(headers: Headers | None, key: str | None) -> Headers | None:
 def sent_digests(headers: Headers) -> tuple[str, ...]:
     """The digests among the headers of a request."""
     return tuple(filter(None, (headers.get(DIGEST_HEADER), headers.get(REPACKED_DIGEST_HEADER))))
+
+
+def key_of_call(kind: str, identity: str, headers: Headers) -> str | None:
+    """See `ActivationContext.idempotency_key`. A retry may reach another release, so its form must never change."""
+    if IDEMPOTENCY_HEADER not in headers or not QUEUE_HEADERS.isdisjoint(headers):
+        return None
+    key = f"{key_form(kind, identity)}/{headers[IDEMPOTENCY_HEADER]}"
+    return key if len(key) <= KEY_CHARACTERS_MAX // 2 else sha256(key.encode()).hexdigest()
 
 
 def key_of_caller(names: Sequence[str], method: str, key: str) -> str:

@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
-from dbgrains.actor.process import is_abandoned
+from dbgrains.actor.process import Headers, is_abandoned
 from dbgrains.actor.scheduler import holding
-from dbgrains.core.activation.lifecycle.pending_work import has_interleaved_methods
 from dbgrains.core.activation.turns.call_chain import calls_in
+from dbgrains.core.activation.turns.queries import has_interleaved_methods
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.core.overload.shedding import QueueGauge, is_sheddable
@@ -24,7 +24,6 @@ from dbgrains.core.overload.shedding import QueueGauge, is_sheddable
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
     from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.view import ActivationView
 
 CALLS_MAX: Final = 32
 """A grain with more queued calls runs them, because together they cause only one save."""
@@ -48,9 +47,9 @@ class HeldGrains:
     def _covers_kind(self, cell: GrainCell) -> bool:
         return self._is_holding and (bool(cell.hosted.states_saved_later) or cell.hosted.name in self._calling_kinds)
 
-    def record_change(self, cell: ActivationView) -> None:
+    def record_change(self, headers: Headers) -> None:
         """Called for a `save_later` while calls are held. A nested call cannot wait, so hold the kind that began it."""
-        if calls := calls_in(cell.headers):
+        if calls := calls_in(headers):
             self._calling_kinds.add(calls[0].partition("/")[0])
 
     def set_holding(self, is_holding: bool) -> None:

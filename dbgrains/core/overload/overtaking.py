@@ -24,8 +24,8 @@ from dbgrains.core.grains.method import CallMessage
 from dbgrains.model.headers import KEEP_HEADER, OUTBOX_HEADER, REMINDER_HEADER, RUN_HEADER, URGENT_HEADER
 
 if TYPE_CHECKING:
+    from dbgrains.actor.cells.cell import Cell
     from dbgrains.actor.process import Headers
-    from dbgrains.core.activation.activation import GrainCell
 
 STORED_CALL_HEADERS: Final = frozenset({OUTBOX_HEADER, REMINDER_HEADER, KEEP_HEADER})
 """A job, a reminder or a call step has one of these."""
@@ -39,10 +39,10 @@ class Overtaking:
     """Reorders the mailboxes of one kind. A mailbox with another policy than `Overflow.WAIT` is left alone."""
 
     def __init__(self) -> None:
-        self._debts: dict[GrainCell, int] = {}
+        self._debts: dict[Cell, int] = {}
         """By how many samples the callers of a grain have had more of its time than its waiting stored calls."""
 
-    def sample(self, cell: GrainCell) -> None:
+    def sample(self, cell: Cell) -> None:
         """Record who has the grain. Call this periodically, and once more when its mailbox has become empty."""
         debt, box = self._debts.pop(cell, 0), cell.box
         if box is None or not any(map(is_stored_call, box)):
@@ -53,7 +53,7 @@ class Overtaking:
             self._debts[cell] = min(debt, DEBT_MAX)
         self.let_callers_pass(cell)
 
-    def let_callers_pass(self, cell: GrainCell) -> None:
+    def let_callers_pass(self, cell: Cell) -> None:
         box = cell.box
         if type(box) is not WaitingMailbox or cell in self._debts:
             return

@@ -20,7 +20,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -33,7 +32,6 @@ from dbgrains.model.headers import CHAIN_HEADER
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.activation.hosted_kind import HostedKind
 
 INTERVAL_S: Final = 0.25
 """Misses are counted, and queues are sampled, once per interval."""
@@ -128,19 +126,31 @@ class QueueGauge:
         return length * self._item_s if length >= LENGTH_MIN else 0.0
 
 
+class KindLoad:
+    """The wait for the activations of one kind, and its shed calls. `read_activations` is as for `QueueGauge`."""
+
+    def __init__(self, read_activations: Callable[[], tuple[int, int]]) -> None:
+        self.activations = QueueGauge(read_activations)
+        self.shed_count = 0
+
+    def shed(self, call: str, reason: str) -> OverloadedError:
+        """Count a shed call, and return its error. That is final, because a retry would add load, and reorder calls."""
+        self.shed_count += 1
+        return OverloadedError(f"{call} did not start: {reason}. Retry later", retry_after_s=1.0, is_final=True)
+
+
 class LoadShedder:
     """Counts the missed deadlines (*misses*) of one member, and *sheds* (rejects) calls that would miss theirs too. An
     interval with many misses is *late*. Shedding is limited to the *scopes* that have the misses: a method of one
     grain, or of all grains. `_overloads` has the scopes that are being shed.
     """
 
-    def __init__(self, system: ActorSystem, kinds: Iterable[HostedKind]) -> None:
+    def __init__(self, system: ActorSystem, kinds: Iterable[KindLoad]) -> None:
         self._system = system
         self._load = load = system._load
         self._store = QueueGauge(lambda: (max(0, load.store_pending - load.store_waiting), load.store_served))
         self._turns = QueueGauge(lambda: (system.workers.ready_count, system.workers.turns))
-        self._activations = {hosted.name: QueueGauge(partial(_activations_of, hosted)) for hosted in kinds}
-        self._gauges = (self._store, self._turns, *self._activations.values())
+        self._gauges = (self._store, self._turns, *(kind.activations for kind in kinds))
         self._overloads: dict[Scope, _Overload] = {}
         self._misses: Counter[Scope] = Counter()
         """The current interval's misses, by method and grain."""
@@ -151,7 +161,7 @@ class LoadShedder:
         self._is_closed = False
 
     def try_shed(
-        self, hosted: HostedKind, identity: str, item: Queued, *, waited_s: float = 0.0, activates: bool = False
+        self, kind: KindLoad, identity: str, item: Queued, *, waited_s: float = 0.0, activates: bool = False
     ) -> bool:
         """Fail a call and return True if it must not start. `waited_s` is its time in a link's buffer."""
         call, sender, headers, _ = item
@@ -168,12 +178,12 @@ class LoadShedder:
         if overload is None or not is_sheddable(call.method, sender, headers):
             return False
         # Unless the call has measurably waited already, estimate its wait by the slowest queue that it must pass.
-        activation_s = self._activations[hosted.name].wait_s if activates else 0.0
+        activation_s = kind.activations.wait_s if activates else 0.0
         wait_s = waited_s or max(self._store.wait_s, self._turns.wait_s, activation_s)
         if wait_s <= overload.accepted_wait_s(now, deadline):
             return False
         overload.until = now + HOLD_S
-        sender.fail(shed(hosted, call.method.of(identity), f"member {self._system.id} is overloaded"))
+        sender.fail(kind.shed(call.method.of(identity), f"member {self._system.id} is overloaded"))
         return True
 
     def covers(self, identity: str, call: object) -> bool:
@@ -235,7 +245,9 @@ class LoadShedder:
 
         # Drop the expired scopes. Compare with the interval's start, not with `now`: on an overloaded member, a single
         # iteration of the event loop can outlast `HOLD_S`.
-        self._overloads = {scope: one for scope, one in self._overloads.items() if one.until > started_at}
+        self._overloads = {
+            scope: overload for scope, overload in self._overloads.items() if overload.until > started_at
+        }
         self._load.is_shedding = bool(self._overloads)
         was_late_recently = now - self._last_late_at <= REPEAT_S
         if self._overloads or was_late_recently:
@@ -263,12 +275,6 @@ def is_sheddable(method: GrainMethod, sender: Sender, headers: Headers | None) -
     return has_caller and _EXEMPT.isdisjoint(headers or ())
 
 
-def shed(hosted: HostedKind, call: str, reason: str) -> OverloadedError:
-    """Count a shed call, and return its error. That is final, because a retry would add load, and reorder calls."""
-    hosted.shed_count += 1
-    return OverloadedError(f"{call} did not start: {reason}. Retry later", retry_after_s=1.0, is_final=True)
-
-
 def _main_causes(misses: Counter[Scope]) -> Iterator[Scope]:
     """The hot grain if there is one. Otherwise the fewest methods that have half of the misses."""
     [(hottest, count)] = misses.most_common(1)
@@ -281,8 +287,3 @@ def _main_causes(misses: Counter[Scope]) -> Iterator[Scope]:
         explained += count
         if 2 * explained >= misses.total():
             return
-
-
-def _activations_of(hosted: HostedKind) -> tuple[int, int]:
-    """`pending` alone would count stopping grains, and `parked` alone all the calls of one grain."""
-    return min(len(hosted.pending), hosted.parked.count), hosted.started_count

@@ -13,7 +13,8 @@ from typing import Final
 from dbgrains.actor.fence import Fence
 from dbgrains.concurrency.tasks import TaskSet, settle
 from dbgrains.config import ClusterConfig, LeaseConfig
-from dbgrains.core.activation.short_outage import allow_retries, is_outage
+from dbgrains.core.activation.short_outage import allow_retries
+from dbgrains.core.activation.store_outage import is_outage
 from dbgrains.errors import DbgrainsError, OverloadedError, StorageCorruptError, StorageError, StorageUnavailableError
 from dbgrains.errors.failure_text import failure_fields
 from dbgrains.interfaces.plugins import Admission, Asker, Elsewhere, Granted, Later

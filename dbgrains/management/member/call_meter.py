@@ -27,8 +27,7 @@ if TYPE_CHECKING:
 
     from dbgrains.actor.process import Headers
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.activation.methods.interceptor import Around
-    from dbgrains.core.activation.methods.method_handler import MethodHandler
+    from dbgrains.core.activation.methods.method_handler import Around, MethodHandler
     from dbgrains.core.activation.typed_cell import TypedCell
 
 SECOND_S: Final = 1.0

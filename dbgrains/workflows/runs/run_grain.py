@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from msgspec.structs import replace
 
-from dbgrains.core.activation.idempotency.keyed_run import cache_no_reply
+from dbgrains.core.activation.idempotency.queries import cache_no_reply
 from dbgrains.core.activation.turns.job_attempt import SUSPENDED
 from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.grains.grain import idempotent, internal, reentrant

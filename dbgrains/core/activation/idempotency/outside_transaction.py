@@ -14,7 +14,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-from dbgrains.core.activation.idempotency.keyed_run import KeyedRun, keyed_run_in
+from dbgrains.core.activation.idempotency.keyed_run import KeyedRun
+from dbgrains.core.activation.idempotency.queries import keyed_run_in
 from dbgrains.core.activation.methods.method_handler import Invoke
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON

@@ -98,13 +98,13 @@ class ActivationStarter:
         for backoff in self._backoffs:
             backoff.cancel()
         for pending in self.pacing.close():
-            self._abandon(pending)
+            self.abandon(pending)
 
     def cancel_claims(self) -> None:
         """Abandon the open requests to a `BulkLookup`. The lookup itself releases what it grants afterwards."""
         for claim in list(self.open_claims):
             self.try_close_claim(claim)
-            self._abandon(claim.pending)
+            self.abandon(claim.pending)
 
     # --- CLAIMING -----------------------------------------------------------------------------------------
 
@@ -167,7 +167,7 @@ class ActivationStarter:
                 await self._check_spawn(pending.hosted, pending.identity)
             granted = await self._claim_with_retries(pending, admission)
         except asyncio.CancelledError:
-            self._abandon(pending)
+            self.abandon(pending)
             raise
         except Exception as error:  # noqa: BLE001  the callers get it
             self.claim_failed(pending, error)
@@ -175,7 +175,7 @@ class ActivationStarter:
             if granted is not None:
                 self._start(pending, granted)
             else:
-                self._abandon(pending)
+                self.abandon(pending)
 
     async def _claim_with_retries(self, pending: PendingActivation, admission: Admission | None) -> Granted | None:
         """Repeat the claim until the lookup grants it. Returns None if all callers time out or this member leaves.
@@ -271,7 +271,7 @@ class ActivationStarter:
             error = _activation_failed(pending.hosted, pending.identity, error)
         self.fail(pending, error)
 
-    def _abandon(self, pending: PendingActivation) -> None:
+    def abandon(self, pending: PendingActivation) -> None:
         self.fail(pending, self._activator.not_started(pending.hosted, pending.identity))
 
     def fail(self, pending: PendingActivation, error: DbgrainsError) -> None:

@@ -15,8 +15,8 @@ from dbgrains.core.activation.lifecycle.harmless import HarmlessStops
 from dbgrains.core.activation.lifecycle.pending_work import has_unsaved_state
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activator import Activator
     from dbgrains.core.activation.hosted_kind import HostedKind
+    from dbgrains.core.activation.protocols import ActivationHost
 
 SCANS_PER_TIMEOUT: Final = 8
 
@@ -26,7 +26,7 @@ SCAN_INTERVAL_MAX_S: Final = 60.0
 
 
 async def collect_idle(
-    activator: Activator, hosted: HostedKind, idle_timeout_s: float, *, only_harmless: bool = False
+    activator: ActivationHost, hosted: HostedKind, idle_timeout_s: float, *, only_harmless: bool = False
 ) -> None:
     """Deactivate the idle grains of one kind. Runs until cancelled."""
     harmless = HarmlessStops(hosted, idle_timeout_s) if only_harmless else None

@@ -31,7 +31,6 @@ from dbgrains.core.activation.lifecycle.deferred_releases import DeferredRelease
 from dbgrains.core.activation.lifecycle.lost_work import LostWork
 from dbgrains.core.activation.lifecycle.pending_work import (
     has_follow_ups,
-    has_interleaved_methods,
     has_oneway_calls,
     has_stopping_hook,
     has_unsaved_state,
@@ -39,6 +38,7 @@ from dbgrains.core.activation.lifecycle.pending_work import (
 )
 from dbgrains.core.activation.lifecycle.waiting_calls import CALLERS_POLL_S, WaitingCalls
 from dbgrains.core.activation.pending_activation import ACTIVATING, PendingActivation, Phase
+from dbgrains.core.activation.turns.queries import has_interleaved_methods
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.errors import ActivationFailedError, DbgrainsError, FencedError, Outcome, RequestCancelledError
 from dbgrains.interfaces.plugins import BulkRelease
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
     from dbgrains.core.activation.activator import Activator
     from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.activation.view import ActivationView
+    from dbgrains.core.grains.context import ActivationContext
     from dbgrains.interfaces.plugins import Activation, IdentityLookup
 
 DRAIN_POLL_MIN_S: Final = 0.01
@@ -84,8 +84,8 @@ class ActivationStopper:
         self._lookup = lookup
         self._release_in_batch = lookup.give_back if isinstance(lookup, BulkRelease) else None
         self._releases_inline = handling_of(lookup.release) is Handling.ASYNC_CANNOT_WAIT
-        self.deferred = DeferredReleases(activator, lookup)
-        self.lost_work = LostWork(activator)
+        self.deferred = DeferredReleases(activator.kinds, lookup, activator.starting.abandon)
+        self.lost_work = LostWork(activator, activator.cells)
         """Tracks whether a shutdown has lost pending saves or `on_stopping` hooks."""
         self.summary = LogSummary(log)
         self._slices = Slices(activator.system.time_budget)
@@ -318,9 +318,9 @@ class ActivationStopper:
             return
         self._system.loop.call_later(CALLERS_POLL_S, self._poll_callers, pending, cell, calls)
 
-    def restart_stop_timeout(self, cell: ActivationView) -> None:
+    def restart_stop_timeout(self, cell: ActivationContext) -> None:
         """Restart the stop timeout, if it is running, so that the next step of the stop has the full time."""
-        pending = cell.hosted.pending_of(cell)
+        pending = self._activator.kinds[cell.kind].pending_of(cell)
         if pending is not None and pending.phase is Phase.STOPPING and pending.timer is not None:
             assert pending.cell is not None
             pending.set_timer(self._system.loop.call_later(self._timeout_s, self._timed_out, pending.cell))
@@ -329,10 +329,13 @@ class ActivationStopper:
         """Start the timer that deactivates `cell` if its restart takes too long."""
         return self._system.loop.call_later(self._timeout_s, self._restart_timed_out, cell)
 
-    def is_dropped(self, cell: ActivationView) -> bool:
+    def is_dropped(self, cell: ActivationContext) -> bool:
         """True if a stopping grain has lost its grant, so that no lease renewal lets it act again."""
-        pending = cell.hosted.pending_of(cell)
+        pending = self._activator.kinds[cell.kind].pending_of(cell)
         return pending is None or pending.phase is Phase.FENCED
+
+    def record_lost_saves(self) -> None:
+        self.lost_work.record_saves()
 
     async def wait_for_lease(self, cell: GrainCell) -> None:
         """Wait for the next lease renewal, so that `on_stopping` is not skipped because of a brief outage.

@@ -6,7 +6,7 @@ Until then, the lookup still directs callers here, so a grant is released early 
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from dbgrains.concurrency.tasks import TaskSet
@@ -18,7 +18,6 @@ from dbgrains.model.identity import ClusterIdentity
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
     from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.activator import Activator
     from dbgrains.core.activation.hosted_kind import HostedKind
     from dbgrains.interfaces.plugins import IdentityLookup
 
@@ -28,13 +27,15 @@ log = get_logger(__name__)
 class DeferredReleases:
     """The grains that a leaving member has stopped but still owns, because releasing them one by one is slow."""
 
-    def __init__(self, activator: Activator, lookup: IdentityLookup) -> None:
-        self._activator = activator
+    def __init__(
+        self, kinds: Iterable[str], lookup: IdentityLookup, redirect: Callable[[PendingActivation], None]
+    ) -> None:
+        self._redirect = redirect
         self._lookup = lookup
         self._release_on_leave = release_on_leave_of(lookup)
         self.is_supported = self._release_on_leave is not None
         """False if the lookup needs a release for each grain."""
-        self._tokens: dict[str, dict[str, int]] = {kind: {} for kind in activator.kinds}
+        self._tokens: dict[str, dict[str, int]] = {kind: {} for kind in kinds}
         """The fencing tokens of the grants, by kind and identity."""
         self._tasks = TaskSet(log, "release failed")
         """Not among the activator's tasks: under constant load, a drain that waited for these would never end."""
@@ -54,12 +55,9 @@ class DeferredReleases:
         pending.park(request)
         release = self._lookup.release(ClusterIdentity(hosted.name, identity), token)
         self._tasks.spawn(release, f"dbgrains release {hosted.name}").add_done_callback(
-            partial(self._redirect, pending)
+            lambda _: self._redirect(pending)
         )
         return True
-
-    def _redirect(self, pending: PendingActivation, _release: object) -> None:
-        self._activator.starting.fail(pending, self._activator.not_started(pending.hosted, pending.identity))
 
     async def release_all(self) -> None:
         """Pass the remaining grants to the lookup."""

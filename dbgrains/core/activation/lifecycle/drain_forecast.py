@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Collection
 from itertools import islice
 from math import ceil
 from typing import TYPE_CHECKING, Final
@@ -11,7 +12,6 @@ from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, h
 from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.activator import Activator
     from dbgrains.core.activation.hosted_kind import HostedKind
 
 INTERVAL_S: Final = 10.0
@@ -31,16 +31,17 @@ USABLE_SHARE: Final = 0.8
 log = get_logger(__name__)
 
 
-async def warn_of_slow_drain(activator: Activator) -> None:
+async def warn_of_slow_drain(
+    member_id: str, timeout_s: float, kinds: Collection[HostedKind], count_grains: Callable[[], int]
+) -> None:
     """Check periodically, and return after the first warning."""
-    timeout_s = activator.config.shutdown_timeout_s
     while True:
         await asyncio.sleep(INTERVAL_S)
-        saving_count = sum(map(_estimate_saving, activator.kinds.values()))
-        needed_s = (saving_count * SAVE_S + (activator.count - saving_count) * IDLE_S) / USABLE_SHARE
+        count, saving_count = count_grains(), sum(map(_estimate_saving, kinds))
+        needed_s = (saving_count * SAVE_S + (count - saving_count) * IDLE_S) / USABLE_SHARE
         if needed_s > timeout_s:
             log.warning(
-                "a shutdown may not stop all grains in time", member=activator.system.id, grains=activator.count,
+                "a shutdown may not stop all grains in time", member=member_id, grains=count,
                 unsaved_or_with_hook=saving_count, shutdown_timeout_s=timeout_s,
                 help=f"raise ClusterConfig.shutdown_timeout_s to {ceil(2 * needed_s)} or more, or add members",
             )  # fmt: skip

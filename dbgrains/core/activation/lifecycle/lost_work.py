@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from dbgrains.actor.messages import Stopped
@@ -13,12 +14,13 @@ from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, h
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.activator import Activator
+    from dbgrains.core.activation.protocols import ActivationHost
 
 
 class LostWork:
-    def __init__(self, activator: Activator) -> None:
+    def __init__(self, activator: ActivationHost, cells: Callable[[], list[GrainCell]]) -> None:
         self._activator = activator
+        self._cells = cells
         self._is_recorded = False
 
     @property
@@ -26,7 +28,7 @@ class LostWork:
         """After a drain: True if a loss was recorded, or a grain that did not stop has a pending save or a hook."""
         if self._is_recorded:
             return True
-        return any(has_unsaved_state(cell) or _awaits_hook(cell) for cell in self._activator.cells())
+        return any(has_unsaved_state(cell) or _awaits_hook(cell) for cell in self._cells())
 
     def record_saves(self) -> None:
         """Record that a grain has stopped with a pending `save_later`."""

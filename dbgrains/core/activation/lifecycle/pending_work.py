@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from dbgrains.actor.process import FOLLOW_UP
 from dbgrains.core.activation.methods.invoker import GrainActor
 from dbgrains.core.activation.one_way import OnewaySender
+from dbgrains.core.activation.turns.queries import has_interleaved_methods
 from dbgrains.model.headers import OWN_MESSAGE_HEADER
 
 if TYPE_CHECKING:
@@ -21,11 +22,6 @@ def has_follow_ups(cell: GrainCell) -> bool:
 def has_oneway_calls(cell: GrainCell) -> bool:
     """True if accepted one-way calls are queued."""
     return any(type(sender) is OnewaySender for _, sender, _, _ in cell.box or ())
-
-
-def has_interleaved_methods(cell: GrainCell) -> bool:
-    """True if `@reentrant` or `@readonly` methods are running. The grains that they call may call back."""
-    return cell._running_turns is not None and bool(cell._running_turns.interleaved_methods)
 
 
 def is_draining_methods(cell: GrainCell) -> bool:

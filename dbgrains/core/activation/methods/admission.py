@@ -1,26 +1,51 @@
-"""The wait of a call at the head of the mailbox, until the reentrancy rules and the lease let it start."""
+"""Decides whether the reentrancy rules and the lease let a call start, and waits at the mailbox until they do."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from dbgrains.actor.cells.queries import has_begun_to_stop
 from dbgrains.actor.process import Headers, ReplyTo
-from dbgrains.core.activation.methods.failures import (
-    fenced_before_start,
-)
-from dbgrains.core.activation.methods.interleaving import decide
+from dbgrains.core.activation.methods.failures import fenced_before_start
 from dbgrains.core.activation.one_way import OnewaySender
+from dbgrains.core.activation.turns.call_chain import calls_made_by, waits_for_any
+from dbgrains.core.activation.turns.deadlock import deadlock_error
+from dbgrains.core.activation.turns.queries import method_turns
 from dbgrains.core.grains.context import HoldGrain
 from dbgrains.core.grains.method import CallMessage
-from dbgrains.core.grains.reentrancy import TurnDecision
+from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode, admit
+from dbgrains.errors import CallCycleError
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.activation.activation import GrainCell
+    from dbgrains.core.grains.kind import GrainKind
     from dbgrains.core.grains.method import GrainMethod
 
 
-async def wait_until_unblocked(context: TypedCell, method: GrainMethod | HoldGrain, headers: Headers) -> TurnDecision:
+def decide(
+    cell: GrainCell, method: GrainMethod | HoldGrain, headers: Headers | None, *, others_wait: bool
+) -> TurnDecision:
+    """Apply the reentrancy rules to a call and the activation's running turns."""
+    runs_nothing = cell._mailbox_turn is None and cell._running_turns is None
+    if runs_nothing or method.mode is TurnMode.FREE:
+        return TurnDecision.START
+    turns = method_turns(cell)
+    running = {number: turn.mode for number, turn in enumerate(turns) if turn.mode is not None}
+    calls = calls_made_by(cell, headers)
+    waiting = [number for number, turn in enumerate(turns) if waits_for_any(turn, calls)] if calls else []
+    may_enter = cast("GrainKind", cell.hosted.kind).call_chain_reentrancy
+    return admit(method.mode, running, waiting, chain_may_enter=may_enter, others_wait=others_wait)
+
+
+def cycle_error(cell: GrainCell, method: GrainMethod, headers: Headers | None) -> CallCycleError:
+    change = "@reentrant instead of @readonly" if method.mode is TurnMode.SHARED else "@reentrant"
+    if all(turn.mode is not TurnMode.EXCLUSIVE for turn in method_turns(cell)):  # the waiting methods are @readonly
+        change = "@readonly or @reentrant"
+    advice = f"Make {method.full_name} {change}, or register the kind with call_chain_reentrancy=True"
+    return deadlock_error(cell, method.name, headers, advice)
+
+
+async def wait_until_unblocked(context: GrainCell, method: GrainMethod | HoldGrain, headers: Headers) -> TurnDecision:
     """Wait until a call may start. Returns the last decision of the reentrancy rules, which may be a deadlock.
 
     The call needs two things: no running turn conflicts with it, and the member's lease on the grain is valid.
@@ -48,7 +73,7 @@ async def wait_until_unblocked(context: TypedCell, method: GrainMethod | HoldGra
         turns.drop_if_unused()
 
 
-def reject_unstarted(context: TypedCell) -> None:
+def reject_unstarted(context: GrainCell) -> None:
     """Reject the current call before its method has started, because the activation can no longer run it.
 
     A waiting caller gets an error that allows a retry. A one-way call is already acknowledged, so it is resent to the

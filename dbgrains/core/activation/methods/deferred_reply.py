@@ -10,7 +10,7 @@ from dbgrains.core.grains.method import GrainMethod, InvalidValue
 from dbgrains.errors import ActorFailedError, DbgrainsError
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.activation.activation import GrainCell
 
 
 class DeferredReply:
@@ -18,7 +18,7 @@ class DeferredReply:
 
     __slots__ = ("_context", "_method", "headers", "sender")
 
-    def __init__(self, context: TypedCell, method: GrainMethod, sender: Sender, headers: Headers | None) -> None:
+    def __init__(self, context: GrainCell, method: GrainMethod, sender: Sender, headers: Headers | None) -> None:
         self.headers = headers
         self._context = context
         self._method = method

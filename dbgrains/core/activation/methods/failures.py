@@ -17,6 +17,7 @@ from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.activation.turns.job_attempt import is_suspension
 from dbgrains.core.activation.turns.open_transaction import is_in_transaction_across
 from dbgrains.core.activation.turns.outage import reported_error
+from dbgrains.core.activation.turns.queries import interleaved_turn
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.method import GrainMethod, InvalidValue
 from dbgrains.errors import (
@@ -36,18 +37,18 @@ from dbgrains.serialization.exceptions.kept_class import class_record_of, hint_a
 from dbgrains.serialization.web import dump_shown
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.grains.kind import GrainKind
 
 
-def fail_call(cell: TypedCell, error: DbgrainsError) -> None:
+def fail_call(cell: GrainCell, error: DbgrainsError) -> None:
     """Fail the call that holds the mailbox, and the one that `apply` has replaced in this turn, if any."""
     for sender in (cell.kept_sender, cell._fenced_sender(take_replaced_sender(cell))):
         if isinstance(sender, ReplyTo):
             sender.fail(error)
 
 
-def fenced_before_start(cell: TypedCell) -> DbgrainsError:
+def fenced_before_start(cell: GrainCell) -> DbgrainsError:
     """The error for a call that could not start because the activation has no valid lease."""
     if cell.fence is not None and cell.fence.rejection is not None:
         return cell.fence.rejection()
@@ -57,7 +58,7 @@ def fenced_before_start(cell: TypedCell) -> DbgrainsError:
 
 
 def method_error(
-    cell: TypedCell, method: GrainMethod, error: BaseException, *, has_response: bool = False
+    cell: GrainCell, method: GrainMethod, error: BaseException, *, has_response: bool = False
 ) -> DbgrainsError:
     """The error for the caller of a method that has raised `error`.
 
@@ -79,7 +80,7 @@ def method_error(
     return grain_error(cell, method.name, error, has_caller=has_caller, is_repeatable=method.repeatable)
 
 
-def message_error(cell: TypedCell, error: BaseException) -> DbgrainsError:
+def message_error(cell: GrainCell, error: BaseException) -> DbgrainsError:
     """The error for the sender of a message for which `on_receive` has raised `error`."""
     if isinstance(error, InvalidValue):
         return error.error
@@ -87,7 +88,7 @@ def message_error(cell: TypedCell, error: BaseException) -> DbgrainsError:
 
 
 def grain_error(
-    cell: TypedCell, what: str, error: BaseException, *, has_caller: bool, is_repeatable: bool = False
+    cell: GrainCell, what: str, error: BaseException, *, has_caller: bool, is_repeatable: bool = False
 ) -> GrainError:
     """Log an exception of the grain's code, and wrap it for the caller. `what` names the method that has raised it.
 
@@ -125,9 +126,10 @@ def grain_error(
     return with_kept_class(wrapped, class_record_of(error)) if isinstance(error, GrainError) else wrapped
 
 
-def _log_unless_expected(cell: TypedCell, what: str, error: BaseException, *, has_caller: bool) -> None:
+def _log_unless_expected(cell: GrainCell, what: str, error: BaseException, *, has_caller: bool) -> None:
     """Log a failure, unless it is a `GrainError` that reaches a caller, or that only reports a suspended job."""
-    caller = cell._caller
+    turn = interleaved_turn(cell)
+    caller = cell._sender if turn is None else turn.caller  # reading `cell.sender` would defer the response
     if isinstance(caller, PID) or (caller is not None and (caller.has_response or caller.abandoned)):
         has_caller = False  # errors are not sent to actors, and the other callers no longer wait
     is_expected = isinstance(error, GrainError) and (has_caller or is_suspension(error))
@@ -144,7 +146,7 @@ def _log_unless_expected(cell: TypedCell, what: str, error: BaseException, *, ha
         )
 
 
-def warn_of_cancelled(cell: TypedCell, method: GrainMethod) -> None:
+def warn_of_cancelled(cell: GrainCell, method: GrainMethod) -> None:
     """Log that a one-way call did not finish. It has no caller to report that to."""
     about = {"identity": cell.identity}
     cell.system.summary.warning(
@@ -152,17 +154,17 @@ def warn_of_cancelled(cell: TypedCell, method: GrainMethod) -> None:
     )
 
 
-def check_failed(cell: TypedCell, error: BaseException) -> None:
+def check_failed(cell: GrainCell, error: BaseException) -> None:
     """Raise `error` again unless it is a failure of the grain's own code."""
     if not is_failure(error) or _is_cancelled_by_system(cell, error):
         raise error
 
 
-def _is_cancelled_by_system(cell: TypedCell, error: BaseException) -> bool:
+def _is_cancelled_by_system(cell: GrainCell, error: BaseException) -> bool:
     return isinstance(error, asyncio.CancelledError) and cell.system.workers.cancels(asyncio.current_task())
 
 
-def report_callback_error(cell: TypedCell, scheduling_turn: Turn | None, error: BaseException) -> None:
+def report_callback_error(cell: GrainCell, scheduling_turn: Turn | None, error: BaseException) -> None:
     """Send the error of a `reenter_after` callback to the caller that waits for the callback, or else log it."""
     if scheduling_turn is not None and scheduling_turn.cell is cell:
         # A method that replies through callbacks may have left its reply to this one.

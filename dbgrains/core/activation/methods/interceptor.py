@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from dbgrains.actor.mailbox import NO_HEADERS
 from dbgrains.actor.process import Headers
-from dbgrains.core.activation.methods.method_handler import Invoke, MethodHandler
+from dbgrains.core.activation.methods.method_handler import Around, Invoke, MethodHandler
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.typed_cell import TypedCell
+    from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.grains.context import ActivationContext, GrainBase
     from dbgrains.core.grains.method import CallMessage, GrainMethod
 
@@ -29,14 +29,6 @@ class Request(Protocol):
         self, identity: str, kind: str, message: object, timeout: float | None = None, headers: Headers | None = None
     ) -> Any:
         """Return an awaitable for the reply."""
-
-
-type Around = Callable[[Any, Headers], AbstractContextManager[object] | None]
-"""`around(context, headers)` returns a context manager to run the method in, or None if it needs none. Filter the
-headers with `passed_on` before giving them to other calls, which would otherwise inherit the idempotency key.
-
-`context` is a `TypedCell`. Applications annotate it as `GrainContext`, which this layer cannot import.
-"""
 
 
 @runtime_checkable
@@ -115,7 +107,7 @@ def _around_method(invoke: Invoke, around: Around, is_for_all: bool) -> Invoke:
     """
 
     def run(grain: GrainBase, call: CallMessage) -> object:
-        context: TypedCell = grain.context  # type: ignore[assignment]  # a cast would cost a call
+        context: GrainCell = grain.context  # type: ignore[assignment]  # a cast would cost a call
         # `context.headers` has to find out which concurrent call is running. With only one, skip that lookup.
         is_only_turn = context._running_turns is None and context._mailbox_turn is None
         headers = context._headers if is_only_turn else context.headers

@@ -19,46 +19,20 @@ from typing import TYPE_CHECKING, cast
 from dbgrains.actor.cells.status import BLOCKED, MAY_WAIT, RUNNING, STOPPED, SYSTEM_TURN
 from dbgrains.actor.mailbox import Queued
 from dbgrains.actor.process import Headers, ReplyTo, Sender, turn_not_reached
+from dbgrains.core.activation.methods.admission import cycle_error, decide
 from dbgrains.core.activation.methods.failures import fenced_before_start
-from dbgrains.core.activation.turns.call_chain import calls_made_by, waits_for_any
-from dbgrains.core.activation.turns.deadlock import deadlock_error
-from dbgrains.core.activation.turns.queries import has_running_methods, method_turns
-from dbgrains.core.grains.context import DataRequest, HoldGrain
-from dbgrains.core.grains.method import CallMessage, GrainMethod
-from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode, admit
-from dbgrains.errors import CallCycleError
+from dbgrains.core.activation.turns.queries import has_running_methods
+from dbgrains.core.grains.context import DataRequest
+from dbgrains.core.grains.method import CallMessage
+from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode
 
 if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
     from dbgrains.core.activation.turns.turn import Turn
-    from dbgrains.core.activation.typed_cell import TypedCell
-    from dbgrains.core.grains.kind import GrainKind
 
 
-def decide(
-    cell: TypedCell, method: GrainMethod | HoldGrain, headers: Headers | None, *, others_wait: bool
-) -> TurnDecision:
-    """Apply the reentrancy rules to a call and the activation's running turns."""
-    runs_nothing = cell._mailbox_turn is None and cell._running_turns is None
-    if runs_nothing or method.mode is TurnMode.FREE:
-        return TurnDecision.START
-    turns = method_turns(cell)
-    running = {number: turn.mode for number, turn in enumerate(turns) if turn.mode is not None}
-    calls = calls_made_by(cell, headers)
-    waiting = [number for number, turn in enumerate(turns) if waits_for_any(turn, calls)] if calls else []
-    may_enter = cast("GrainKind", cell.hosted.kind).call_chain_reentrancy
-    return admit(method.mode, running, waiting, chain_may_enter=may_enter, others_wait=others_wait)
-
-
-def cycle_error(cell: TypedCell, method: GrainMethod, headers: Headers | None) -> CallCycleError:
-    change = "@reentrant instead of @readonly" if method.mode is TurnMode.SHARED else "@reentrant"
-    if all(turn.mode is not TurnMode.EXCLUSIVE for turn in method_turns(cell)):  # the waiting methods are @readonly
-        change = "@readonly or @reentrant"
-    advice = f"Make {method.full_name} {change}, or register the kind with call_chain_reentrancy=True"
-    return deadlock_error(cell, method.name, headers, advice)
-
-
-def try_start_reentrant(cell: TypedCell, message: CallMessage, sender: Sender, headers: Headers | None) -> bool:
+def try_start_reentrant(cell: GrainCell, message: CallMessage, sender: Sender, headers: Headers | None) -> bool:
     """Start a `@reentrant` call that would otherwise have to wait. Returns False if it should be queued."""
     if (cell._status & RUNNING or cell.is_full) and _may_interleave(cell) and _has_capacity(cell):
         _start_queued(cell)
@@ -68,7 +42,7 @@ def try_start_reentrant(cell: TypedCell, message: CallMessage, sender: Sender, h
     return False
 
 
-def try_start_or_reject(cell: TypedCell, message: CallMessage, sender: Sender, headers: Headers | None) -> bool:
+def try_start_or_reject(cell: GrainCell, message: CallMessage, sender: Sender, headers: Headers | None) -> bool:
     """Start or reject a call that may belong to a running turn's call chain. Returns False if it should be queued."""
     if not _may_interleave(cell):
         return False
@@ -85,14 +59,14 @@ def try_start_or_reject(cell: TypedCell, message: CallMessage, sender: Sender, h
     return True
 
 
-def start_queued_reentrant(cell: TypedCell) -> None:
+def start_queued_reentrant(cell: GrainCell) -> None:
     """Start the `@reentrant` calls that were queued before the mailbox's turn began to wait."""
     is_active = cell.hosted.active.get(cell.identity) is cell  # after `deactivate`, they go to the next activation
     if is_active and _may_interleave(cell) and _has_capacity(cell):
         _start_queued(cell)
 
 
-def _may_interleave(cell: TypedCell) -> bool:
+def _may_interleave(cell: GrainCell) -> bool:
     status = cell._status
     is_idle = status <= MAY_WAIT
     if is_idle or status & (BLOCKED | SYSTEM_TURN) or cell.is_fenced():
@@ -100,16 +74,16 @@ def _may_interleave(cell: TypedCell) -> bool:
     return has_running_methods(cell) or _is_in_on_receive(cell)
 
 
-def _is_in_on_receive(cell: TypedCell) -> bool:
+def _is_in_on_receive(cell: GrainCell) -> bool:
     return cell._mailbox_turn is not None and not isinstance(cell._message, CallMessage | DataRequest)
 
 
-def _has_capacity(cell: TypedCell) -> bool:
+def _has_capacity(cell: GrainCell) -> bool:
     limit = cell.hosted.kind.mailbox_count_max or cell._activator.config.mailbox_count_max
     return cell._running_turns is None or len(cell._running_turns.interleaved_methods) < limit
 
 
-def _start_queued(cell: TypedCell) -> None:
+def _start_queued(cell: GrainCell) -> None:
     turns, box = cell._running_turns, cell.box
     if turns is not None and turns.has_queued_reentrant and box is not None:
         taken = box.drop(_is_reentrant)
@@ -122,7 +96,7 @@ def _is_reentrant(item: Queued) -> bool:
     return isinstance(item[0], CallMessage) and item[0].method.mode is TurnMode.FREE
 
 
-def _start_soon(cell: TypedCell, message: CallMessage, sender: Sender, headers: Headers | None) -> None:
+def _start_soon(cell: GrainCell, message: CallMessage, sender: Sender, headers: Headers | None) -> None:
     turns = cell.running_turns
     turn = turns.begin_interleaved(message, headers, message.method.mode, sender)
     turns.add_method(turn)
@@ -130,7 +104,7 @@ def _start_soon(cell: TypedCell, message: CallMessage, sender: Sender, headers: 
     cell.system.loop.call_soon(_start, cell, turn, message)
 
 
-def _start(cell: TypedCell, turn: Turn, message: CallMessage) -> None:
+def _start(cell: GrainCell, turn: Turn, message: CallMessage) -> None:
     """Run the method, unless the activation, its lease or the caller has gone since the call was admitted.
 
     In those cases, `turn.resume` ends the turn, with a rejection as the result for its caller.

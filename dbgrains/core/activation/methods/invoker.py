@@ -3,8 +3,7 @@
 The cell passes each message to `receive`. The class of a call message selects a `MethodHandler`, and the method's
 return value becomes the reply. An exception fails the call but not the grain (`failures.py`).
 
-If no method or hook of a class can wait, `InlineGrainActor` runs its turns inline, and they never interleave. All other
-classes use the actor in `waiting_invoker.py`.
+`GrainActor` is the base class of the actors in `inline_invoker.py` and `waiting_invoker.py`.
 """
 
 from __future__ import annotations
@@ -12,25 +11,20 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, ClassVar
+from typing import TYPE_CHECKING
 
 from dbgrains.actor.cells.status import APPLIED
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
-from dbgrains.concurrency.awaitables import step_to_end
 from dbgrains.core.activation.idempotency.outside_transaction import receive_unless_duplicate
 from dbgrains.core.activation.methods.failures import fail_call, message_error, method_error
 from dbgrains.core.activation.methods.saved_changes import checked_on_receive, release_values
-from dbgrains.core.activation.methods.streams import stream_message
-from dbgrains.core.grains.context import ForgetGrain, GrainBase, GrainForgotten, HoldGrain
+from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.method import CallMessage, InvalidValue
-from dbgrains.core.grains.streams import StreamCancel, StreamNext
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
-from dbgrains.util.can_wait import Handling, cannot_wait
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.methods.method_handler import MethodHandler
-    from dbgrains.core.activation.typed_cell import TypedCell
     from dbgrains.core.grains.kind import GrainKind
     from dbgrains.core.grains.method import GrainMethod
 
@@ -95,10 +89,10 @@ class GrainActor:
             for participant in grain.__dbgrains_participants__:
                 participant.dispose(grain)
 
-    def receive(self, context: TypedCell) -> object:
+    def receive(self, context: GrainCell) -> object:
         raise NotImplementedError
 
-    async def _run_without_waiting(self, context: TypedCell, handler: MethodHandler, message: CallMessage) -> object:
+    async def _run_without_waiting(self, context: GrainCell, handler: MethodHandler, message: CallMessage) -> object:
         """Run a method that cannot wait. It needs no `Turn`, because nothing can interleave with it."""
         method = handler.method
         try:
@@ -119,13 +113,13 @@ class GrainActor:
             assert self._grain is not None
             return await handler.invoke(self._grain, message)
 
-    def _reply(self, context: TypedCell, method: GrainMethod, value: object) -> object:
+    def _reply(self, context: GrainCell, method: GrainMethod, value: object) -> object:
         try:
             return method.reply(value)
         except InvalidValue as invalid:
             return self._fail_call(context, method, invalid)
 
-    def _fail_call(self, context: TypedCell, method: GrainMethod, error: BaseException) -> object:
+    def _fail_call(self, context: GrainCell, method: GrainMethod, error: BaseException) -> object:
         """Send a method's exception to its caller, and return None as the turn's reply.
 
         The exception of a one-way method is only logged, and the reply is the usual acknowledgement.
@@ -137,10 +131,10 @@ class GrainActor:
         fail_call(context, error_for_caller)
         return None
 
-    def _fail_message(self, context: TypedCell, error: BaseException) -> None:
+    def _fail_message(self, context: GrainCell, error: BaseException) -> None:
         fail_call(context, message_error(context, error))
 
-    def _on_receive(self, context: TypedCell, message: object) -> Awaitable[object]:
+    def _on_receive(self, context: GrainCell, message: object) -> Awaitable[object]:
         """Call the grain's `on_receive` in the message's trace context."""
         grain = self._grain
         assert grain is not None
@@ -157,7 +151,7 @@ class GrainActor:
         name, headers = type(message).__name__, context.headers
         return propagation.run(context, name, headers, lambda: receive(message))  # type: ignore[no-any-return]
 
-    def _start_traced(self, context: TypedCell, start: Callable[[], Awaitable[None]]) -> Awaitable[None]:
+    def _start_traced(self, context: GrainCell, start: Callable[[], Awaitable[None]]) -> Awaitable[None]:
         """Call `start` in the trace context of the oldest call that waits for the activation."""
         propagation = context._system.propagation
         if propagation is None:
@@ -182,67 +176,6 @@ class GrainActor:
         return None
 
 
-class InlineGrainActor(GrainActor):
-    """Turns messages into calls of a grain object whose methods and hooks never suspend, so that they need no task.
-    `context` is the grain's activation, which has the current message and its sender.
-    """
-
-    __slots__ = ()
-    __dbgrains_handling__: ClassVar = Handling.ASYNC_CANNOT_WAIT
-
-    @cannot_wait
-    async def receive(self, context: TypedCell) -> object:
-        """Handle the current message, and return its reply. An exception in a method fails only that call."""
-        message = context._message
-        handler = self._handlers.get(type(message))
-        if handler is None:
-            return self._receive_other(context, message)
-        if handler.look_up() is not handler.function:
-            handler.rebind()
-        if handler.waits:  # only a replaced method can
-            context._restart_turn_with_waiting_actor()
-            return None
-        if handler.oneway:
-            return await self._run_without_waiting(context, handler, message)
-
-        # The rest repeats `_run_without_waiting`, to save two function calls on the hottest path.
-        try:
-            assert self._grain is not None
-            value = await handler.invoke(self._grain, message)
-        except BaseException as error:  # noqa: BLE001 - the caller gets whatever the method raises
-            return self._fail_call(context, handler.method, error)
-        # A simple immutable result needs no encoding or copy, unless it is an integer that is too large for msgpack.
-        if type(value) in handler.bare_results and (type(value) is not int or value.bit_length() < 64):
-            return value
-        return self._reply(context, handler.method, value)
-
-    def _receive_other(self, context: TypedCell, message: object) -> object:
-        """Handle a message that is not a method call, and return its reply, if any.
-
-        `step_to_end` runs a coroutine synchronously, which works because this grain never suspends.
-        """
-        if isinstance(message, StreamNext | StreamCancel):
-            stream_message(context, message, context.kept_sender)  # sends the response itself
-            return None
-        if isinstance(message, ForgetGrain):
-            context.deactivate()  # there is nothing to delete: a grain with stored state would suspend to load it
-            return GrainForgotten()
-        if isinstance(message, HoldGrain):
-            context._restart_turn_with_waiting_actor()
-            return None
-        if isinstance(message, Started | Stopping | Stopped | Restarting):
-            hook = self._hook(message)
-            if hook is not None:
-                step_to_end(self._start_traced(context, hook) if isinstance(message, Started) else hook())
-            return None
-        try:
-            response = step_to_end(self._on_receive(context, message))
-            return context.system.copy_for_wire(response)  # a local caller must not share the grain's objects
-        except BaseException as error:  # noqa: BLE001 - the sender gets whatever `on_receive` raises
-            self._fail_message(context, error)
-            return None
-
-
 async def _receive_within(
     manager: AbstractContextManager[object] | None, receive: Callable[[object], Awaitable[object]], message: object
 ) -> object:
@@ -250,6 +183,6 @@ async def _receive_within(
         return await receive(message)
 
 
-def oneway_reply(context: TypedCell, method: GrainMethod) -> object:
+def oneway_reply(context: GrainCell, method: GrainMethod) -> object:
     """The reply of a one-way method. None after `apply`, because the applied message's sender must not get it."""
     return None if context._status & APPLIED else method.accepted

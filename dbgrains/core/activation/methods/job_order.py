@@ -17,9 +17,9 @@ from dbgrains.model.headers import OUTBOX_HEADER
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
     from dbgrains.actor.process import Headers, Sender
+    from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.methods.method_handler import MethodHandler
     from dbgrains.core.activation.turns.turn import Turn
-    from dbgrains.core.activation.typed_cell import TypedCell
 
 _LATER_JOBS: Final = "later jobs"
 """Key in `Turn.extensions`: the jobs that wait for this one."""
@@ -30,7 +30,7 @@ def _sender_of(headers: Headers | None) -> str:
     return "" if headers is None else headers.get(OUTBOX_HEADER, "").partition(" ")[0]
 
 
-def job_ahead(cell: TypedCell, handlers: Mapping[type, MethodHandler], headers: Headers | None) -> Turn | None:
+def job_ahead(cell: GrainCell, handlers: Mapping[type, MethodHandler], headers: Headers | None) -> Turn | None:
     """The running job with `across=True` for which the call with these headers must wait, if any."""
     if cell._running_turns is not None and (sender := _sender_of(headers)):
         for turn in cell._running_turns.interleaved:
@@ -40,7 +40,7 @@ def job_ahead(cell: TypedCell, handlers: Mapping[type, MethodHandler], headers: 
     return None
 
 
-def wait_behind(turn: Turn, cell: TypedCell) -> None:
+def wait_behind(turn: Turn, cell: GrainCell) -> None:
     """Set the current job aside until `turn` has ended."""
     caller, cell._sender = cell._keep_sender(), None  # so that this turn ends without a response
     _later_jobs(turn).append(_queued_again(cell._message, caller, cell._headers))

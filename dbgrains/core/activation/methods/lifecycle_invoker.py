@@ -23,8 +23,8 @@ from dbgrains.errors import (
 from dbgrains.util.can_wait import Handling
 
 if TYPE_CHECKING:
+    from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.methods.method_handler import MethodHandler
-    from dbgrains.core.activation.typed_cell import TypedCell
     from dbgrains.core.grains.factory import MakeLater
     from dbgrains.core.grains.kind import GrainKind
 
@@ -45,7 +45,7 @@ class LifecycleActor(GrainActor):
     def stops_without_work(self) -> bool:
         return self._resources is None and super().stops_without_work
 
-    def _receive_lifecycle(self, context: TypedCell, message: Started | Stopping | Stopped | Restarting) -> object:
+    def _receive_lifecycle(self, context: GrainCell, message: Started | Stopping | Stopped | Restarting) -> object:
         """Returns an awaitable for the work, or None if it is done."""
         if isinstance(message, Started):
             return self._start_traced(context, lambda: self._start(context))
@@ -55,7 +55,7 @@ class LifecycleActor(GrainActor):
             return None if hook is None else self._stop(context, hook)
         return self._dispose(message)
 
-    async def _start(self, context: TypedCell) -> None:
+    async def _start(self, context: GrainCell) -> None:
         """Construct the grain if its factory can wait, load its state, and run `on_started`."""
         # If the grain is only activated in order to delete or edit its data, skip all of that.
         pending = context.transition  # has the requests that wait for this activation; None in a restart
@@ -88,7 +88,7 @@ class LifecycleActor(GrainActor):
         release_values(context._mailbox_turn)
 
     async def _serve_instead_of_starting(
-        self, context: TypedCell, message: DataRequest, sender: ReplyTo, headers: Headers | None
+        self, context: GrainCell, message: DataRequest, sender: ReplyTo, headers: Headers | None
     ) -> None:
         """Delete or edit the stored data. This also works for a grain whose activation always fails."""
         # The grain's class declares which stored data there is.
@@ -119,7 +119,7 @@ class LifecycleActor(GrainActor):
         finally:
             context.deactivate()  # this grain has not loaded its state, so other requests need a new activation
 
-    async def _stop(self, context: TypedCell, on_stopping: Callable[[], Awaitable[None]]) -> None:
+    async def _stop(self, context: GrainCell, on_stopping: Callable[[], Awaitable[None]]) -> None:
         """Run `on_stopping`. Pending saves are stored before it, in case it hangs, and after it, even if it fails."""
         if self.has_stopping_hook:
             await self._save_pending(is_last_chance=False)
@@ -153,7 +153,7 @@ class LifecycleActor(GrainActor):
             if isinstance(message, Stopped):
                 self.dispose_participants()
 
-    async def _delete_data(self, context: TypedCell, message: ForgetGrain) -> GrainForgotten | None:
+    async def _delete_data(self, context: GrainCell, message: ForgetGrain) -> GrainForgotten | None:
         """Delete the stored data of an active grain. Returns the confirmation, or None after sending an error.
 
         With `if_unused`, the grain is not deleted, because an active grain is in use. Its participants, such as its
@@ -171,7 +171,7 @@ class LifecycleActor(GrainActor):
             return None
         return GrainForgotten()
 
-    async def _edit_state(self, context: TypedCell, message: EditState) -> object:
+    async def _edit_state(self, context: GrainCell, message: EditState) -> object:
         try:
             return await message.apply(context, type(self._grain), self._grain)
         except BaseException as error:  # noqa: BLE001 - the sender gets the error

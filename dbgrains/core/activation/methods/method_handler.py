@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from dbgrains.actor.process import Headers
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.hooks import awaitable
 from dbgrains.core.grains.implementation import later_form
@@ -19,11 +21,17 @@ from dbgrains.errors import ConfigError
 from dbgrains.util.can_wait import Handling, handling_of
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.methods.interceptor import Around
     from dbgrains.core.grains.method import CallMessage, GrainMethod
 
 type Invoke = Callable[[GrainBase, "CallMessage"], Any]
 """Calls a method. Returns a coroutine, a stream's generator, or a function that takes the callbacks for the reply."""
+
+type Around = Callable[[Any, Headers], AbstractContextManager[object] | None]
+"""`around(context, headers)` returns a context manager to run the method in, or None if it needs none. Filter the
+headers with `passed_on` before giving them to other calls, which would otherwise inherit the idempotency key.
+
+`context` is a `TypedCell`. Applications annotate it as `GrainContext`, which this layer cannot import.
+"""
 
 
 class MethodHandler:

@@ -19,8 +19,9 @@ from dbgrains.core.activation.idempotency.outside_transaction import add_dedupli
 from dbgrains.core.activation.methods.across import enable_across
 from dbgrains.core.activation.methods.call_group import enable_group_commit
 from dbgrains.core.activation.methods.cancellation import add_cancellation
+from dbgrains.core.activation.methods.inline_invoker import InlineGrainActor
 from dbgrains.core.activation.methods.interceptor import Interceptor, intercepted, set_invoke
-from dbgrains.core.activation.methods.invoker import GrainActor, InlineGrainActor
+from dbgrains.core.activation.methods.invoker import GrainActor
 from dbgrains.core.activation.methods.method_handler import MethodHandler, handlers_of
 from dbgrains.core.activation.methods.saved_changes import add_check_of_saves
 from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor

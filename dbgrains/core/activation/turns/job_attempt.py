@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable
 from typing import Final
 
-from dbgrains.core.activation.turns.turn import Turn
+from dbgrains.actor.process import Headers
 from dbgrains.errors import GrainError
 from dbgrains.model.headers import TIMEOUT_HEADER
 
@@ -18,10 +18,9 @@ def is_suspension(error: BaseException) -> bool:
     return isinstance(error, GrainError) and error.code == SUSPENDED
 
 
-def run_attempt[T](turn: Turn, method: Awaitable[T]) -> Awaitable[T]:
+def run_attempt[T](headers: Headers | None, method: Awaitable[T]) -> Awaitable[T]:
     """The job's `method`, limited to the job's timeout."""
-    turn.is_job = True
-    timeout = (turn.headers or {}).get(TIMEOUT_HEADER)
+    timeout = (headers or {}).get(TIMEOUT_HEADER)
     return _within(float(timeout), method) if timeout else method
 
 

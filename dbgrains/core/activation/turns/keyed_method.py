@@ -8,19 +8,17 @@ Jobs, reminders and a workflow's calls also carry a key, but dbgrains has chosen
 
 from __future__ import annotations
 
-from hashlib import sha256
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.actor.fence import with_header
 from dbgrains.core.activation.hosted_grain import grain_in, is_built_in
 from dbgrains.core.activation.turns.call_chain import call_name
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
-from dbgrains.core.grains.idempotency_key import KEY_CHARACTERS_MAX
+from dbgrains.core.grains.idempotency_key import QUEUE_HEADERS
 from dbgrains.core.grains.method import IS_TRANSACTION, CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import ConfigError
-from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, REMINDER_HEADER, RUN_HEADER, TRANSACTION_HEADER
-from dbgrains.model.identity import key_form
+from dbgrains.model.headers import IDEMPOTENCY_HEADER, RUN_HEADER, TRANSACTION_HEADER
 
 if TYPE_CHECKING:
     from dbgrains.actor.process import Headers
@@ -34,17 +32,7 @@ PASS_KEY: Final = "idempotency_key=self.context.idempotency_key"
 
 NUMBER_KEYS: Final = 'Equal calls with one key count as one, so in a loop pass `key and f"{key}:{number}"`'
 
-_QUEUE_HEADERS: Final = frozenset({OUTBOX_HEADER, REMINDER_HEADER})
-_OWN_KEY_HEADERS: Final = _QUEUE_HEADERS | {RUN_HEADER}
-
-
-def key_of_call(cell: ActivationView) -> str | None:
-    """See `ActivationContext.idempotency_key`. A retry may reach another release, so its form must never change."""
-    headers = cell.headers
-    if IDEMPOTENCY_HEADER not in headers or not _QUEUE_HEADERS.isdisjoint(headers):
-        return None
-    key = f"{key_form(cell.kind, cell.identity)}/{headers[IDEMPOTENCY_HEADER]}"
-    return key if len(key) <= KEY_CHARACTERS_MAX // 2 else sha256(key.encode()).hexdigest()
+_OWN_KEY_HEADERS: Final = QUEUE_HEADERS | {RUN_HEADER}
 
 
 def _has_callers_key(headers: Headers | None) -> bool:

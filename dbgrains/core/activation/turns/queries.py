@@ -32,6 +32,11 @@ def has_interleaved_turns(cell: GrainCell) -> bool:
     return cell._running_turns is not None and bool(cell._running_turns.interleaved)
 
 
+def has_interleaved_methods(cell: GrainCell) -> bool:
+    """True if `@reentrant` or `@readonly` methods are running. The grains that they call may call back."""
+    return cell._running_turns is not None and bool(cell._running_turns.interleaved_methods)
+
+
 def has_other_turns(turn: Turn) -> bool:
     """True if another method or a stream of the activation is running."""
     cell = turn.cell

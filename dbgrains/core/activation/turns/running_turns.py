@@ -20,8 +20,8 @@ from dbgrains.errors import Outcome, RequestCancelledError, RequestError
 if TYPE_CHECKING:
     from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.methods.deferred_reply import DeferredReply
-    from dbgrains.core.activation.methods.streams import StreamSource
     from dbgrains.core.activation.one_way import OnewayLine
+    from dbgrains.core.activation.turns.stream_source import StreamSource
 
 
 _EMPTY: Final[Any] = frozenset()

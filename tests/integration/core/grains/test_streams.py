@@ -13,7 +13,7 @@ from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterConfig, Grain, GrainError, SerializationError, StreamLostError
 from dbgrains.actor.process import ReplyTo
-from dbgrains.core.activation.methods import streams as stream_sources
+from dbgrains.core.activation.turns import stream_source
 from dbgrains.core.grains import streams as grain_streams
 from dbgrains.testing.cluster_fixture import cluster_of
 from tests.integration.support.clusters import LEASE, AloneSite
@@ -55,11 +55,11 @@ async def test_slow_reader_applies_backpressure(caller: Cluster):
     async with aclosing(feed.numbers(100_000)) as numbers:  # type: ignore[type-var]
         assert await anext(numbers) == 0
         given, same = 0, 0
-        while same < 20 and given <= 3 * stream_sources.ITEMS_MAX:
+        while same < 20 and given <= 3 * stream_source.ITEMS_MAX:
             before, given = given, await feed.so_far()
             same = same + 1 if given == before else 0
 
-    assert 0 < given <= 3 * stream_sources.ITEMS_MAX
+    assert 0 < given <= 3 * stream_source.ITEMS_MAX
 
 
 async def test_early_exit_closes_generator(caller: Cluster, watcher: Watcher):
@@ -84,13 +84,13 @@ async def test_items_interleave_with_calls(caller: Cluster, watcher: Watcher):
 
 async def test_silence_may_outlast_request_timeout(caller: Cluster, monkeypatch: pytest.MonkeyPatch):
     asked_s: list[float] = []
-    serve = stream_sources.StreamSource.next
+    serve = stream_source.StreamSource.next
 
-    def answer_soon(source: stream_sources.StreamSource, reader: ReplyTo, wait_s: float) -> None:
+    def answer_soon(source: stream_source.StreamSource, reader: ReplyTo, wait_s: float) -> None:
         asked_s.append(wait_s)
         serve(source, reader, 0.01)
 
-    monkeypatch.setattr(stream_sources.StreamSource, "next", answer_soon)
+    monkeypatch.setattr(stream_source.StreamSource, "next", answer_soon)
     feed = caller.grain(Feed, "f", timeout=20.0)
     following = asyncio.ensure_future(anext(feed.pushed()))
     await until(lambda: len(asked_s) > 3)
@@ -161,7 +161,7 @@ async def test_concurrent_readers_split_items(caller: Cluster):
 @pytest.mark.gate
 async def test_slow_item_processing_is_allowed(monkeypatch: pytest.MonkeyPatch, watcher: Watcher):
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.1)
-    monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(stream_source, "READER_TIMEOUT_S", 0.1)
     async with caller_in("alone", kinds(watcher)) as caller:
         numbers = caller.grain(Feed, "f").numbers(100)
         read = [await anext(numbers)]
@@ -174,7 +174,7 @@ async def test_slow_item_processing_is_allowed(monkeypatch: pytest.MonkeyPatch, 
 @pytest.mark.gate
 async def test_reader_may_pause_after_timed_read(monkeypatch: pytest.MonkeyPatch, watcher: Watcher):
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.1)
-    monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(stream_source, "READER_TIMEOUT_S", 0.1)
     async with caller_in("alone", kinds(watcher)) as caller:
         feed = caller.grain(Feed, "f")
         numbers = feed.pushed()
@@ -277,7 +277,7 @@ async def test_chain_reentrancy_allows_calling_reader():
 @pytest.mark.gate
 async def test_silent_reader_expires(caller: Cluster, watcher: Watcher, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(stream_source, "READER_TIMEOUT_S", 0.5)
     monkeypatch.setattr(grain_streams, "PAUSE_MAX_S", 0.0)
     numbers = caller.grain(Feed, "f").numbers(100_000)
     assert await anext(numbers) == 0
@@ -293,7 +293,7 @@ async def test_cancelled_first_read_does_not_expire_reader(caller: Cluster, monk
     signs = []
     send_keepalives = grain_streams._send_keepalives
     monkeypatch.setattr(grain_streams, "READER_TIMEOUT_S", 0.5)
-    monkeypatch.setattr(stream_sources, "READER_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(stream_source, "READER_TIMEOUT_S", 0.5)
     monkeypatch.setattr(grain_streams, "_send_keepalives", lambda reader: signs.append(send_keepalives(reader)))
     numbers = caller.grain(Feed, "f").numbers(1000)
     with pytest.raises(TimeoutError):

@@ -9,7 +9,7 @@ from functools import wraps
 import pytest
 
 from dbgrains import Cluster, Grain, GrainError, State, StorageUnavailableError, oneway, reentrant, transaction
-from dbgrains.core.activation import short_outage
+from dbgrains.core.activation import short_outage, store_outage
 from dbgrains.core.activation.idempotency import deduplication
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from tests.unit.state.lost_writes import lose_next_write
@@ -131,7 +131,8 @@ async def test_cached_reply_is_dropped_if_store_lacks_key(shop, pay, cents):
 
 
 async def test_cached_reply_outlasts_an_outage(site, pay, monkeypatch):
-    monkeypatch.setattr(short_outage, "STORE_LIMIT_S", 0.3)
+    for module in (short_outage, store_outage):
+        monkeypatch.setattr(module, "STORE_LIMIT_S", 0.3)
 
     async def fail(verb):
         if verb == "read":
