@@ -51,7 +51,7 @@ class JsonAnswer(msgspec.Struct, frozen=True):
 
 def install_json_calls(cluster: CoreCluster, service: HostService) -> None:
     service.add(JsonCalls(cluster))
-    register_service_messages(cluster, JsonCalls, "dbgrains.")
+    register_service_messages(cluster.remote, JsonCalls, "dbgrains.")
 
 
 class JsonCalls:

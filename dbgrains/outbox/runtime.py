@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.slots import JOB_TRACKER
 from dbgrains.jobs.queue.calls import job_of, parse_job_header
 from dbgrains.jobs.queue.job_entries import ended_jobs
@@ -35,7 +36,9 @@ class JobRuntime(ReminderRuntime):
     ) -> None:
         super().__init__(cluster, store, call_timeout_s=call_timeout_s, calls_max=calls_max)
         if store is not None:
-            JOB_TRACKER.fill(cluster, _JobTracker(cluster, self.store, self.permits))
+            tracker, hooks = _JobTracker(cluster, self.store, self.permits), internals(cluster).hooks
+            JOB_TRACKER.fill(cluster, tracker)
+            hooks.around_job, hooks.before_reminder = tracker.run_attempt, tracker.check_reminder
 
     @property
     def outbox(self) -> Outbox:

@@ -21,6 +21,7 @@ from dbgrains.logs.logger import get_logger
 if TYPE_CHECKING:
     from dbgrains.actor.process import Process
     from dbgrains.actor.system import ActorSystem
+    from dbgrains.core.activation.protocols import AroundJob, BeforeReminder
     from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.core.cluster.node import Node
     from dbgrains.core.membership.member_list import TopologyChanged
@@ -59,6 +60,9 @@ class Hooks:
 
     pinned: list[Callable[[str], bool]] = field(default_factory=list)
     """Predicates on the local ID of an activation. True means that rebalancing must not move it."""
+
+    around_job: AroundJob | None = None
+    before_reminder: BeforeReminder | None = None
 
     turn_context: Callable[[], Context] = copy_context
     """Called by the task that starts the cluster, for the context variables that all turns inherit."""

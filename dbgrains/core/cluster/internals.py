@@ -13,6 +13,7 @@ from dbgrains.core.activation.methods.interceptor import Interceptor
 from dbgrains.core.cluster.extensions import Hooks
 from dbgrains.core.cluster.lifecycle import Lifecycle
 from dbgrains.core.messaging.message_check import MessageCheck
+from dbgrains.errors import ClusterStateError
 from dbgrains.interfaces.capabilities import storage_of
 from dbgrains.interfaces.database_check import CheckedStore
 from dbgrains.model.topology import by_age
@@ -98,6 +99,14 @@ class ClusterInternals:
         For failover tests. Disconnect the lookup's storage first.
         """
         await asyncio.shield(self.lifecycle.begin_shutdown(graceful=False))
+
+    def check_takes_commands(self) -> None:
+        """Raise unless this member accepts the commands of operators."""
+        cluster = self._cluster
+        if not cluster.config.operator_drain:  # despite its name, it allows all commands that change something
+            raise ClusterStateError(
+                f"member {cluster.member_id} takes no commands: ClusterConfig.operator_drain is off"
+            )
 
     def warn_if_state_outlives(self, data: str) -> None:
         """Call it after storing `data` in memory. Warns once if the state of grains is in a database."""

@@ -253,7 +253,7 @@ class Lifecycle:
 
         def log_wait() -> None:
             if (node := cluster._internals.node) is not None:
-                log_slow_shutdown(node, node.leaving.running_step or step)
+                log_slow_shutdown(node.activator, node.leaving.running_step or step, node.log_fields)
 
         slow = asyncio.get_running_loop().call_later(SLOW_SHUTDOWN_S, log_wait)
         try:

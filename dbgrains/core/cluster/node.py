@@ -39,7 +39,6 @@ from dbgrains.core.cluster.notice import MemberNotice
 from dbgrains.core.cluster.phase import MEMBER_PHASES, JoinPolicy, Phase
 from dbgrains.core.cluster.reachability import ReachabilityCheck
 from dbgrains.core.cluster.service import Service
-from dbgrains.core.cluster.slots import JOB_TRACKER
 from dbgrains.core.cluster.topology import TopologyListener
 from dbgrains.core.membership.flapping import FlappingMembers
 from dbgrains.core.membership.gossiper import Gossiper
@@ -105,10 +104,10 @@ class Node:
         self.cache = LocationCache(config.pid_cache_max, config.pid_cache_ttl_s, system.now)
         outbound = GrainMessaging(system, config, cluster, cluster._grain_client)
         self.activator = Activator(system, config, self.kinds.values(), cluster.lookup, outbound)
-        self.activator.pinned = cluster._internals.hooks.pinned
-        jobs = JOB_TRACKER.get(cluster)
-        self.activator.around_job = None if jobs is None else jobs.run_attempt
-        self.activator.before_reminder = None if jobs is None else jobs.check_reminder
+        hooks = cluster._internals.hooks
+        self.activator.pinned = hooks.pinned
+        self.activator.around_job = hooks.around_job
+        self.activator.before_reminder = hooks.before_reminder
         self.dispatcher: Dispatcher | None = None
         self.gc_manager: GcManager | None = None
         self.heartbeat = Heartbeat(lambda: self.member, self.activator.kinds.values(), system.coarse)

@@ -18,7 +18,6 @@ from dbgrains.config import Action, Right
 from dbgrains.core.messaging.relay import asker_of
 from dbgrains.errors import (
     ActorFailedError,
-    ClusterStateError,
     DbgrainsError,
     Outcome,
     OverloadedError,
@@ -32,8 +31,8 @@ from dbgrains.remote.link import LinkReply
 
 if TYPE_CHECKING:
     from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.cluster.cluster import CoreCluster
     from dbgrains.model.topology import Member
+    from dbgrains.remote.remote import Remote
 
 log = get_logger(__name__)
 
@@ -106,15 +105,15 @@ def serves[F: Callable[[Any, Any], Any]](
 
 
 def _methods_of(cls: type) -> list[ServiceMethod]:
-    return [one.service_method for one in vars(cls).values() if hasattr(one, "service_method")]
+    return [member.service_method for member in vars(cls).values() if hasattr(member, "service_method")]
 
 
-def register_service_messages(cluster: CoreCluster, cls: type, prefix: str, *others: type) -> None:
+def register_service_messages(remote: Remote | None, cls: type, prefix: str, *others: type) -> None:
     """Register the requests and replies of the methods of `cls`, and `others`, each as `prefix` and its class name."""
-    if cluster.remote is not None:
+    if remote is not None:
         messages = [message for method in _methods_of(cls) for message in (method.request, method.reply)]
         for message in (*messages, *others):
-            cluster.remote.serializers.register(message, prefix + message.__name__)
+            remote.serializers.register(message, prefix + message.__name__)
 
 
 class TypedService(Process):
@@ -185,12 +184,6 @@ class TypedService(Process):
                 sender.fail(RequestCancelledError(f"{self._name}: its member stopped", outcome=Outcome.MAY_HAVE_RUN))
                 raise
             sender.fail(_error_for_caller(self._name, error))
-
-
-def check_takes_commands(cluster: CoreCluster) -> None:
-    """Raise unless this member accepts the commands of operators."""
-    if not cluster.config.operator_drain:  # despite its name, it allows all commands that change something
-        raise ClusterStateError(f"member {cluster.member_id} takes no commands: ClusterConfig.operator_drain is off")
 
 
 def _error_for_caller(service: str, error: BaseException) -> DbgrainsError:

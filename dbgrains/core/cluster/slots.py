@@ -7,24 +7,14 @@ from typing import TYPE_CHECKING, Final, Protocol
 from dbgrains.core.cluster.extensions import Slot
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Sequence
 
     from dbgrains.actor.process import Headers
-    from dbgrains.core.activation.turns.turn import Turn
-    from dbgrains.core.grains.context import GrainBase
     from dbgrains.core.grains.method import CallMessage
     from dbgrains.model.identity import ClusterIdentity
 
 
 class JobTracker(Protocol):
-    def run_attempt(self, grain: GrainBase, turn: Turn, attempt: Callable[[], Awaitable[object]]) -> Awaitable[object]:
-        """Run one attempt of a job, in the job's turn."""
-        ...
-
-    def check_reminder(self, turn: Turn) -> Awaitable[None]:
-        """Raise if the reminder that has started `turn` is no longer due."""
-        ...
-
     def database_time_ms(self) -> int:
         """The Unix timestamp on the clock of the database that stores jobs. All members agree on it."""
         ...

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from dbgrains.logs.logger import get_logger
 
 if TYPE_CHECKING:
-    from dbgrains.core.cluster.node import Node
+    from dbgrains.core.activation.activator import Activator
 
 SLOW_SHUTDOWN_S: Final = 2.0
 
@@ -17,14 +17,13 @@ EXAMPLES_MAX: Final = 3
 log = get_logger(__name__)
 
 
-def log_slow_shutdown(node: Node, step: str) -> None:
+def log_slow_shutdown(activator: Activator, step: str, log_fields: dict[str, str]) -> None:
     """Name the `step` in progress, some grains that are still stopping, and some whose jobs or reminders still run."""
-    activator = node.activator
     stopping = (f"{hosted.name}/{identity:.80}" for hosted in activator.kinds.values() for identity in hosted.pending)
-    called = (f"{one.kind}/{one.identity:.80}" for one in activator.job_receivers())
+    called = (f"{grain.kind}/{grain.identity:.80}" for grain in activator.job_receivers())
     examples = {"grains": list(islice(stopping, EXAMPLES_MAX)), "jobs_of": list(islice(called, EXAMPLES_MAX))}
     log.info(
-        "shutdown is waiting", **node.log_fields, step=step, activations=activator.count,
+        "shutdown is waiting", **log_fields, step=step, activations=activator.count,
         **{name: names for name, names in examples.items() if names},
-        shutdown_timeout_s=node.config.shutdown_timeout_s,
+        shutdown_timeout_s=activator.config.shutdown_timeout_s,
     )  # fmt: skip

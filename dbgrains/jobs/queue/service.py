@@ -76,7 +76,7 @@ log = get_logger(__name__)
 
 def register_messages(cluster: CoreCluster) -> None:
     of_grains = TendQueue, QueueTended, TakePermits, Permits, ReportPermits, NextPermit
-    register_service_messages(cluster, ReminderService, "dbgrains.reminders.", *of_grains)
+    register_service_messages(cluster.remote, ReminderService, "dbgrains.reminders.", *of_grains)
 
 
 class ReminderService(TypedService):

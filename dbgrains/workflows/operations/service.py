@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from dbgrains.config import Action
 from dbgrains.core.cluster.internals import internals
-from dbgrains.core.cluster.service import check_takes_commands, register_service_messages, serves
+from dbgrains.core.cluster.service import register_service_messages, serves
 from dbgrains.core.grains.search import Page
 from dbgrains.errors import ClusterStateError, DbgrainsError, GrainError, StorageUnavailableError
 from dbgrains.errors.full_database import is_database_full
@@ -150,14 +150,14 @@ class RunService:
     def _admit(self, request: ChangeRun | SignalRun, command: str) -> WorkflowRun[object]:
         """Log a command and return its run, unless this member takes no commands."""
         cluster = self._cluster
-        check_takes_commands(cluster)
+        internals(cluster).check_takes_commands()
         asked_by = request.asked_by[:NAME_LENGTH_MAX]
         log.warning("workflow command from an operator", run=request.run_id, command=command, asked_by=asked_by)
         return run_with_id(cluster, request.run_id, Any)
 
 
 def register_messages(cluster: CoreCluster) -> None:
-    register_service_messages(cluster, RunService, "dbgrains.workflows.")
+    register_service_messages(cluster.remote, RunService, "dbgrains.workflows.")
 
 
 def host_service(cluster: CoreCluster) -> HostService:
