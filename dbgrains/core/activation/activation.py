@@ -231,7 +231,7 @@ class GrainCell(ActorCell):
     ) -> object:
         return callback(done)
 
-    async def _wait_for_lease(self) -> bool:
+    async def _wait_for_lease(self, /) -> bool:
         """Only methods wait for an expired lease: see `short_outage.wait_for_lease`."""
         return False
 

@@ -93,7 +93,7 @@ class ActivationStopper:
         self._kinds_warned_of_skipped_hook: set[str] = set()
         self._outage_began_at = self._outage_seen_at = -inf
         """When `wait_for_lease` first and last saw the lease in doubt."""
-        self.follow_ups_until = -inf
+        self.follow_ups_until: float = -inf
         """Until when the grains of a leaving member still run their messages to themselves."""
         self.hooks_until = -inf
         """Until when the `on_stopping` hooks of a leaving member run, whatever their usual timeout."""
