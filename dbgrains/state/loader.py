@@ -36,7 +36,6 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.serialization.field_options import hidden_dict_keys
 from dbgrains.state.checks.call_check import CallCheck, check_deactivation
-from dbgrains.state.commit.call_end import check_saved, release
 from dbgrains.state.declaration import Declaration, check_unnamed, declarations_of, indexes_of
 from dbgrains.state.deletion.expiry import keep_alive
 from dbgrains.state.group_commit.transactions import GroupTransaction, can_start_group, commits_alone
@@ -52,6 +51,7 @@ from dbgrains.state.search.finder import Finder, search_for
 from dbgrains.state.search.values import PageValues
 from dbgrains.state.session import SESSION, StateSession, TransactionalSession, session_of
 from dbgrains.state.store_selection import declared_state_store
+from dbgrains.state.tracking.call_end import check_saved, release
 from dbgrains.state.write_behind import WriteBehind
 
 if TYPE_CHECKING:

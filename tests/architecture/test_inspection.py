@@ -27,7 +27,7 @@ READS = {
     "core/cluster/debuggers": "Whether a debugger has stopped a thread",
     "core/cluster/lifecycle": "Whether a failed start has passed through the application's code",
     "core/cluster/garbage_collection/freezer": "Whether the application has called `gc.freeze`",
-    "state/commit/object_graph": "The objects that a state value consists of",
+    "state/tracking/object_graph": "The objects that a state value consists of",
     "workflows/replay/cpython": (
         "The frames of asyncio, the application's function that sets a timer, and loops over sets"
     ),

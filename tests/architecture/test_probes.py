@@ -18,7 +18,7 @@ BACKEND = re.compile(r"(store|storage|lookup|provider|registry|backend|reminders
 NOT_BACKENDS = {
     "dbgrains/core/grains/factory.py",  # a dependency provider
     "dbgrains/state/encoding/unknown_fields.py",  # a part of a value
-    "dbgrains/state/commit/part_copies.py",  # likewise
+    "dbgrains/state/tracking/part_copies.py",  # likewise
 }
 
 ALLOWED = [

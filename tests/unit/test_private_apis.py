@@ -13,7 +13,7 @@ import uvicorn
 from dbgrains.errors.failure import is_failure
 from dbgrains.process.request_scope import _HANDLERS
 from dbgrains.serialization import pydantic_api
-from dbgrains.state.commit.object_graph import has_parts
+from dbgrains.state.tracking.object_graph import has_parts
 
 T = TypeVar("T")
 

@@ -19,7 +19,6 @@ from dbgrains.state.access.declared import (
     declared_states,
     fingerprint_of,
 )
-from dbgrains.state.commit.change_authors import compare
 from dbgrains.state.commit.changes import Changes, ListChange
 from dbgrains.state.commit.plain_saves import start_repair
 from dbgrains.state.declaration import indexes_of, storage_key_of
@@ -28,6 +27,7 @@ from dbgrains.state.list import item_key
 from dbgrains.state.loader import new_session
 from dbgrains.state.reader import StateReader
 from dbgrains.state.session import StateSession, session_of
+from dbgrains.state.tracking.change_authors import compare
 
 if TYPE_CHECKING:
     from dbgrains.core.activation.view import ActivationView
@@ -111,7 +111,7 @@ class LockedState:
     def replace_value(self, state: DeclaredValue, payload: bytes | None) -> None:
         """Store another value, or with None the default. An active grain sees it at once, so `commit` must follow."""
         if (memory := self._memory_of(state)) is not None:
-            self._changes.add(start_repair(memory, payload))
+            self._changes.add(start_repair(self._session, memory, payload))
         else:
             key, metadata = state.key_in(self.stored)
             self._changes.add(Changes(values={key: payload, **metadata}))

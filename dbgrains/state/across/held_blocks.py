@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 from weakref import ref
 
 from dbgrains.actor.process import Headers
@@ -15,18 +15,18 @@ from dbgrains.core.activation.turns.turn import CURRENT_TURN
 from dbgrains.errors import ConfigError, StorageUnavailableError, TransactionAbortedError
 from dbgrains.interfaces.state_store import SaveCode
 from dbgrains.interfaces.write_size import count_bytes
-from dbgrains.state.across.joint import DIRECT_EFFECT_RULE, PARTICIPANT_SQL_RULE, JointTransaction
+from dbgrains.state.across.joint import DIRECT_EFFECT_RULE, PARTICIPANT_SQL_RULE, Joining, JointTransaction
 from dbgrains.state.across.messages import Prepared, Release, Verdict
-from dbgrains.state.commit.change_authors import report_readers_mutation
-from dbgrains.state.commit.object_graph import is_mutable
+from dbgrains.state.tracking.change_authors import report_readers_mutation
+from dbgrains.state.tracking.object_graph import is_mutable
 
 if TYPE_CHECKING:
+    from dbgrains.actor.process import ReplyTo
     from dbgrains.core.activation.typed_cell import TypedCell
     from dbgrains.core.grains.context import GrainBase
     from dbgrains.core.grains.host import HostCluster
     from dbgrains.interfaces.several_writes import FencedWrite
     from dbgrains.interfaces.state_store import SaveReply, Write
-    from dbgrains.state.across.participant import HoldProcess
     from dbgrains.state.across.references import Name
 
 
@@ -39,13 +39,25 @@ _MARKER: Final = ContextVar[TaskMarker | None]("dbgrains_hold_marker")
 """Inherited by the tasks and callbacks that start during a hold, and so could still use its transaction."""
 
 
+class CoordinatorLink(Protocol):
+    """The part of a `HoldProcess` through which a block exchanges messages with its coordinator."""
+
+    joining: Joining
+    asker: ReplyTo
+    release: Release | None
+
+    async def forward(self, name: Name, message: object, timeout_s: float | None, headers: Headers | None) -> Any: ...
+
+    async def next_request(self) -> object: ...
+
+
 class WithoutWrites:
     """The `OpenTransaction` of a participant that is shared, or has no state. Its calls join, and it has no effect."""
 
     _calling_name = ""
     transaction = None
 
-    def __init__(self, cell: TypedCell, hold: HoldProcess) -> None:
+    def __init__(self, cell: TypedCell, hold: CoordinatorLink) -> None:
         self._cell, self._hold, self._held_grains = cell, hold, hold.joining
 
     def __enter__(self) -> None:
@@ -97,9 +109,9 @@ class HeldTransaction(JointTransaction):
 
     early_write: Write | None = None
 
-    def __init__(self, grain: GrainBase, hold: HoldProcess) -> None:
+    def __init__(self, grain: GrainBase, hold: CoordinatorLink, *, inherits_lock: bool) -> None:
         super().__init__(grain)
-        self._inherits_lock = hold.upgrades
+        self._inherits_lock = inherits_lock
         self._hold, self._turn, self._held_grains = hold, CURRENT_TURN.get(), hold.joining
         _MARKER.set(TaskMarker())
 

@@ -12,19 +12,20 @@ from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.actor.propagation import queued
 from dbgrains.concurrency.tasks import new_task
 from dbgrains.core.activation.methods.failures import grain_error
-from dbgrains.core.activation.turns.across import HOLDERS
+from dbgrains.core.activation.turns.across import HOLDERS, holders_in
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.context import HoldGrain
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import DbgrainsError
-from dbgrains.state.across.deadlocks import Probe, follow, holders_of
+from dbgrains.state.across.deadlocks import Probe, follow
 from dbgrains.state.across.messages import Forward, Owner, Wait
 from dbgrains.state.across.participant import HoldProcess
 from dbgrains.state.session import session_of
 
 if TYPE_CHECKING:
     from dbgrains.actor.mailbox import Queued
+    from dbgrains.core.activation.activation import GrainCell
     from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
     from dbgrains.core.activation.typed_cell import TypedCell
 
@@ -173,6 +174,10 @@ class Holders:
         self.holds.remove(hold)
         if self._sharing is not None:
             self._sharing.changed.set()
+
+
+def holders_of(cell: GrainCell) -> Holders | None:
+    return cast("Holders | None", holders_in(cell))
 
 
 class _Sharing:

@@ -95,7 +95,7 @@ class JointTransaction(Transaction):
 
     def _draft[T](self, value: ValueInMemory[T]) -> Draft[T]:
         if value not in self._drafts:  # it belongs to the transaction's turn, which outlasts that of a nested call
-            self._drafts[value] = Draft(value, self._turn)
+            self._drafts[value] = Draft(self._session, value, self._turn)
         return self._drafts[value]
 
     async def _commit(self) -> None:

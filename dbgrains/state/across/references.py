@@ -8,7 +8,7 @@ from functools import lru_cache
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.reference import GrainReference
 from dbgrains.serialization.classes import SCALAR_TYPES
-from dbgrains.state.commit.object_graph import RECORD_MARKERS
+from dbgrains.state.tracking.object_graph import RECORD_MARKERS
 from dbgrains.util.introspection import items_in
 
 type Name = tuple[str, str]

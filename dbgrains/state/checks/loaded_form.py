@@ -23,7 +23,7 @@ from dbgrains.serialization.nodes import Container, Entries, Items, Node, Untype
 from dbgrains.serialization.protobuf import ProtobufNode
 from dbgrains.serialization.records import Record
 from dbgrains.state.checks import mistakes
-from dbgrains.state.commit.object_graph import is_mutable
+from dbgrains.state.tracking.object_graph import is_mutable
 
 if TYPE_CHECKING:
     from dbgrains.state.encoding.versioned import VersionedCodec

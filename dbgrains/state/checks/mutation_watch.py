@@ -1,5 +1,5 @@
-"""Detects the mutations of a checked call that `commit/copies` cannot see: of a map entry that an attribute holds since
-an earlier call, and of a list item in a `@readonly` method or a stream, which get the list's own objects.
+"""Detects the mutations of a checked call that `tracking/copies` cannot see: of a map entry that an attribute holds
+since an earlier call, and of a list item in a `@readonly` method or a stream, which get the list's own objects.
 
 An object is encoded when the call reads it, and again when the call ends. Only the first objects are watched, which
 limits the cost of a scan.
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from dbgrains.state.commit.object_graph import is_mutable
+from dbgrains.state.tracking.object_graph import is_mutable
 
 if TYPE_CHECKING:
     from dbgrains.state.encoding.versioned import VersionedCodec

@@ -26,6 +26,7 @@ from dbgrains.jobs.queue.rules import Plan
 from dbgrains.pubsub.rules import Position
 from dbgrains.state.commit.changed_keys import ChangedKeys
 from dbgrains.state.commit.value_save import SaveKind, ValueSave
+from dbgrains.state.encoding.value_encoding import Encoded
 
 
 class AppendableList(Protocol):
@@ -305,6 +306,18 @@ class Changes:
             change.of._apply(change)
         for callback in self._callbacks:
             callback()
+
+
+def changes_for[T](save: ValueSave[T], encoded: Encoded) -> Changes:
+    """Attach the encoded value to `save`, and return the changes that write it with any unstored metadata."""
+    memory = save.of
+    save.payload, save.index = encoded.payload, encoded.index_keys
+    values = {memory.storage_key: save.payload}
+    if not memory.metadata:
+        return Changes(values=values, index=save.index, saves=[save])
+    return Changes(
+        values={**values, **memory.metadata}, index=save.index, saves=[save], saved=memory.record_metadata_saved
+    )
 
 
 def _merge_by_name[C: (MapChange, ListChange)](earlier: dict[str, C], later: dict[str, C]) -> None:

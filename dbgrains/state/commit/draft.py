@@ -12,19 +12,27 @@ So `ValueInMemory` always holds what the code outside the transaction may see.
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import Final, NamedTuple
 
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.reentrancy import TurnMode
-from dbgrains.state.commit.changes import Changes
-from dbgrains.state.commit.held_parts import restart_if_grain_holds_part
-from dbgrains.state.commit.object_graph import is_mutable
-from dbgrains.state.commit.stale_reads import check_may_replace, reader_of, running_call
-from dbgrains.state.commit.value_encoding import Encoded
+from dbgrains.state.commit.changes import Changes, changes_for
 from dbgrains.state.commit.value_in_memory import ValueInMemory
 from dbgrains.state.commit.value_save import SaveKind, ValueSave
-from dbgrains.state.commit.value_uses import begin_draft, end_draft, hand_out, keeping_holders, use_of
+from dbgrains.state.commit.writer import StateWriter
+from dbgrains.state.encoding.value_encoding import Encoded
+from dbgrains.state.tracking.held_parts import restart_if_grain_holds_part
+from dbgrains.state.tracking.object_graph import is_mutable
+from dbgrains.state.tracking.stale_reads import check_may_replace
+from dbgrains.state.tracking.transactions import (
+    adopt_equal,
+    authors_of,
+    begin_draft,
+    end_draft,
+    record_assignment,
+    record_read,
+)
+from dbgrains.state.tracking.value_uses import hand_out
 
 _EXACT: Final = (int, str, bool)
 """Two values of one of these types have the same bytes if they are equal. That is not so for 0.0 and -0.0."""
@@ -54,12 +62,12 @@ class Draft[T]:
     A *plain save* is a `save()` outside the transaction, such as one by a concurrent call of a reentrant grain.
     """
 
-    def __init__(self, memory: ValueInMemory[T], turn: Turn | None = None) -> None:
+    def __init__(self, writer: StateWriter, memory: ValueInMemory[T], turn: Turn | None = None) -> None:
         """`turn` is that of the transaction, if the running code has another."""
-        self.memory, self._turn = memory, turn
+        self._writer, self.memory, self._turn = writer, memory, turn
         self._is_mutable = is_mutable(memory.current)
         self._snapshot = begin_draft(memory, turn) if self._is_mutable else None
-        self._authors = () if memory.watch is None else memory.watch.authors
+        self._authors = authors_of(memory)
         self.value = self._original = memory.current
         self.is_read = False
         """True once the transaction has read `.value`."""
@@ -73,7 +81,7 @@ class Draft[T]:
         # that item, so the save stays valid. Any other waiting save was computed without our changes, and would undo
         # the commit. Record the valid ones now, so that `_committed` can reject the others.
         self._included_saves = {
-            save for save in memory.waiting_saves() if save.kind is SaveKind.MUTATION and not save.is_replaced
+            save for save in writer.waiting_saves(memory) if save.kind is SaveKind.MUTATION and not save.is_replaced
         }
         """Plain saves that wait for the write lock, and whose mutations are already part of `value`."""
         self._included_save_later = memory.history.last_requested
@@ -94,8 +102,8 @@ class Draft[T]:
         if not self.is_read:
             check_may_replace(self.memory)
         self.value, self._is_assigned = value, True
-        if self.memory.watch is not None and value is not self._original:
-            self.memory.watch.handed_to_task = None
+        if value is not self._original:
+            record_assignment(self.memory)
 
     def clear(self, default: T) -> None:
         self.assign(default)
@@ -143,7 +151,7 @@ class Draft[T]:
         save = self._commit_save = memory.new_save(self.value)
         save.snapshot, save.authors = snapshot, self._authors
         save.is_conflicting = memory.history.last_requested > self._included_save_later
-        changes = memory.changes(save, encoded)
+        changes = changes_for(save, encoded)
         changes.on_saved(self._committed)
         return changes
 
@@ -174,7 +182,7 @@ class Draft[T]:
         if self.memory.draft is self:  # other calls may run before `close`, and must not detach from a committed value
             self.memory.draft = None
         self.memory.invalidate_reads()
-        for save in self.memory.waiting_saves():
+        for save in self._writer.waiting_saves(self.memory):
             if save not in self._included_saves and save is not self._commit_save:
                 save.is_conflicting = True
 
@@ -194,8 +202,7 @@ class Draft[T]:
         memory = self.memory
         memory.draft = None
         if self._commit_save is None and memory.current is self._original and self.value is not self._original:
-            with keeping_holders(memory) if self._is_mutable else nullcontext():
-                memory.set_current(self.value)  # an equal object needs no write, but the method may go on to mutate it
+            adopt_equal(memory, self.value)  # it needs no write, but the method may go on to mutate it
         elif self._commit_save is None and self._is_mutable:
             self._drop_original()
         turn = CURRENT_TURN.get()
@@ -206,23 +213,14 @@ class Draft[T]:
             elif goes_on:
                 hand_out(memory)
         if goes_on:
-            self._record_read()
-
-    def _record_read(self) -> None:
-        """Let the call that continues after the transaction replace what it has seen there."""
-        memory = self.memory
-        if (call := running_call(memory.session.context)) is None:
-            return
-        if self.is_read or (self.is_write_applied and reader_of(memory) is not None):
-            seen = memory.history.last_replaced if self.is_write_applied else self._changes_at_start
-            use_of(memory, call).changes_seen = seen
+            record_read(memory, self._changes_at_start, is_read=self.is_read, is_written=self.is_write_applied)
 
     def _drop_original(self) -> None:
         """Call this if the transaction will not store its first object, which `detach` may have replaced."""
         if self._is_mutable and self.memory.current is not self._original:
             restart_if_grain_holds_part(self.memory, [self._original])
 
-    # --- for `separation` ---------------------------------------------------------------------------------
+    # --- for `tracking/separation` ---------------------------------------------------------------------------------
 
     @property
     def is_changed(self) -> bool:

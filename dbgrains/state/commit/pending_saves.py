@@ -7,28 +7,25 @@ applied, and so comes after the changes until then. docs/design/transactions.md 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
 from dbgrains.core.activation.turns.effects import record_effect
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.errors import DbgrainsError, StateError, StorageUnavailableError
 from dbgrains.state.checks.call_record import record_of
-from dbgrains.state.commit.change_authors import compare
 from dbgrains.state.commit.changes import Changes
-from dbgrains.state.commit.object_graph import is_mutable
-from dbgrains.state.commit.outdated_objects import check_may_mutate
 from dbgrains.state.commit.plain_saves import encode_save, start_in_place
-from dbgrains.state.commit.value_encoding import Encoded
 from dbgrains.state.commit.value_in_memory import ValueInMemory
-from dbgrains.state.commit.value_save import SaveKind, ValidForm
-from dbgrains.state.commit.value_watch import UNKNOWN, watch_of
+from dbgrains.state.commit.value_save import SaveKind
+from dbgrains.state.session import StateSession
+from dbgrains.state.tracking.outdated_objects import check_may_mutate
+from dbgrains.state.tracking.save_history import ValidForm
+from dbgrains.state.tracking.saves import defer_changes, discard_changes
 
 
-def request_save[T](value: ValueInMemory[T]) -> None:
+def request_save[T](value: ValueInMemory[T, StateSession]) -> None:
     """Record a `save_later`. Raises if its change could not be stored, and then undoes that change."""
     session, history = value.session, value.history
     value.detach()
-    reader = check_may_mutate(value)
+    reader = check_may_mutate(value, session.values)
     if (error := _conflict_of(value)) is not None:
         if not value.has_pending_save:
             value.roll_back_to(None)
@@ -36,23 +33,24 @@ def request_save[T](value: ValueInMemory[T]) -> None:
             record_effect(responsible_turns(session.context))
         else:
             value.restore_last_valid()
-        watch_of(value).record_taken(UNKNOWN)
+        discard_changes(value)
         if session.in_doubt is not None:
             session.roll_back_after(error, (), even_outside_methods=True)  # keeps trying to settle that write
         raise error
     is_encoded = not value.is_large
-    save = start_in_place(value, SaveKind.MUTATION, is_encoded=is_encoded)
+    save = start_in_place(value, SaveKind.MUTATION, is_encoded=is_encoded, is_for_later=True)
     if is_encoded:
-        encoded = encode_save(save)
+        encoded = encode_save(session, save)
         value.last_valid = ValidForm(save.number, encoded.payload, encoded.index_keys)
         if session.context.hosted.checks.running and (record := record_of(session.context)) is not None:
             record.validations += 1
     history.record_change(reader)
-    history.last_requested, watch_of(value).is_deferred = save.number, True
+    history.last_requested = save.number
+    defer_changes(value)
     session.context.hosted.states_saved_later.add(value.storage_key)
 
 
-def _conflict_of[T](value: ValueInMemory[T]) -> DbgrainsError | None:
+def _conflict_of[T](value: ValueInMemory[T, StateSession]) -> DbgrainsError | None:
     """The error for a `save_later` if a write that is already sent may replace the value's object."""
     session = value.session
     if (doubt := session.in_doubt) is not None and doubt.was_sent and doubt.changes.will_replace(value):
@@ -74,50 +72,3 @@ def _conflict_of[T](value: ValueInMemory[T]) -> DbgrainsError | None:
 def _is_based_on_read(changes: Changes, value: object) -> bool:
     """False for the `save(value)` or `clear()` of code that has not read the value, and so replaces anything."""
     return changes.is_commit or any(save.of is value and save.reader is not None for save in changes.saves)
-
-
-def pending_changes(values: Iterable[ValueInMemory[object]], *, is_final: bool) -> Changes | None:
-    """Encode the pending values that need a write, or return None. The caller holds the write lock.
-
-    Unless `is_final`, they stay pending, because a running method may not have finished changing them.
-    """
-    merged: Changes | None = None
-    for value in values:
-        if not value.has_pending_save:
-            continue
-        valid = _validate(value, is_final=is_final)
-        was_included = value.history.last_applied > value.history.last_requested
-        if was_included and value.is_stored(valid.payload) and value.session.in_doubt is None:
-            if is_final:
-                value.discard_pending_save()
-            continue
-        save = value.new_save(value.current, SaveKind.MUTATION)
-        save.stays_pending = not is_final
-        changes = value.changes(save, Encoded(valid.payload, valid.index_keys))
-        if merged is None:
-            merged = changes
-        else:
-            merged.add(changes)
-    return merged
-
-
-def _validate(value: ValueInMemory[object], *, is_final: bool) -> ValidForm:
-    """Update and return the last valid form. If `is_final`, an invalid value returns to it, so retries can succeed."""
-    valid, watch = value.last_valid, watch_of(value)
-    assert valid is not None
-    if watch.is_read and watch.snapshot is not UNKNOWN:
-        compare(value)  # undoes the mutation of a `@readonly` method
-    snapshot = value.snapshot(value.current)
-    # Usually nothing has changed since `save_later`, and a snapshot costs much less than another validation.
-    if value.has_unchecked_changes or valid.payload is None or snapshot != valid.payload:
-        try:
-            valid.payload, valid.index_keys, _ = value.encode(value.current, snapshot)
-            valid.number = value.history.last_started
-        except Exception as error:  # noqa: BLE001 - the application's serializers may raise anything
-            if is_final:
-                value.restore_last_valid(error, is_lost=True)
-                snapshot = UNKNOWN
-    if is_final:
-        watch.record_taken(snapshot if is_mutable(value.current) else UNKNOWN)
-        watch.is_deferred = False
-    return valid

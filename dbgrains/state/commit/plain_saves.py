@@ -9,26 +9,21 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from dbgrains.serialization.classes import MAPPINGS
-from dbgrains.state.commit.changes import Changes
-from dbgrains.state.commit.object_graph import is_mutable
-from dbgrains.state.commit.outdated_objects import check_may_mutate
-from dbgrains.state.commit.stale_reads import check_may_replace, reader_of
-from dbgrains.state.commit.value_encoding import Encoded
+from dbgrains.state.commit.changes import Changes, changes_for
 from dbgrains.state.commit.value_in_memory import ValueInMemory
-from dbgrains.state.commit.value_save import SaveKind, ValidForm, ValueSave
-from dbgrains.state.commit.value_uses import (
-    find_holders,
-    record_use,
-    running_turn,
-    user_of,
-)
-from dbgrains.state.commit.value_watch import UNKNOWN, Use, watch_of
+from dbgrains.state.commit.value_save import SaveKind, ValueSave
+from dbgrains.state.encoding.value_encoding import Encoded
+from dbgrains.state.session import StateSession
+from dbgrains.state.tracking.outdated_objects import check_may_mutate
+from dbgrains.state.tracking.save_history import ValidForm
+from dbgrains.state.tracking.saves import begin_replacement, replace_by_copy, take_changes
+from dbgrains.state.tracking.stale_reads import check_may_replace, reader_of
 
 UNCHANGED: Final[Any] = object()
 """The default argument of `save`: the current value, with its mutations."""
 
 
-def start_save[T](memory: ValueInMemory[T], value: T) -> Changes:
+def start_save[T](memory: ValueInMemory[T, StateSession], value: T) -> Changes:
     """Number and encode a `save(value)`.
 
     The kind of save records whether concurrent calls see the change, and so include it in their own saves:
@@ -40,7 +35,7 @@ def start_save[T](memory: ValueInMemory[T], value: T) -> Changes:
     if memory.draft is not None:
         memory.draft.detach()  # or this could store the uncommitted mutations of another call's transaction
     if value is UNCHANGED:
-        reader = check_may_mutate(memory)
+        reader = check_may_mutate(memory, memory.session.values)
         save = start_in_place(memory, SaveKind.MUTATION)
     elif value is memory.current:  # as in `items.save(items.value)`
         may_have_changed = memory.is_assigned or _is_unhashable(value)  # an unhashable object is taken to be mutable
@@ -48,64 +43,48 @@ def start_save[T](memory: ValueInMemory[T], value: T) -> Changes:
         save = start_in_place(memory, SaveKind.MUTATION if may_have_changed else SaveKind.SAME_VALUE)
     else:
         reader = check_may_replace(memory)
-        save = _start_replacement(memory, value)
-    if save.is_in_place and memory.watch is not None:
-        memory.watch.is_deferred = False
-    save.reader, encoded = reader, encode_save(save)
+        save = memory.new_save(value)
+        begin_replacement(memory, save, value)
+    save.reader, encoded = reader, encode_save(memory.session, save)
     if save.snapshot is not None and save.kind is SaveKind.MUTATION and not memory.is_stored(encoded.payload):
         memory.history.record_change(reader)  # only now does the mutation show
-    return memory.changes(save, encoded)
+    return changes_for(save, encoded)
 
 
 def start_clear[T](memory: ValueInMemory[T]) -> Changes:
     reader = check_may_replace(memory)
-    save = _start_replacement(memory, memory.make_default())
+    save = memory.new_save(memory.make_default())
+    begin_replacement(memory, save, save.value)
     save.reader = reader
-    return memory.changes(save, memory.encode_default(save.value))
+    return changes_for(save, memory.encode_default(save.value))
 
 
-def start_repair[T](memory: ValueInMemory[T], payload: bytes | None) -> Changes:
+def start_repair[T](session: StateSession, memory: ValueInMemory[T], payload: bytes | None) -> Changes:
     """Replace the value by an operator's. The caller holds the write lock.
 
     The grain sees the new object before the write, so that a `save_later` during the write changes that object.
     """
     memory.replace_with_repair(payload)
-    for waiting in memory.waiting_saves():  # they were computed from the old value, and would undo this
+    for waiting in session.waiting_saves(memory):  # they were computed from the old value, and would undo this
         waiting.is_conflicting = True
     save = memory.new_save(memory.current, SaveKind.MUTATION)
     encoded = Encoded(payload, memory.spec.keys_of(memory.current))
     if memory.has_pending_save:
         memory.last_valid = ValidForm(save.number, payload, encoded.index_keys)
-    return memory.changes(save, encoded)
+    return changes_for(save, encoded)
 
 
-def start_in_place[T](memory: ValueInMemory[T], kind: SaveKind, *, is_encoded: bool = True) -> ValueSave[T]:
+def start_in_place[T](
+    memory: ValueInMemory[T], kind: SaveKind, *, is_encoded: bool = True, is_for_later: bool = False
+) -> ValueSave[T]:
     """Start a save of `current`, which takes the changes of all calls until now."""
-    if not is_mutable(memory.current):
-        if memory.watch is not None:
-            memory.watch.record_taken(UNKNOWN)
-        return memory.new_save(memory.current, kind)
-    user = record_use(memory, running_turn(memory.session.context), is_saving=True)
-    if is_encoded:  # if the running code holds no part, its end needs no further encoding
-        find_holders(memory, watch_of(memory))
+    user, snapshot = take_changes(memory, is_encoded=is_encoded, is_for_later=is_for_later)
     save = memory.new_save(memory.current, kind)
-    save.user, save.snapshot = user, memory.snapshot(save.value) if is_encoded else None
-    watch_of(memory).record_taken(save.snapshot if is_encoded else UNKNOWN)
+    save.user, save.snapshot = user, snapshot
     return save
 
 
-def _start_replacement[T](memory: ValueInMemory[T], value: T) -> ValueSave[T]:
-    save = memory.new_save(value)
-    if is_mutable(value):
-        watch_of(memory)
-        save.snapshot = memory.snapshot(value)
-    if memory.watch is not None:
-        save.user, save.authors = user_of(memory, running_turn(memory.session.context)), memory.watch.authors
-        memory.watch.handed_to_task = None  # a timer's or hook's record of the old object is obsolete
-    return save
-
-
-def encode_save[T](save: ValueSave[T]) -> Encoded:
+def encode_save[T](session: StateSession, save: ValueSave[T]) -> Encoded:
     """Encode the saved object now, because the grain may mutate it while the save waits for earlier writes.
 
     If another state field holds the same object, `save` gets a copy. That happens in `archive.save(cart.value)`, after
@@ -118,25 +97,24 @@ def encode_save[T](save: ValueSave[T]) -> Encoded:
         if memory.has_pending_save and save.is_in_place:  # a rollback would discard the pending changes
             memory.restore_last_valid(error)
         else:
-            memory.session.roll_back_after(error, [save])
+            session.roll_back_after(error, [save])
         raise
     if memory.has_pending_save and save.is_in_place:
         memory.last_valid = ValidForm(save.number, encoded.payload, encoded.index_keys)
-    if save.snapshot is not None and is_held_by_other_state(memory, save.value):
+    if save.snapshot is not None and is_held_by_other_state(session, memory, save.value):
         save.value = memory.decode(encoded.payload)
         save.snapshot = memory.snapshot(save.value)
         if save.is_in_place:  # the shared object is already `current`, as after `archive.value = cart.value`
-            memory.set_current(save.value)
-            record_use(memory, running_turn(memory.session.context))
-    elif encoded.copy is not None and isinstance(save.user, Use):
-        save.user.loaded = save.snapshot, encoded.copy
+            replace_by_copy(memory, save.value)
+    elif encoded.copy is not None:
+        save.record_loaded(encoded.copy)
     return encoded
 
 
-def is_held_by_other_state[T](memory: ValueInMemory[T], value: object) -> bool:
+def is_held_by_other_state[T](session: StateSession, memory: ValueInMemory[T], value: object) -> bool:
     """True if `value`, or one of its direct items, is the mutable object of another state field of the grain."""
     held_ids: set[int] = set()
-    for other in memory.session.values:
+    for other in session.values:
         if other is not memory:
             held = other.current if other.draft is None else other.draft.value
             if _is_unhashable(held):  # hashable objects are taken to be immutable, and so safe to share

@@ -7,35 +7,12 @@ was mutated. A mutated entry is stored. A mutated item fails the transaction, be
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any
 
 from dbgrains.state.checks.mutation_watch import Entry
 from dbgrains.state.commit.changes import Changes
-from dbgrains.state.commit.object_graph import has_submessages, is_frozen, is_mutable, referenced_parts
 from dbgrains.state.encoding.versioned import VersionedCodec
-
-EVICTION_BYTES: Final = 1_000_000
-"""The size of a map's tracked entries at which the first ones are dropped."""
-
-_ENTRY_BYTES: Final = 500
-"""The approximate memory of a tracked entry besides its data."""
-
-
-@dataclass(slots=True)
-class Tracked[T]:
-    value: T
-    snapshot: bytes | None
-    stored: bytes | None = None
-    """The stored bytes, if they have fields that this version of the class lacks."""
-
-    @property
-    def size(self) -> int:
-        return len(self.snapshot or b"") + _ENTRY_BYTES
-
-    def is_held(self, codec: VersionedCodec) -> bool:
-        """True if the application may still reach the object, or a part of it."""
-        return has_submessages(codec.node) or bool(referenced_parts(codec.node, [self.value]).held)
+from dbgrains.state.tracking.copies import EVICTION_BYTES, Tracked, can_change
 
 
 class TrackedEntries[T]:
@@ -125,7 +102,3 @@ class TrackedObjects:
 def copy_of_item[T](codec: VersionedCodec, item: T, caller: object) -> T:
     copy: T = codec.decode(codec.snapshot(item) or codec.encode(item, caller), caller)
     return copy
-
-
-def can_change(value: object) -> bool:
-    return is_mutable(value) and not is_frozen(value)

@@ -11,61 +11,26 @@ Start with `apply_save` and `roll_back`. Writes begin in `plain_saves`, `pending
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from contextlib import nullcontext
-from copy import copy
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
 
-from dbgrains.state.commit.change_authors import compare
-from dbgrains.state.commit.held_parts import restart_if_grain_holds_part
-from dbgrains.state.commit.object_graph import is_mutable
-from dbgrains.state.commit.value_encoding import NO_METADATA, ValueEncoding, ValueSpec
-from dbgrains.state.commit.value_save import SaveHistory, SaveKind, ValidForm, ValueSave
-from dbgrains.state.commit.value_uses import keeping_holders
-from dbgrains.state.commit.value_watch import Other, Watch
-
-if TYPE_CHECKING:
-    from dbgrains.state.commit.draft import Draft
-    from dbgrains.state.session import StateSession
+from dbgrains.state.commit.value_save import SaveKind, ValueSave
+from dbgrains.state.encoding.value_encoding import ValueOwner
+from dbgrains.state.tracking.held_parts import restart_if_grain_holds_part
+from dbgrains.state.tracking.saves import apply_replacement
+from dbgrains.state.tracking.tracked_value import TrackedValue
 
 
-CHECKED_BYTES_MAX: Final = 2_000
-"""Up to this size, each `save_later` validates the value. A larger one is validated once per write, to save CPU."""
-
-
-class ValueInMemory[T](ValueEncoding[T]):
+class ValueInMemory[T, S: ValueOwner = ValueOwner](TrackedValue[T, S]):
     """One persistent value of an active grain: the `current` object, which the grain's calls share and mutate, and the
     bytes that are stored. The saves of concurrent calls can end in any order, so `history` numbers them. After a failed
     save, a rollback replaces `current` with a newly decoded object.
 
-    `current` is what code outside a transaction may see, once `detach` has run. Call that before reading it.
+    `S` is the type of its `session`, for the code that starts writes.
     """
 
-    __slots__ = ("current", "draft", "history", "is_assigned", "last_valid", "watch")
-
-    current: T
-
-    def __init__(
-        self, session: StateSession, spec: ValueSpec, storage_key: str, metadata: Mapping[str, bytes] = NO_METADATA
-    ) -> None:
-        """`current` is not set until `load`."""
-        super().__init__(session, spec, storage_key, metadata)
-        self.history = SaveHistory()
-        self.last_valid: ValidForm | None = None
-        """Set while a `save_later` is pending."""
-        self.draft: Draft[T] | None = None
-        """The uncommitted version of the open transaction, if that uses this value."""
-        self.watch: Watch | None = None
-        self.is_assigned = False
-        """True if the grain has assigned to `.value` since the last save or replacement."""
+    __slots__ = ()
 
     # --- loading and rolling back -------------------------------------------------------------------------
-
-    @property
-    def needs_rollback(self) -> bool:
-        """True if the latest save has failed. If only an earlier one has, the latest can still store its mutations."""
-        history = self.history
-        return history.last_failed > 0 and history.last_failed >= history.last_in_memory and not self.has_pending_save
 
     def load(self, payload: bytes | None) -> None:
         """Set the value from its stored bytes."""
@@ -106,72 +71,7 @@ class ValueInMemory[T](ValueEncoding[T]):
         is_of_current_object = save.of is self and save.is_in_place and not save.is_replaced
         return is_of_current_object and save.number > self.history.last_applied
 
-    def roll_back_to(self, snapshot: bytes | None) -> None:
-        """Remove the latest mutations from `current`, by decoding the `snapshot` that was taken before them."""
-        self.set_current(self.copy_of_snapshot(snapshot))
-        self.invalidate_reads()
-
-    def replace(self, value: T) -> None:
-        """Give the value an object that lacks the mutations of waiting saves."""
-        self.set_current(value)
-        self.history.replacements += 1
-        if self.watch is not None:
-            self.watch.record_discarded()
-
-    def replace_with_repair(self, payload: bytes | None) -> None:
-        self.replace(self.decode(payload))
-        self._has_unknown_fields = None
-        self.invalidate_reads()
-        self.history.record_replacement(None)
-        if self.watch is not None:
-            self.watch.handed_to_task = None
-
-    def set_current(self, value: T) -> None:
-        if self.watch is not None and value is not self.current:
-            self.watch.record_replaced()
-        self.current, self.is_assigned = value, False
-
-    def invalidate_reads(self) -> None:
-        """Reject the `save()` of methods that hold the previous object: it would silently omit their mutations."""
-        self.history.invalidations += 1
-        self.history.restored_from = 0
-
-    # --- beside a transaction -----------------------------------------------------------------------------
-
-    @property
-    def is_in_draft(self) -> bool:
-        """True while `current` may have the mutations of an open transaction."""
-        return self.draft is not None and self.draft.has_live_object
-
-    def detach(self) -> None:
-        """Remove the mutations of an open transaction from `current`, for code outside it."""
-        if self.draft is not None:
-            self.draft.detach()
-
-    def private_copy(self) -> ValueInMemory[T]:
-        """The value as code outside the open transaction sees it, for a reader whose mutations must have no effect."""
-        self.detach()
-        private = copy(self)
-        private.history, private.watch = SaveHistory(), None
-        if is_mutable(self.current):
-            private.roll_back_to(self.snapshot(self.current))
-        return private
-
     # --- writes -------------------------------------------------------------------------------------------
-
-    @property
-    def has_pending_save(self) -> bool:
-        """True if the store may lack changes for which the grain has called `save_later`."""
-        return self.last_valid is not None
-
-    @property
-    def is_large(self) -> bool:
-        """True if it is pending, and too large to encode for each call."""
-        return self.last_valid is not None and len(self.last_valid.payload or b"") > CHECKED_BYTES_MAX
-
-    def waiting_saves(self) -> list[ValueSave[object]]:
-        """The saves of this value that wait for their block, or behind a transaction."""
-        return [save for changes in self.session.open_changes or () for save in changes.saves if save.of is self]
 
     def new_save(self, value: T, kind: SaveKind = SaveKind.REPLACEMENT) -> ValueSave[T]:
         """Give a save of `value` the next number."""
@@ -197,7 +97,7 @@ class ValueInMemory[T](ValueEncoding[T]):
             self.replace(self.decode(save.payload))
         elif save.kind is SaveKind.REPLACEMENT:
             # This is a commit or `items.save(new_items)`, whose object other calls must not see until it is stored.
-            self._apply_replacement(save)
+            apply_replacement(self, save, save.value)
         if history.replacements != replacements_before and save.kind is not SaveKind.MUTATION:
             history.record_replacement(save.reader)
         if self.watch is not None and self.watch.snapshot == save.payload:
@@ -210,15 +110,6 @@ class ValueInMemory[T](ValueEncoding[T]):
             self.discard_pending_save()
         if save.number >= history.last_failed:  # this save supersedes the failed one, so no rollback is needed
             history.last_failed = 0
-
-    def _apply_replacement(self, save: ValueSave[T]) -> None:
-        watch = self.watch
-        if watch is not None and watch.last not in (None, save.user) and save.value is not self.current:
-            compare(self)  # a concurrent call that has changed the old object must not succeed without a save
-        with nullcontext() if watch is None or save.value is self.current else keeping_holders(self):
-            self.replace(save.value)
-        if watch is not None:
-            watch.record_stored(save)
 
     @property
     def has_unchecked_changes(self) -> bool:
@@ -235,21 +126,6 @@ class ValueInMemory[T](ValueEncoding[T]):
         self.set_current(self.decode(self.last_valid.payload))
         self.last_valid.number = self.history.last_started
         self.invalidate_reads()
-
-    @property
-    def has_unsaved_changes(self) -> bool:
-        """True if unchecked code has changed the value, and no write has taken that."""
-        if self.watch is None:
-            return False
-        compare(self)
-        return Other.TASK in self.watch.authors and not (
-            self.watch.is_deferred or self.is_stored(self.snapshot(self.current))
-        )
-
-    def discard_pending_save(self) -> None:
-        self.history.last_requested, self.last_valid = 0, None
-        if self.watch is not None:
-            self.watch.is_deferred = False
 
     def _report_overwritten_changes(self) -> None:
         """Log that `save(value)` or `clear()` has replaced an object that had a `save_later` during their write."""

@@ -1,6 +1,6 @@
-"""The records that `value_in_memory` has of the saves of one state value.
+"""ValueSave: the record of one save of a state value.
 
-They are structs because each write creates them, and a struct is smaller and faster to create than a dataclass.
+It is a struct because each write creates one, and a struct is smaller and faster to create than a dataclass.
 """
 
 from __future__ import annotations
@@ -9,11 +9,10 @@ from collections.abc import Mapping
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-import msgspec
+from dbgrains.state.tracking.value_watch import TrackedSave
 
 if TYPE_CHECKING:
     from dbgrains.state.commit.value_in_memory import ValueInMemory
-    from dbgrains.state.commit.value_watch import Other, Use
 
 
 class SaveKind(Enum):
@@ -27,50 +26,7 @@ class SaveKind(Enum):
     """`count.save(0)` while the value is 0. It is the same object, but no later save includes this assignment."""
 
 
-class SaveHistory(msgspec.Struct, gc=False):
-    """The progress of one value's saves. They are numbered from 1 as they start, and can end in any order."""
-
-    last_started: int = 0
-    last_applied: int = 0
-    last_requested: int = 0
-    """The number of the latest `save_later`. It is pending until a save that started after it is applied."""
-    last_failed: int = 0
-    """The latest failed save whose mutations may still be in memory; otherwise 0."""
-    last_in_memory: int = 0
-    """The latest save that has started, or the unfinished one that a rollback has preserved since."""
-    restored_from: int = 0
-    """The save to which the value was last rolled back. 0 after a transaction."""
-    replacements: int = 0
-    """Counts how often a save, load or rollback has replaced the value's object."""
-    invalidations: int = 0
-    """Counts the rollbacks and transactions after which an object that was read earlier is outdated."""
-    changes: int = 0
-    """Counts the assignments, saves and commits that have changed the value: see `stale_reads`."""
-    last_replaced: int = 0
-    """The number of the last change that was a `save(value)`, a `clear()`, a commit or a repair."""
-
-    def record_change(self, reader: Use | None) -> None:
-        """Record a change in memory. `reader` has made it, and so has seen it."""
-        self.changes += 1
-        if reader is not None and reader.changes_seen == self.changes - 1:
-            reader.changes_seen = self.changes
-
-    def record_replacement(self, reader: Use | None) -> None:
-        """Record a stored value that has nothing of the earlier one. `reader` has saved it."""
-        self.last_replaced = self.changes = self.changes + 1
-        if reader is not None:
-            reader.changes_seen = self.changes
-
-
-class ValidForm(msgspec.Struct, gc=False):
-    """A value as the save with this `number` has validated and encoded it."""
-
-    number: int
-    payload: bytes | None
-    index_keys: Mapping[str, bytes | None]
-
-
-class ValueSave[T](msgspec.Struct, eq=False):
+class ValueSave[T](TrackedSave, eq=False):
     """One save of a value, from the `save` call until its outcome is known."""
 
     of: ValueInMemory[T]
@@ -83,14 +39,6 @@ class ValueSave[T](msgspec.Struct, eq=False):
     """The bytes to write. None deletes the stored value."""
     index: Mapping[str, bytes | None] = {}
     """The value's key by index name. Empty if the state has no index."""
-    snapshot: bytes | None = None
-    """The snapshot of a mutable `value`."""
-    user: Use | Other | None = None
-    """The code that has started it, and may go on to mutate `value`. None for a commit."""
-    reader: Use | None = None
-    """The call that has started it, if that call has read the value. None for a commit."""
-    authors: tuple[Use | Other, ...] = ()
-    """The authors whose unsaved changes a replacement includes or overwrites."""
     is_conflicting: bool = False
     """True if a transaction or a `save_later` changed the value after it was read. Writing it would undo that."""
     is_rolled_back: bool = False

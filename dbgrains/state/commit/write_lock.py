@@ -13,7 +13,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 import msgspec
 
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
     from dbgrains.core.activation.view import ActivationView
     from dbgrains.state.commit.changes import Changes
     from dbgrains.state.commit.held_calls import Replacement
-    from dbgrains.state.commit.writer import StateWriter
 
 WAIT_S: Final = 30.0
 """Timeout of a wait behind a transaction. It is extended to the caller's deadline if that is later."""
@@ -49,7 +48,17 @@ class WriteLock(msgspec.Struct, eq=False):
     """True once the holder has had to wait for the end of an outage."""
 
 
-async def acquire(writer: StateWriter, *, for_transaction: bool = False) -> None:
+class LockOwner(Protocol):
+    """The part of a `StateWriter` that its lock uses."""
+
+    context: ActivationView
+    lock: WriteLock | None
+
+    @property
+    def what(self) -> str: ...
+
+
+async def acquire(writer: LockOwner, *, for_transaction: bool = False) -> None:
     """Take the write lock of `writer`. Raises StateError if a wait behind a transaction times out or would deadlock.
 
     A transaction runs application code, which may never end. So the lock counts the transactions that hold it or wait
@@ -70,7 +79,7 @@ async def acquire(writer: StateWriter, *, for_transaction: bool = False) -> None
         lock.is_in_transaction, lock.holder = True, writer.context.current_turn()
 
 
-def release(writer: StateWriter) -> None:
+def release(writer: LockOwner) -> None:
     """Pass the lock to the oldest waiter, or free it. It is never free in between, so no new write can overtake."""
     lock = writer.lock
     assert lock is not None
@@ -89,7 +98,7 @@ def release(writer: StateWriter) -> None:
     writer.lock = None
 
 
-def fail_waiters(writer: StateWriter, waiting: Turn, *, unless: Callable[[Turn], bool]) -> None:
+def fail_waiters(writer: LockOwner, waiting: Turn, *, unless: Callable[[Turn], bool]) -> None:
     """If the turn that is `waiting` for the store holds the lock, fail the other methods that wait for the lock."""
     lock = writer.lock
     if lock is None or not (lock.holder is waiting if lock.is_in_transaction else lock.sending is not None):
@@ -106,7 +115,7 @@ def fail_waiters(writer: StateWriter, waiting: Turn, *, unless: Callable[[Turn],
 
 
 @asynccontextmanager
-async def holding(writer: StateWriter) -> AsyncIterator[None]:
+async def holding(writer: LockOwner) -> AsyncIterator[None]:
     await acquire(writer)
     try:
         yield
@@ -114,7 +123,7 @@ async def holding(writer: StateWriter) -> AsyncIterator[None]:
         release(writer)
 
 
-async def _wait(writer: StateWriter, lock: WriteLock, wait_s: float | None) -> None:
+async def _wait(writer: LockOwner, lock: WriteLock, wait_s: float | None) -> None:
     """Return once `release` has passed the lock to this task. If this raises, the task does not hold the lock."""
     if lock.waiters is None:
         lock.waiters = deque()

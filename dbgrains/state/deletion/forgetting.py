@@ -116,7 +116,7 @@ async def _open_session(context: ActivationView, cls: type | None) -> StateSessi
 
 async def _kept_keys(session: StateSession, grain: GrainBase | None) -> Changes:
     """The changes that keep the grain's keys without their records. The caller holds the write lock."""
-    changes = await KeySweep(session).erasing()
+    changes = await KeySweep(session, session.keys).erasing()
     if session_of(grain) is not None:  # a class without state never looks a key up
         changes.add(key_of_deleting_call(session, grain))
     return changes

@@ -7,7 +7,7 @@ from typing import Any
 from dbgrains.core.activation.turns.task_marker import TASK_MARKER
 from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.state.commit.draft import Draft
-from dbgrains.state.commit.separation import separate_draft, unshare
+from dbgrains.state.tracking.separation import separate_draft, unshare
 
 
 class Savepoint:

@@ -29,10 +29,10 @@ from dbgrains.state.receipts.key_entries import (
     record_in,
     walk_names,
 )
-from dbgrains.state.receipts.stored_keys import Progress
+from dbgrains.state.receipts.stored_keys import Progress, StoredKeys
 
 if TYPE_CHECKING:
-    from dbgrains.state.session import StateSession
+    from dbgrains.state.commit.writer import StateWriter
 
 SWEEP_PAGE: Final = SCAN_MAX
 
@@ -60,9 +60,9 @@ class _Page(NamedTuple):
 class KeySweep:
     """The sweep of one grain's keys. Callers hold the write lock, and have settled any write in doubt."""
 
-    def __init__(self, session: StateSession) -> None:
-        self._session, self._keys = session, session.keys
-        self._reminder_store = REMINDERS.for_system(session.context.system).store
+    def __init__(self, writer: StateWriter, keys: StoredKeys) -> None:
+        self._writer, self._keys = writer, keys
+        self._reminder_store = REMINDERS.for_system(writer.context.system).store
 
     async def erasing(self) -> Changes:
         """Return the changes with which the grain's deletion keeps its unexpired keys, but not their records."""
@@ -84,7 +84,7 @@ class KeySweep:
 
     async def run(self, *, is_active: bool) -> None:
         """Sweep some pages, and schedule the next call. The reminder ends with the last key."""
-        session, keys, now_ms = self._session, self._keys, self._keys.now_ms()
+        writer, keys, now_ms = self._writer, self._keys, self._keys.now_ms()
         if self._has_only_keys and not is_active and not keys.buckets_after(now_ms):
             deletion = Changes(maps={KEYS: MapWrite(clears=True)}, forgets=True)
             deletion.keeps_reminders = True  # `cluster.outbox` can add a job at any time, without the grain
@@ -105,15 +105,15 @@ class KeySweep:
                 await self._finish(changes, next_ms)
                 return
             with freeing_memory():
-                await session.write(changes, is_locked=True)
+                await writer.write(changes, is_locked=True)
         await keys.schedule_sweep(keys.now_ms() + SWEEP_PAUSE_MS)
 
     @property
     def _has_only_keys(self) -> bool:
-        return self._session.version > 0 and not self._session.has_data and self._keys.can_stand_alone
+        return self._writer.version > 0 and not self._writer.has_data and self._keys.can_stand_alone
 
     async def _next_page(self, task: Progress) -> _Page:
-        store, context, keys = self._session.store, self._session.context, self._keys
+        store, context, keys = self._writer.store, self._writer.context, self._keys
         # Another member's clock may have been ahead, so the last sweep also takes the buckets that it has unlisted.
         is_last = not keys.buckets_after(task.started_ms)
         until = None if is_last or task.mark else entry_name(task.started_ms + 1)
@@ -140,18 +140,18 @@ class KeySweep:
         if not self._has_only_keys:
             return None
         # Deleting the record would fence the activation, so that waits. A sweep is a turn, and resets the idle time.
-        idle_timeout_s = self._session.context.hosted.kind.idle_timeout_s or 0
+        idle_timeout_s = self._writer.context.hosted.kind.idle_timeout_s or 0
         return now_ms + ACTIVE_PAUSE_MS + round(2_000 * idle_timeout_s)
 
     async def _finish(self, changes: Changes, next_ms: int | None) -> None:
         """Write `changes`, if there are any. Schedule the next sweep, or with None cancel it."""
         keys = self._keys
         if changes.size:
-            if self._session.keeps(self._reminder_store):  # one database has both, so the write changes the reminder
+            if self._writer.keeps(self._reminder_store):  # one database has both, so the write changes the reminder
                 cancellation = Changes(reminders={KEYS: ReminderWrite()})
                 changes.add(cancellation if next_ms is None else keys.scheduling_sweep(next_ms))
             with freeing_memory():
-                await self._session.write(changes, is_locked=True)
+                await self._writer.write(changes, is_locked=True)
             if changes.reminders:
                 return
         if next_ms is None:

@@ -44,7 +44,7 @@ from dbgrains.state.receipts.key_entries import (
 from dbgrains.state.receipts.key_filter import KeyFilter
 
 if TYPE_CHECKING:
-    from dbgrains.state.session import StateSession
+    from dbgrains.state.commit.writer import StateWriter
 
 PROGRESS: Final = f"{BUCKETS}.sweep"
 """The name of the value that holds the `Progress` of an unfinished sweep."""
@@ -89,13 +89,13 @@ class StoredKeys:
     """
 
     __slots__ = (
-        "_filter", "_is_first_read", "_is_sweeping", "_reminders", "_session", "_unloaded_from", "buckets", "progress",
+        "_filter", "_is_first_read", "_is_sweeping", "_reminders", "_unloaded_from", "_writer", "buckets", "progress",
     )  # fmt: skip
 
-    def __init__(self, session: StateSession, values: Mapping[str, bytes]) -> None:
+    def __init__(self, writer: StateWriter, values: Mapping[str, bytes]) -> None:
         """`values` are those of the grain's record."""
-        self._session = session
-        self._reminders = REMINDERS.get(session.context.system.cluster)
+        self._writer = writer
+        self._reminders = REMINDERS.get(writer.context.system.cluster)
         self.buckets = tuple(map(int, values.get(BUCKETS, b"").split()))
         self.progress = progress_in(values)
         self._is_sweeping = self.progress is not None
@@ -113,13 +113,13 @@ class StoredKeys:
     @property
     def can_stand_alone(self) -> bool:
         """True if a grain without data can have keys, because the last sweep can delete its record."""
-        return self._reminders is not None and self._session.store._forgets_in_part
+        return self._reminders is not None and self._writer.store._forgets_in_part
 
     # --- lookups ------------------------------------------------------------------------------------------
 
     async def find(self, key: str, age_s: float) -> bytes | None:
         """The newest record of `key`, or `ERASED`. None if it had expired when the call was sent, `age_s` ago."""
-        session, hashed = self._session, hash_of(key)
+        writer, hashed = self._writer, hash_of(key)
         if not self._buckets_of(hashed):  # the key is certainly new
             return None
         sent_ms = self.now_ms() - _milliseconds(age_s)
@@ -131,19 +131,19 @@ class StoredKeys:
 
         mark = mark_of(self.progress)  # before the read, which the end of a sweep may overlap
         names = [entry_name(bucket, hashed) for bucket in self._buckets_of(hashed) if bucket > sent_ms]
-        if not (found := await read_entries(session.store, session.context, names)):
+        if not (found := await read_entries(writer.store, writer.context, names)):
             return None
         expiry_ms, newest = max((expiry_in(entry), name) for name, entry in found.items())
         if expiry_ms <= sent_ms:
             return None
-        await session.confirm_replicated()  # the caller will report success without a write of its own
+        await writer.confirm_replicated()  # the caller will report success without a write of its own
         return record_in(erased_unless_marked(found[newest], mark))
 
     async def absent_among(self, keys: Sequence[str]) -> set[str]:
         """The keys that are certainly not stored. It reads the entries of all of them together."""
         hashes = {key: hash_of(key) for key in keys}
         owners = {entry_name(one, hashed): key for key, hashed in hashes.items() for one in self._buckets_of(hashed)}
-        found = await read_entries(self._session.store, self._session.context, list(owners))
+        found = await read_entries(self._writer.store, self._writer.context, list(owners))
         return set(keys) - {owners[name] for name in found}
 
     def _buckets_of(self, key_hash: bytes) -> Sequence[int]:
@@ -152,7 +152,7 @@ class StoredKeys:
 
     async def _load_page(self, cursor: bytes) -> None:
         """Add the next stored keys to the filter."""
-        names, self._unloaded_from = await walk_names(self._session.store, self._session.context, cursor, LOAD_PAGE)
+        names, self._unloaded_from = await walk_names(self._writer.store, self._writer.context, cursor, LOAD_PAGE)
         for name in names:
             self._filter.add(bucket_in(name), name)
 
@@ -209,7 +209,7 @@ class StoredKeys:
 
     def scheduling_sweep(self, due_ms: int) -> Changes:
         reminders = self._reminders
-        if reminders is not None and self._session.keeps(reminders.store):
+        if reminders is not None and self._writer.keeps(reminders.store):
             sweep = ReminderWrite(due_us=due_ms * 1000, at_us=due_ms * 1000, plan=_SWEEP_PLAN)
             return Changes(reminders={KEYS: sweep}, saved=partial(reminders.activate_queue_of, self.grain))
         changes = Changes()
@@ -218,19 +218,19 @@ class StoredKeys:
         return changes
 
     async def schedule_sweep(self, due_ms: int) -> None:
-        reminders = REMINDERS.for_system(self._session.context.system)
+        reminders = REMINDERS.for_system(self._writer.context.system)
         await reminders.store.set(self.grain, KEYS, _SWEEP_PLAN, due_us=due_ms * 1000, delay_us=0, keep=False)
         reminders.activate_queue_of(self.grain)
 
     def now_ms(self) -> int:
         """The database's time, if the cluster has reminders."""
         if self._reminders is None:
-            return int(self._session.context.system.clock.wall() * 1000)
+            return int(self._writer.context.system.clock.wall() * 1000)
         return self._reminders.store.now_us // 1000
 
     @property
     def grain(self) -> str:
-        return key_form(self._session.context.kind, self._session.context.identity)
+        return key_form(self._writer.context.kind, self._writer.context.identity)
 
 
 def is_key_sweep(headers: Mapping[str, str] | None) -> bool:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import datetime
 from collections.abc import Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import KeyRange
@@ -21,7 +21,7 @@ from dbgrains.serialization.models import Model
 from dbgrains.serialization.nodes import Node
 from dbgrains.serialization.pydantic_api import is_secret
 from dbgrains.serialization.records import Field, Record, is_hidden
-from dbgrains.state.search.index import INDEXED_TYPES, IndexCodec, after_all, check_length, class_in
+from dbgrains.state.search.index_codec import INDEXED_TYPES, IndexCodec, after_all, check_length, class_in
 from dbgrains.util.introspection import module_of
 from dbgrains.util.spelling import did_you_mean
 
@@ -145,3 +145,12 @@ def _field_of(what: str, owner: Node, name: str, path: str) -> Field:
 def _standard_class(cls: Any) -> Any:
     is_of_pydantic = isinstance(cls, type) and module_of(cls).startswith("pydantic.")
     return _PYDANTIC_MARKERS.get(cls.__name__, cls) if is_of_pydantic else cls
+
+
+class FieldIndex(NamedTuple):
+    """An index on the fields of a state."""
+
+    name: str
+    codec: FieldsCodec
+    default: bytes
+    """Identifies the state and its default, for the version of the index."""

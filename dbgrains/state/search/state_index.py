@@ -17,9 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from dbgrains.config import described
 from dbgrains.errors import ConfigError
-from dbgrains.state.commit.value_encoding import FieldIndex
 from dbgrains.state.declaration import Declaration, declarations_of
-from dbgrains.state.search.fields import FieldsCodec, codec_at
+from dbgrains.state.search.fields import FieldIndex, FieldsCodec, codec_at
 from dbgrains.state.search.index import Condition, TypedCondition
 
 if TYPE_CHECKING:

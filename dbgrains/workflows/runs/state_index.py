@@ -20,8 +20,7 @@ from functools import cached_property
 from typing import Final
 
 from dbgrains.interfaces.state_index import END_OF_VALUE
-from dbgrains.state.commit.value_encoding import SavedIndex
-from dbgrains.state.search.index import IndexCodec
+from dbgrains.state.search.index_codec import IndexCodec, SavedIndex
 from dbgrains.state.value import State
 
 CAUSE_MARK: Final = END_OF_VALUE + b"\xfe"

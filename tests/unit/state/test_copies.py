@@ -9,7 +9,7 @@ import pytest
 
 from dbgrains import Cluster, Grain, GrainError, State, StateList, StateMap, readonly, reentrant, transaction
 from dbgrains.core.activation.methods.call_checks import FIRST_CALLS
-from dbgrains.state.commit import copies
+from dbgrains.state.tracking import copies
 
 BODIES = []
 

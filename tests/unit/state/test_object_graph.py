@@ -14,8 +14,8 @@ import pydantic
 import pytest
 
 from dbgrains.serialization.tree import node_of
-from dbgrains.state.commit.object_graph import REFERENCES_MAX, find_reachable, referenced_parts
-from dbgrains.state.commit.part_copies import replace_parts
+from dbgrains.state.tracking.object_graph import REFERENCES_MAX, find_reachable, referenced_parts
+from dbgrains.state.tracking.part_copies import replace_parts
 
 
 @dataclass(frozen=True)

@@ -7,8 +7,8 @@ import pydantic
 import pytest
 
 from dbgrains import Cluster, Grain, GrainError, State, StateList, StorageUnavailableError, readonly, reentrant
-from dbgrains.state.commit import object_graph
 from dbgrains.state.encoding.versioned import VersionedCodec
+from dbgrains.state.tracking import object_graph
 from dbgrains.testing import cluster_of
 from dbgrains.testing.cluster_fixture import MemorySite
 from tests.unit.state.lost_writes import lose_next_write

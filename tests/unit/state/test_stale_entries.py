@@ -6,7 +6,7 @@ import uuid
 import pytest
 
 from dbgrains import Cluster, Grain, GrainError, StateMap, readonly, reentrant, transaction
-from dbgrains.state.commit import map_reads
+from dbgrains.state.tracking import map_reads
 
 STEPS = []
 

@@ -1,4 +1,4 @@
-"""Has the end of a method, stream or hook checked for unsaved state. `state/commit/call_end` has the rules."""
+"""Has the end of a method, stream or hook checked for unsaved state. `state/tracking/call_end` has the rules."""
 
 from __future__ import annotations
 

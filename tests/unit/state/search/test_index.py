@@ -36,7 +36,7 @@ from dbgrains.lookups.db.storage import Claimed, LeaseTerms
 from dbgrains.model.identity import shard_of
 from dbgrains.state.memory import MemoryStateStore
 from dbgrains.state.search.find import AddToIndexes, Searches
-from dbgrains.state.search.index import IndexCodec
+from dbgrains.state.search.index_codec import IndexCodec
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from tests.support.waiting import until
 

@@ -11,26 +11,48 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
-from dbgrains.state.commit.change_authors import compare
-from dbgrains.state.commit.held_parts import find_held_by_grain, keep_parts_of_tasks, parts_of
-from dbgrains.state.commit.object_graph import (
+from dbgrains.state.tracking.change_authors import compare
+from dbgrains.state.tracking.held_parts import find_held_by_grain, keep_parts_of_tasks, parts_of
+from dbgrains.state.tracking.object_graph import (
     has_messages,
     is_mutable,
     is_opaque,
     messages_in,
     referenced_parts,
 )
-from dbgrains.state.commit.part_copies import replace_parts
-from dbgrains.state.commit.value_watch import NO_OBJECT, SUBMESSAGES, Other, Uses, watch_of
+from dbgrains.state.tracking.part_copies import replace_parts
+from dbgrains.state.tracking.tracked_value import watch_of
+from dbgrains.state.tracking.turn_uses import Uses
+from dbgrains.state.tracking.value_watch import NO_OBJECT, SUBMESSAGES, Other
 
 if TYPE_CHECKING:
-    from dbgrains.state.commit.draft import Draft
-    from dbgrains.state.commit.value_in_memory import ValueInMemory
+    from dbgrains.state.tracking.tracked_value import TrackedValue
 
 
-def separate(memory: ValueInMemory[Any], uses: Uses, loaded: tuple[bytes | None, object] | None) -> None:
+class SeparableDraft(Protocol):
+    """What separation needs of a transaction's `Draft`."""
+
+    @property
+    def value(self) -> object: ...
+
+    @property
+    def memory(self) -> TrackedValue[Any]: ...
+
+    @property
+    def references(self) -> list[object]: ...
+
+    @property
+    def is_changed(self) -> bool: ...
+
+    @property
+    def has_original_root(self) -> bool: ...
+
+    def replace_by_equal(self, value: Any) -> None: ...
+
+
+def separate(memory: TrackedValue[Any], uses: Uses, loaded: tuple[bytes | None, object] | None) -> None:
     """Separate a value after a call has used it. `loaded` is a snapshot and its decoded copy, if the call has those."""
     watch = watch_of(memory)
     if watch.last is Other.TASK or memory.draft is not None or memory.needs_rollback:
@@ -53,7 +75,7 @@ def separate(memory: ValueInMemory[Any], uses: Uses, loaded: tuple[bytes | None,
             watch.snapshot, watch.handed_to_task = memory.deduplicated(stable[1]), None
 
 
-def separate_draft(draft: Draft[Any], uses: Uses) -> None:
+def separate_draft(draft: SeparableDraft, uses: Uses) -> None:
     """Separate a value between two calls of a group."""
     if not is_mutable(draft.value):
         return
@@ -67,7 +89,7 @@ def separate_draft(draft: Draft[Any], uses: Uses) -> None:
         draft.replace_by_equal(stable[0])
 
 
-def _is_kept(memory: ValueInMemory[Any], held: Collection[int], uses: Uses) -> bool:
+def _is_kept(memory: TrackedValue[Any], held: Collection[int], uses: Uses) -> bool:
     """True if the grain holds one of these parts. Otherwise a constant, a message or another grain does.
 
     All of them then count as kept: the grain may hold the others too, and pass them to a task that no search finds.
@@ -81,7 +103,7 @@ def _is_kept(memory: ValueInMemory[Any], held: Collection[int], uses: Uses) -> b
 
 
 def _stable_copy(
-    memory: ValueInMemory[Any], value: object, snapshot: bytes | None, copy: object
+    memory: TrackedValue[Any], value: object, snapshot: bytes | None, copy: object
 ) -> tuple[object, bytes | None] | None:
     """The loaded form of `value`, and its snapshot. None if it is invalid, or if each load would change it further."""
     with suppress(Exception):  # the application's validators and `==` may raise anything
@@ -96,7 +118,7 @@ def _stable_copy(
     return None
 
 
-def unshare(drafts: Iterable[Draft[Any]]) -> None:
+def unshare(drafts: Iterable[SeparableDraft]) -> None:
     """Replace each mutable object that two values of a transaction share by a copy, in one of the two."""
     mutable = [draft for draft in drafts if is_mutable(draft.value)]
     if len(mutable) < 2 or not _may_share(mutable):
@@ -118,7 +140,7 @@ def unshare(drafts: Iterable[Draft[Any]]) -> None:
         taken |= parts[draft].keys() - shared
 
 
-def _may_share(drafts: list[Draft[Any]]) -> bool:
+def _may_share(drafts: list[SeparableDraft]) -> bool:
     """A shared part is held from outside each of its two values. So the largest value need not be searched."""
     if any(has_messages(draft.memory.spec.codec.node) for draft in drafts):
         return True
@@ -126,7 +148,7 @@ def _may_share(drafts: list[Draft[Any]]) -> bool:
     return any(parts_of(draft.memory, draft.references).held for draft in smaller)
 
 
-def _shareable_parts(draft: Draft[Any]) -> dict[int, object]:
+def _shareable_parts(draft: SeparableDraft) -> dict[int, object]:
     """The parts by id that another value may have too."""
     node = draft.memory.spec.codec.node
     parts = referenced_parts(node, [draft.value]).held

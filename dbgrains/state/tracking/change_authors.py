@@ -20,22 +20,16 @@ from typing import TYPE_CHECKING, Any
 
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.serialization.annotations import field_names
-from dbgrains.state.commit.held_parts import find_held_by_grain, parts_of
-from dbgrains.state.commit.object_graph import is_mutable
-from dbgrains.state.commit.value_watch import (
-    SUBMESSAGES,
-    UNKNOWN,
-    Other,
-    Use,
-    Watch,
-    watch_of,
-)
+from dbgrains.state.tracking.held_parts import find_held_by_grain, parts_of
+from dbgrains.state.tracking.object_graph import is_mutable
+from dbgrains.state.tracking.tracked_value import watch_of
+from dbgrains.state.tracking.value_watch import SUBMESSAGES, UNKNOWN, Other, Use, Watch
 
 if TYPE_CHECKING:
-    from dbgrains.state.commit.value_in_memory import ValueInMemory
+    from dbgrains.state.tracking.tracked_value import TrackedValue
 
 
-def compare(memory: ValueInMemory[Any], known_author: Use | Other | None = None) -> None:
+def compare(memory: TrackedValue[Any], known_author: Use | Other | None = None) -> None:
     """Renew the snapshot, and attribute any difference. Undo it if only a `@readonly` method can have made it."""
     watch = watch_of(memory)
     before = watch.snapshot
@@ -51,7 +45,7 @@ def compare(memory: ValueInMemory[Any], known_author: Use | Other | None = None)
         author, watch.kept = Other.TASK, given
     if author is not Other.READER:
         if known_author is None and isinstance(author, Use):
-            author.rivals = tuple(one for one in _users(watch) if one is not author)
+            author.rivals = tuple(user for user in _users(watch) if user is not author)
         watch.add_author(author, before)
         return
     memory.roll_back_to(before)
@@ -60,7 +54,15 @@ def compare(memory: ValueInMemory[Any], known_author: Use | Other | None = None)
     report_readers_mutation(memory)
 
 
-def report_readers_mutation(memory: ValueInMemory[Any]) -> None:
+def has_unsaved_changes(memory: TrackedValue[Any]) -> bool:
+    """True if unchecked code has changed the value, and no write has taken that."""
+    if (watch := memory.watch) is None:
+        return False
+    compare(memory)
+    return Other.TASK in watch.authors and not (watch.is_deferred or memory.is_stored(memory.snapshot(memory.current)))
+
+
+def report_readers_mutation(memory: TrackedValue[Any]) -> None:
     context = memory.session.context
     context.system.summary.error(
         "a @readonly method mutated a value, which is undone",
@@ -70,7 +72,7 @@ def report_readers_mutation(memory: ValueInMemory[Any]) -> None:
     )
 
 
-def differs(memory: ValueInMemory[Any], before: bytes | None, now: bytes | None) -> bool:
+def differs(memory: TrackedValue[Any], before: bytes | None, now: bytes | None) -> bool:
     """True if `current`, whose snapshot is `now`, has changed.
 
     Bytes also differ for an equal set in another order. But `==` alone is not enough, because it may ignore fields,
@@ -88,17 +90,17 @@ def differs(memory: ValueInMemory[Any], before: bytes | None, now: bytes | None)
     return memory.snapshot(memory.current) == now  # otherwise a serializer is not deterministic
 
 
-def _has_same_order(one: Any, other: Any) -> bool:
+def _has_same_order(left: Any, right: Any) -> bool:
     """True if the dicts in two equal values have their keys in the same order."""
     pairs: Iterable[tuple[object, object]] = ()
-    if isinstance(one, Mapping):
-        if list(one) != list(other):
+    if isinstance(left, Mapping):
+        if list(left) != list(right):
             return False
-        pairs = zip(one.values(), other.values(), strict=True)
-    elif isinstance(one, list | tuple | deque):
-        pairs = zip(one, other, strict=True)
-    elif (names := field_names(type(one))) is not None:
-        pairs = ((getattr(one, name, None), getattr(other, name, None)) for name in (*names, "model_extra"))
+        pairs = zip(left.values(), right.values(), strict=True)
+    elif isinstance(left, list | tuple | deque):
+        pairs = zip(left, right, strict=True)
+    elif (names := field_names(type(left))) is not None:
+        pairs = ((getattr(left, name, None), getattr(right, name, None)) for name in (*names, "model_extra"))
     return all(starmap(_has_same_order, pairs))
 
 
@@ -106,22 +108,22 @@ def _likely_author(watch: Watch, *, was_read: bool) -> Use | Other:
     if watch.kept or watch.last is Other.TASK:
         return Other.TASK
     users = _users(watch)
-    if running := [one for one in users if not one.turn.is_over]:
+    if running := [user for user in users if not user.turn.is_over]:
         return max(running, key=_rank)
     return Other.READER if was_read and not users else Other.TASK
 
 
-def _parts_given_away(memory: ValueInMemory[Any], watch: Watch) -> frozenset[int]:
+def _parts_given_away(memory: TrackedValue[Any], watch: Watch) -> frozenset[int]:
     """The held parts, if a reader has put one into an attribute or a task. Their holder may be about to save."""
     held = frozenset(parts_of(memory).held)
-    has_other_holders = watch.readers > 0 or memory.session.lock is not None  # a write refers to its object
+    has_other_holders = watch.readers > 0 or memory.session.is_locked  # a write refers to its object
     is_given = (held - {SUBMESSAGES} and not has_other_holders) or (held and find_held_by_grain(memory, held) != set())
     return held if is_given else frozenset()
 
 
 def _users(watch: Watch) -> list[Use]:
     """The methods, hooks and streams that may hold a part, latest first."""
-    return [one for one in (watch.last, *reversed(watch.holders or ())) if isinstance(one, Use)]
+    return [user for user in (watch.last, *reversed(watch.holders or ())) if isinstance(user, Use)]
 
 
 def _rank(use: Use) -> int:

@@ -16,70 +16,19 @@ from typing import TYPE_CHECKING, Any
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
-from dbgrains.state.commit.change_authors import compare
-from dbgrains.state.commit.held_parts import parts_of
-from dbgrains.state.commit.object_graph import is_mutable
-from dbgrains.state.commit.stale_reads import check_may_replace, running_call
-from dbgrains.state.commit.value_watch import (
-    NO_IDS,
-    UNKNOWN,
-    Handed,
-    Other,
-    Use,
-    Uses,
-    Watch,
-    uses_of,
-    watch_of,
-)
+from dbgrains.state.tracking.change_authors import compare
+from dbgrains.state.tracking.held_parts import parts_of
+from dbgrains.state.tracking.object_graph import is_mutable
+from dbgrains.state.tracking.stale_reads import check_may_replace
+from dbgrains.state.tracking.tracked_value import watch_of
+from dbgrains.state.tracking.turn_uses import running_call, running_turn, use_of, user_of, uses_of
+from dbgrains.state.tracking.value_watch import NO_IDS, UNKNOWN, Handed, Other, Use, Watch
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.state.commit.value_in_memory import ValueInMemory
+    from dbgrains.state.tracking.tracked_value import TrackedValue
 
 
-# --- who is running ---------------------------------------------------------------------------------------
-
-
-def running_turn(context: ActivationView) -> Turn | Other:
-    """The turn of the running code. A `@readonly` method that cannot suspend has none, and nor has a task."""
-    turn = CURRENT_TURN.get()
-    if turn is not None and (turn.is_over or turn.cell is not context):
-        turn = None
-    if turn is not None and turn.mode is not None:
-        return turn
-    if asyncio._get_running_loop() is None:  # a thread
-        return turn or Other.TASK
-    if context.is_in_readonly_handler():
-        return Other.READER
-    return turn or (context.record_mailbox_turn() if context.is_in_handler() else Other.TASK)
-
-
-def use_of(memory: ValueInMemory[Any], turn: Turn) -> Use:
-    uses: Uses | None = turn.used_values
-    if uses is None:  # `uses_of`, inlined
-        uses = turn.used_values = Uses()
-    use = uses.get(memory)
-    if use is None:
-        use = uses[memory] = Use(turn)
-    return use
-
-
-def user_of(memory: ValueInMemory[Any], turn: Turn | Other) -> Use | Other:
-    """The code of `turn`, as a user of a mutable object."""
-    if not isinstance(turn, Turn):
-        return turn
-    if turn.mode is TurnMode.SHARED:
-        return Other.READER
-    use = use_of(memory, turn)
-    if not turn.used_values.markers:
-        turn.used_values.watch_tasks()
-    return use
-
-
-# --- reading and assigning --------------------------------------------------------------------------------
-
-
-def read(memory: ValueInMemory[Any]) -> Any:
+def read(memory: TrackedValue[Any]) -> Any:
     """Return the object for code outside a transaction."""
     watch = memory.watch
     is_as_after_read = watch is not None and watch.is_read and watch.last is None
@@ -94,7 +43,7 @@ def read(memory: ValueInMemory[Any]) -> Any:
     return memory.current
 
 
-def hand_out(memory: ValueInMemory[Any]) -> Use | None:
+def hand_out(memory: TrackedValue[Any]) -> Use | None:
     """Record that the running code has the current object. Returns its use, if it is a call."""
     context = memory.session.context
     if memory.spec.may_be_mutable and is_mutable(memory.current):
@@ -109,7 +58,7 @@ def hand_out(memory: ValueInMemory[Any]) -> Use | None:
     return use
 
 
-def assign(memory: ValueInMemory[Any], value: object) -> None:
+def assign(memory: TrackedValue[Any], value: object) -> None:
     """Assign outside a transaction."""
     turn, watch = running_turn(memory.session.context), watch_of(memory)
     if turn is Other.READER or (isinstance(turn, Turn) and turn.mode is TurnMode.SHARED):
@@ -128,7 +77,7 @@ def assign(memory: ValueInMemory[Any], value: object) -> None:
     hand_out(memory)
 
 
-def record_use(memory: ValueInMemory[Any], turn: Turn | Other, *, is_saving: bool = False) -> Use | Other:
+def record_use(memory: TrackedValue[Any], turn: Turn | Other, *, is_saving: bool = False) -> Use | Other:
     """Hand `memory.current` to code outside a transaction, which may mutate it. Returns that user."""
     watch = memory.watch or watch_of(memory)
     user = user_of(memory, turn)
@@ -140,7 +89,7 @@ def record_use(memory: ValueInMemory[Any], turn: Turn | Other, *, is_saving: boo
     else:
         watch.has_left_transactions = True
         if is_saving and not watch.is_read and watch.last is not Other.TASK:  # it takes the changes, whoever's they are
-            _follow(watch, user)
+            follow(watch, user)
         elif watch.last is not user:
             _hand_over(memory, watch, user)
         elif watch.kept and isinstance(user, Use) and not user.is_uninterrupted and watch.snapshot is not UNKNOWN:
@@ -151,14 +100,14 @@ def record_use(memory: ValueInMemory[Any], turn: Turn | Other, *, is_saving: boo
     return user
 
 
-def _watch_until_it_waits(memory: ValueInMemory[Any], watch: Watch, use: Use) -> None:
+def _watch_until_it_waits(memory: TrackedValue[Any], watch: Watch, use: Use) -> None:
     if (loop := asyncio._get_running_loop()) is not None:  # None in a thread
         use.is_uninterrupted, use.first_seen = True, use.first_seen or (watch.snapshot, memory.history.last_started)
         # If the turn waits, it resumes only after this callback.
         loop.call_soon(setattr, use, "is_uninterrupted", False, context=Context())
 
 
-def record_object(memory: ValueInMemory[Any], turn: Turn | Other) -> None:
+def record_object(memory: TrackedValue[Any], turn: Turn | Other) -> None:
     """Remember which object the running code has, because a transaction must track its later mutations."""
     watch = memory.watch or watch_of(memory)
     if watch.handed is None or watch.handed.value is not memory.current:
@@ -173,7 +122,7 @@ def record_object(memory: ValueInMemory[Any], turn: Turn | Other) -> None:
         use.invalidations, use.last_started = memory.history.invalidations, memory.history.last_started
 
 
-def _hand_over(memory: ValueInMemory[Any], watch: Watch, user: Use | Other) -> None:
+def _hand_over(memory: TrackedValue[Any], watch: Watch, user: Use | Other) -> None:
     """Attribute the changes until now, and make `user` the last one."""
     if watch.last is user:
         return
@@ -186,11 +135,12 @@ def _hand_over(memory: ValueInMemory[Any], watch: Watch, user: Use | Other) -> N
             compare(memory)
         if watch.last is not None or not is_reader:
             find_holders(memory, watch)
-    _follow(watch, None if is_reader else user)
+    follow(watch, None if is_reader else user)
     watch.is_read |= is_reader
 
 
-def _follow(watch: Watch, user: Use | Other | None) -> None:
+def follow(watch: Watch, user: Use | Other | None) -> None:
+    """Make `user` the last one. The one before it may still hold a part."""
     if watch.last is not user:
         if isinstance(watch.last, Use):
             watch.holders = watch.holders or {}
@@ -199,7 +149,7 @@ def _follow(watch: Watch, user: Use | Other | None) -> None:
         watch.last = user
 
 
-def find_holders(memory: ValueInMemory[Any], watch: Watch) -> None:
+def find_holders(memory: TrackedValue[Any], watch: Watch) -> None:
     """Forget the earlier users if none of them can hold a part any more."""
     if watch.last is None and not (watch.holders or watch.kept):
         return
@@ -213,47 +163,12 @@ def find_holders(memory: ValueInMemory[Any], watch: Watch) -> None:
 
 
 @contextmanager
-def keeping_holders(memory: ValueInMemory[Any]) -> Iterator[None]:
+def keeping_holders(memory: TrackedValue[Any]) -> Iterator[None]:
     """Keep the holders of a value while the application's own object replaces it, which may have the same parts."""
     watch = watch_of(memory)
     if watch.last is Other.TASK and is_mutable(memory.current):
         find_holders(memory, watch)
-    _follow(watch, None)
+    follow(watch, None)
     earlier = watch.kept, watch.holders
     yield
     watch.kept, watch.holders = earlier
-
-
-# --- transactions -----------------------------------------------------------------------------------------
-
-
-def begin_draft(memory: ValueInMemory[Any], turn: Turn | None) -> bytes | None:
-    """Hand a mutable value to a transaction, which tracks its own changes. Returns its snapshot."""
-    watch = memory.watch or watch_of(memory)
-    is_exposed = watch.last is not None or watch.is_read or watch.holders or watch.has_left_transactions
-    # Otherwise a mutation through an attribute is that of a transaction: this one, or one that has not used the value.
-    if is_exposed or watch.snapshot is UNKNOWN or not memory.session.is_transactional:
-        compare(memory)
-    user = user_of(memory, running := turn or running_turn(memory.session.context))
-    if watch.last is not user and (watch.last or watch.holders or watch.kept):
-        find_holders(memory, watch)
-        _follow(watch, None)
-    record_object(memory, running)
-    watch.last, watch.may_be_shared = None, True
-    return watch.snapshot
-
-
-def end_draft(memory: ValueInMemory[Any], turn: Turn | None, snapshot: bytes | None, copy: object) -> None:
-    """Return a mutable value to the code of a transaction that has ended, which may go on to mutate it."""
-    watch = memory.watch or watch_of(memory)
-    if watch.snapshot is UNKNOWN:
-        watch.snapshot = memory.deduplicated(snapshot)
-    watch.may_be_shared = True
-    user = user_of(memory, running := turn or running_turn(memory.session.context))
-    if user is Other.READER:
-        watch.is_read = True
-    else:
-        _follow(watch, user)
-    record_object(memory, running)
-    if isinstance(user, Use):
-        user.is_in_transaction, user.loaded = True, None if copy is None else (snapshot, copy)

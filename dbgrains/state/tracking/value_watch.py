@@ -5,22 +5,12 @@
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Mapping
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from dbgrains.core.activation.turns.task_marker import TaskMarker, mark_tasks
 from dbgrains.core.activation.turns.turn import Turn
-
-if TYPE_CHECKING:
-    from dbgrains.state.commit.copies import Copies
-    from dbgrains.state.commit.map_reads import MapReader
-    from dbgrains.state.commit.value_in_memory import ValueInMemory
-    from dbgrains.state.commit.value_save import ValueSave
-
 
 UNKNOWN: Final[Any] = object()
 """No snapshot was taken. None cannot mean that, because it is the snapshot of an invalid value."""
@@ -91,20 +81,22 @@ class Use(msgspec.Struct, eq=False):
         return self.changes_seen is not None and self.changes_seen < change
 
 
-class Uses(dict["ValueInMemory[Any]", Use]):
-    """The `used_values` of a turn."""
+class TrackedSave(msgspec.Struct, eq=False, kw_only=True):
+    """Whose changes a save stores. `ValueSave` adds its progress."""
 
-    markers: tuple[weakref.ref[TaskMarker], ...] = ()
-    errors: tuple[BaseException, ...] = ()
-    """What its code has raised. A group has one for each failed call."""
-    map_readers: Mapping[str, MapReader] = frozendict()
-    """By the name of each map that it has read."""
-    copies: Copies | None = None
-    has_read_generated_default = False
+    snapshot: bytes | None = None
+    """The snapshot of a mutable value."""
+    user: Use | Other | None = None
+    """The code that has started it, and may go on to mutate the value. None for a commit."""
+    reader: Use | None = None
+    """The call that has started it, if that call has read the value. None for a commit."""
+    authors: tuple[Use | Other, ...] = ()
+    """The authors whose unsaved changes a replacement includes or overwrites."""
 
-    def watch_tasks(self) -> None:
-        """Remember the marker of the running code's tasks, to which it may pass parts of a value."""
-        self.markers = (*(one for one in self.markers if one() is not None), weakref.ref(mark_tasks()))
+    def record_loaded(self, copy: object) -> None:
+        """Keep the copy that the check of this save has decoded, so that `separation` need not decode another."""
+        if type(self.user) is Use:
+            self.user.loaded = self.snapshot, copy
 
 
 class Watch(msgspec.Struct, eq=False):
@@ -140,7 +132,7 @@ class Watch(msgspec.Struct, eq=False):
                 author.before, author.is_overlaid = None, False
         self.snapshot, self.authors, self.is_read, self.may_be_shared = snapshot, (), self.readers > 0, True
 
-    def record_stored(self, save: ValueSave[Any]) -> None:
+    def record_stored(self, save: TrackedSave) -> None:
         """Record that the object of an applied commit or `save(value)` is now the value."""
         for author in (*save.authors, save.user):
             if isinstance(author, Use):
@@ -162,18 +154,18 @@ class Watch(msgspec.Struct, eq=False):
         self.handed = self.last = self.holders = None
 
     def add_author(self, author: Use | Other, snapshot: bytes | None, assigned_over: object = NO_OBJECT) -> None:
-        others = [one for one in self.authors if one is not author]
-        overlaid = tuple(one for one in others if isinstance(one, Use) and not one.is_overlaid)
+        others = [other for other in self.authors if other is not author]
+        overlaid = tuple(other for other in others if isinstance(other, Use) and not other.is_overlaid)
         for other in overlaid:
             other.is_overlaid = True
         if isinstance(author, Use) and author.before is None:
-            is_held = bool(self.kept) or any(one is not author for one in self.holders or ())
+            is_held = bool(self.kept) or any(holder is not author for holder in self.holders or ())
             author.before = Before(snapshot, assigned_over, bool(others), overlaid, is_held)
         self.authors = (*others, author)
 
     def remove_author(self, use: Use) -> None:
         use.before, use.is_overlaid = None, False
-        self.authors = tuple(one for one in self.authors if one is not use)
+        self.authors = tuple(author for author in self.authors if author is not use)
 
     def remove(self, use: Use) -> None:
         """Record that the code of `use` has ended."""
@@ -182,16 +174,3 @@ class Watch(msgspec.Struct, eq=False):
         if self.holders is not None:
             self.holders.pop(use, None)
             self.holders = self.holders or None
-
-
-def uses_of(turn: Turn) -> Uses:
-    uses: Uses | None = turn.used_values
-    if uses is None:
-        uses = turn.used_values = Uses()
-    return uses
-
-
-def watch_of(memory: ValueInMemory[Any]) -> Watch:
-    if memory.watch is None:
-        memory.watch = Watch()
-    return memory.watch

@@ -10,28 +10,22 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.errors import StateError
+from dbgrains.state.tracking.turn_uses import running_call
 
 if TYPE_CHECKING:
-    from dbgrains.state.commit.value_in_memory import ValueInMemory
-    from dbgrains.state.commit.value_watch import Use
+    from dbgrains.state.tracking.tracked_value import TrackedValue
+    from dbgrains.state.tracking.value_watch import Use
 
 
-def running_call(context: object) -> Turn | None:
-    """The turn of the running code, if that is an unfinished method, stream or `on_receive` of this activation."""
-    turn = CURRENT_TURN.get()
-    return turn if turn is not None and turn.cell is context and not turn.is_over else None
-
-
-def reader_of[T](memory: ValueInMemory[T]) -> Use | None:
+def reader_of[T](memory: TrackedValue[T]) -> Use | None:
     """The running call's use of the value, if it has read it."""
     turn = running_call(memory.session.context)
     use: Use | None = None if turn is None or turn.used_values is None else turn.used_values.get(memory)
     return None if use is None or use.changes_seen is None else use
 
 
-def check_may_replace[T](memory: ValueInMemory[T]) -> Use | None:
+def check_may_replace[T](memory: TrackedValue[T]) -> Use | None:
     """Raise StateError if the value has changed since the running call read it. Returns `reader_of` the value."""
     reader = reader_of(memory)
     if reader is not None and reader.changes_seen != memory.history.changes:

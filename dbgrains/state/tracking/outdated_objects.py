@@ -2,36 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from dbgrains.core.activation.turns.turn import method_turn
 from dbgrains.errors import StateError
-from dbgrains.state.commit.held_parts import parts_of
-from dbgrains.state.commit.object_graph import find_reachable, is_mutable
-from dbgrains.state.commit.stale_reads import reader_of, stale_read_error
-from dbgrains.state.commit.value_watch import (
-    SUBMESSAGES,
-    Use,
-    Uses,
-)
+from dbgrains.state.tracking.held_parts import parts_of
+from dbgrains.state.tracking.object_graph import find_reachable, is_mutable
+from dbgrains.state.tracking.stale_reads import reader_of, stale_read_error
+from dbgrains.state.tracking.value_watch import SUBMESSAGES, Use
 
 if TYPE_CHECKING:
-    from dbgrains.state.commit.value_in_memory import ValueInMemory
-    from dbgrains.state.session import StateSession
+    from dbgrains.core.activation.view import ActivationView
+    from dbgrains.state.tracking.tracked_value import TrackedValue
 
 
-def check_may_mutate(memory: ValueInMemory[Any]) -> Use | None:
-    """Reject a save of the current object if the running call may have mutated another. Returns `reader_of` it."""
+def check_may_mutate(memory: TrackedValue[Any], values: Iterable[TrackedValue[Any]]) -> Use | None:
+    """Reject a save of the current object if the running call may have mutated another. Returns `reader_of` it.
+
+    `values` are all those of the grain.
+    """
     _check_not_rolled_back(memory)
     reader = reader_of(memory)
     if reader is not None and reader.handed is not None and reader.is_older_than(memory.history.last_replaced):
         old = reader.handed.value
-        if old is not memory.current and not shares_parts_with_state(old, memory.session):
+        if old is not memory.current and not shares_parts_with_state(old, values):
             raise stale_read_error(memory.name, memory.session.what, reader.turn.method)
     return reader
 
 
-def _check_not_rolled_back(memory: ValueInMemory[Any]) -> None:
+def _check_not_rolled_back(memory: TrackedValue[Any]) -> None:
     """Reject a method's `save()` if the object that it has mutated is not `current` any more.
 
     That happens if a concurrent call causes a rollback between the method's read and its `save()`. The save would
@@ -51,19 +51,19 @@ def _check_not_rolled_back(memory: ValueInMemory[Any]) -> None:
         )
 
 
-def shares_parts_with_state(outdated: object, session: StateSession) -> bool:
+def shares_parts_with_state(outdated: object, values: Iterable[TrackedValue[Any]]) -> bool:
     """True if an object that is no longer a value has a part of one, and so may change with it."""
-    ids = {key for value in session.values if is_mutable(value.current) for key in parts_of(value).held} - {SUBMESSAGES}
+    ids = {key for value in values if is_mutable(value.current) for key in parts_of(value).held} - {SUBMESSAGES}
     return bool(ids) and find_reachable([outdated], ids) != set()
 
 
-def objects_used(session: StateSession) -> dict[ValueInMemory[object], object]:
+def objects_used[V: TrackedValue[Any]](context: ActivationView, values: Iterable[V]) -> list[tuple[V, object]]:
     """The mutable values that the running code may have read or assigned, each with the object that it got last.
 
     A transaction needs these, because its body can mutate such an object without reading `.value` again.
     """
-    if (turn := method_turn(session.context)) is not None:
-        uses: Uses | None = turn.used_values
-        return {value: use.handed.value for value, use in uses.items() if use.handed is not None} if uses else {}
-    watches = ((value, value.watch) for value in session.values)
-    return {value: one.handed_to_task.value for value, one in watches if one and one.handed_to_task is not None}
+    if (turn := method_turn(context)) is not None:
+        uses: Mapping[V, Use] | None = turn.used_values
+        return [(value, use.handed.value) for value, use in uses.items() if use.handed is not None] if uses else []
+    watches = ((value, value.watch) for value in values)
+    return [(value, watch.handed_to_task.value) for value, watch in watches if watch and watch.handed_to_task]

@@ -8,18 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol
 
 import msgspec
 
-from dbgrains.state.commit.changes import Changes
-
 if TYPE_CHECKING:
-    from dbgrains.state.commit.value_save import ValueSave
+    from dbgrains.core.activation.view import ActivationView
     from dbgrains.state.encoding.versioned import VersionedCodec
-    from dbgrains.state.search.fields import FieldsCodec
-    from dbgrains.state.search.index import IndexCodec
-    from dbgrains.state.session import StateSession
+    from dbgrains.state.search.fields import FieldIndex
+    from dbgrains.state.search.index_codec import SavedIndex
 
 
 NO_METADATA: Final[Mapping[str, bytes]] = MappingProxyType({})
@@ -38,23 +35,6 @@ class Encoded(NamedTuple):
     """The value as it would be loaded, if the check has decoded it."""
 
 
-class SavedIndex(NamedTuple):
-    """The index of a state."""
-
-    name: str
-    codec: IndexCodec
-    default: bytes | None
-
-
-class FieldIndex(NamedTuple):
-    """An index on the fields of a state."""
-
-    name: str
-    codec: FieldsCodec
-    default: bytes
-    """Identifies the state and its default, for the version of the index."""
-
-
 class ValueSpec(msgspec.Struct, frozen=True):
     """What a state value has in common with the same attribute of the other grains of its class."""
 
@@ -71,23 +51,42 @@ class ValueSpec(msgspec.Struct, frozen=True):
 
     def keys_of(self, value: object) -> dict[str, bytes | None]:
         """The key of a loaded value in each index."""
-        keys = {one.name: one.codec.encode(value) for one in self.field_indexes} if self.field_indexes else {}
+        keys = {index.name: index.codec.encode(value) for index in self.field_indexes}
         if self.index is not None:
             keys[self.index.name] = self.index.codec.encode(value)
         return keys
 
 
-class ValueEncoding[T]:
-    """The stored side of one value of an active grain. `ValueInMemory` adds the object that the grain sees."""
+class ValueOwner(Protocol):
+    """What a value may know about its `StateSession`. It starts no write itself."""
 
-    __slots__ = ("_has_unknown_fields", "_metadata", "_stored", "session", "spec", "storage_key")
+    is_transactional: ClassVar[bool]
+    context: ActivationView
+    defaults: Mapping[str, bytes]
 
-    def __init__(self, session: StateSession, spec: ValueSpec, storage_key: str, metadata: Mapping[str, bytes]) -> None:
+    @property
+    def what(self) -> str: ...
+
+    @property
+    def is_locked(self) -> bool: ...
+
+    @property
+    def has_ended(self) -> bool: ...
+
+
+class ValueEncoding[T, S: ValueOwner]:
+    """The stored side of one value of an active grain. `TrackedValue` adds the object that the grain sees."""
+
+    __slots__ = ("_has_unknown_fields", "_stored", "metadata", "session", "spec", "storage_key")
+
+    session: Final[S]  # type: ignore[misc]  # pyright infers that `S` is covariant only from this form
+
+    def __init__(self, session: S, spec: ValueSpec, storage_key: str, metadata: Mapping[str, bytes]) -> None:
         """`metadata` is stored with the value's next save."""
         self.session = session
         self.spec = spec
         self.storage_key = storage_key
-        self._metadata = metadata
+        self.metadata = metadata
         self._stored: bytes | None = None
         self._has_unknown_fields: bool | None = None
         """True if the stored bytes have fields that this version of the class lacks. None if not checked yet."""
@@ -157,8 +156,8 @@ class ValueEncoding[T]:
         bytes_max = len(self._stored or b"")
         packed = snapshot if snapshot is not None and spec.codec.stores_snapshots else None
         payload, loaded = spec.codec.encode_and_load(value, self.session.context, bytes_max=bytes_max, packed=packed)
-        for one in spec.field_indexes:  # from the loaded value, because a model's validators may convert a field
-            keys = {**keys, one.name: one.codec.encode(loaded)}
+        for index in spec.field_indexes:  # from the loaded value, because a model's validators may convert a field
+            keys = {**keys, index.name: index.codec.encode(loaded)}
         if keeps_unknown_fields and self._has_unknown_fields is not False:
             payload = self._with_unknown_fields(payload)
         return Encoded(payload, keys, None if loaded is value else loaded)
@@ -181,7 +180,7 @@ class ValueEncoding[T]:
         """Persist a value that a factory has made or completed, as with an id, with the grain's next write."""
         if payload is not None:
             self._stored = payload
-            self.session.defaults = {**self.session.defaults, self.storage_key: payload, **self._metadata}
+            self.session.defaults = {**self.session.defaults, self.storage_key: payload, **self.metadata}
 
     def _payload_of_default(self, default: T) -> bytes | None:
         """A default is stored only if a factory made it, which may return something else next time."""
@@ -192,13 +191,5 @@ class ValueEncoding[T]:
                 payload = self.spec.codec.encode(default, self.session.context)
         return payload
 
-    def changes(self, save: ValueSave[T], encoded: Encoded) -> Changes:
-        """Attach the encoded value to `save`, and return the changes that write it with any unstored metadata."""
-        save.payload, save.index = encoded.payload, encoded.index_keys
-        values = {self.storage_key: save.payload}
-        if not self._metadata:
-            return Changes(values=values, index=save.index, saves=[save])
-        return Changes(values={**values, **self._metadata}, index=save.index, saves=[save], saved=self._metadata_saved)
-
-    def _metadata_saved(self) -> None:
-        self._metadata = NO_METADATA
+    def record_metadata_saved(self) -> None:
+        self.metadata = NO_METADATA

@@ -15,13 +15,13 @@ from dbgrains.core.activation.turns.task_marker import TASK_MARKER
 from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
-from dbgrains.state.commit.change_authors import compare, differs
-from dbgrains.state.commit.held_parts import keep_parts_of_tasks, parts_of, restart_if_grain_holds_part, tasks_of
-from dbgrains.state.commit.object_graph import find_reachable, is_mutable
-from dbgrains.state.commit.separation import separate
-from dbgrains.state.commit.value_in_memory import ValueInMemory
-from dbgrains.state.commit.value_watch import NO_OBJECT, UNKNOWN, Before, Other, Use, Uses, Watch
-from dbgrains.state.commit.writer_state import Ended
+from dbgrains.state.tracking.change_authors import compare, differs
+from dbgrains.state.tracking.held_parts import keep_parts_of_tasks, parts_of, restart_if_grain_holds_part, tasks_of
+from dbgrains.state.tracking.object_graph import find_reachable, is_mutable
+from dbgrains.state.tracking.separation import separate
+from dbgrains.state.tracking.tracked_value import TrackedValue
+from dbgrains.state.tracking.turn_uses import Uses
+from dbgrains.state.tracking.value_watch import NO_OBJECT, UNKNOWN, Before, Other, Use, Watch
 
 _NOT_UNDONE: Final = "A concurrent change of the same value decides whether it is stored"
 
@@ -76,7 +76,7 @@ def check_copies(turn: Turn, result: object) -> None:
         copies.check(turn, result)
 
 
-def _has_unsaved_change(memory: ValueInMemory[Any], watch: Watch, use: Use, uses: Uses) -> bool:
+def _has_unsaved_change(memory: TrackedValue[Any], watch: Watch, use: Use, uses: Uses) -> bool:
     is_suspect = watch.last is use or use in (watch.holders or ())
     if (is_suspect or use.before is not None) and not (watch.is_deferred and watch.snapshot is UNKNOWN):
         compare(memory, use if is_suspect and (use.is_uninterrupted or not has_suspended(use.turn)) else None)
@@ -85,11 +85,11 @@ def _has_unsaved_change(memory: ValueInMemory[Any], watch: Watch, use: Use, uses
         return False
     is_taken = watch.is_deferred and not uses.errors
     is_reverted = watch.snapshot is not UNKNOWN and use.first_seen == (watch.snapshot, memory.history.last_started)
-    if is_taken or is_reverted or type(memory.session.state) is Ended or not _differs_from(memory, before):
+    if is_taken or is_reverted or memory.session.has_ended or not _differs_from(memory, before):
         watch.remove_author(use)
         return False
     # A task that the call has started may have made the change, and be about to save it.
-    started = [one for one in tasks_of(uses) if _has_started(one)]
+    started = [task for task in tasks_of(uses) if _has_started(task)]
     if started and find_reachable(started, {id(grain_in(memory.session.context))}) != set():
         watch.remove_author(use)
         watch.add_author(Other.TASK, None)
@@ -101,14 +101,14 @@ def _has_started(task: object) -> bool:
     return isinstance(task, asyncio.Task) and getattr(task.get_coro(), "cr_suspended", True)
 
 
-def _differs_from(memory: ValueInMemory[Any], before: Before) -> bool:
+def _differs_from(memory: TrackedValue[Any], before: Before) -> bool:
     if before.value is memory.current and not is_mutable(before.value):
         return False
     snapshot = memory.snapshot(before.value) if before.snapshot is UNKNOWN else before.snapshot
     return differs(memory, snapshot, memory.snapshot(memory.current))
 
 
-def _undo(memory: ValueInMemory[Any], watch: Watch, use: Use, uses: Uses) -> bool:
+def _undo(memory: TrackedValue[Any], watch: Watch, use: Use, uses: Uses) -> bool:
     """Return the value to its state before the change of `use`, unless that could lose a change about to be saved."""
     before, is_overlaid, is_author = use.before, use.is_overlaid, use in watch.authors
     assert before is not None
@@ -130,7 +130,7 @@ def _undo(memory: ValueInMemory[Any], watch: Watch, use: Use, uses: Uses) -> boo
         return True
     if held:
         restart_if_grain_holds_part(memory, tasks=tasks_of(uses))
-    unaffected = [one for one in watch.authors if isinstance(one, Use)]
+    unaffected = [author for author in watch.authors if isinstance(author, Use)]
     memory.roll_back_to(before.snapshot)
     for author in unaffected:  # the copy has their changes, and they hold no old object
         author.invalidations = memory.history.invalidations

@@ -1,7 +1,7 @@
 """Copies: the map entries and list items that one call has got as copies, so that their mutations are not stored.
 
 The call fails if it mutates one, and then neither stores nor returns it. Returning is allowed, because a method may
-blank a password in its reply. `tracked_objects` has the live entries of a transaction instead.
+blank a password in its reply. `commit/tracked_objects` has the live entries of a transaction instead.
 """
 
 from __future__ import annotations
@@ -11,17 +11,19 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from dbgrains.core.activation.turns.turn import Turn
-from dbgrains.core.grains.method import CallMessage
-from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import StateError
-from dbgrains.state.commit.object_graph import parts_in
-from dbgrains.state.commit.tracked_objects import EVICTION_BYTES, Tracked, can_change
-from dbgrains.state.commit.value_uses import running_turn
-from dbgrains.state.commit.value_watch import uses_of
+from dbgrains.state.tracking.object_graph import has_submessages, is_frozen, is_mutable, parts_in, referenced_parts
 
 if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
     from dbgrains.state.encoding.versioned import VersionedCodec
+
+EVICTION_BYTES: Final = 1_000_000
+"""The size of the tracked entries at which the first ones are dropped."""
+
+
+_ENTRY_BYTES: Final = 500
+"""The approximate memory of a tracked entry besides its data."""
+
 
 _ENTRY_ADVICE: Final = (
     "an entry of {state} of {grain}, but neither put nor returned it, so that change is not stored. Call `put` after "
@@ -31,6 +33,26 @@ _ITEM_ADVICE: Final = (
     "an item of {state} of {grain}, but a StateList is append-only, so that change is not stored. Mutate a copy, or "
     "use a StateMap or a State(list[...]) for items that change"
 )
+
+
+@dataclass(slots=True)
+class Tracked[T]:
+    value: T
+    snapshot: bytes | None
+    stored: bytes | None = None
+    """The stored bytes, if they have fields that this version of the class lacks."""
+
+    @property
+    def size(self) -> int:
+        return len(self.snapshot or b"") + _ENTRY_BYTES
+
+    def is_held(self, codec: VersionedCodec) -> bool:
+        """True if the application may still reach the object, or a part of it."""
+        return has_submessages(codec.node) or bool(referenced_parts(codec.node, [self.value]).held)
+
+
+def can_change(value: object) -> bool:
+    return is_mutable(value) and not is_frozen(value)
 
 
 @dataclass(slots=True)
@@ -106,22 +128,3 @@ class Copies:
                     advice = _ITEM_ADVICE if copy.key is None else _ENTRY_ADVICE
                     grain = turn.cell.cluster_identity
                     raise StateError(f"{turn.method} mutated {advice.format(state=copy.codec.state, grain=grain)}")
-
-
-def copies_of(context: ActivationView) -> Copies | None:
-    """The copies of the running call. None for a `@readonly` method, a stream or a task, which may change theirs."""
-    turn = running_turn(context)
-    if not isinstance(turn, Turn) or turn.mode is TurnMode.SHARED:
-        return None
-    if isinstance(turn.message, CallMessage) and turn.message.method.is_stream:
-        return None
-    uses = uses_of(turn)
-    uses.copies = uses.copies or Copies()
-    return uses.copies
-
-
-def watched_copies(context: ActivationView) -> Copies | None:
-    """Like `copies_of`, but None unless the running call has got one."""
-    turn = running_turn(context)
-    copies: Copies | None = turn.used_values.copies if isinstance(turn, Turn) and turn.used_values is not None else None
-    return copies

@@ -11,7 +11,7 @@ import msgspec
 
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.pydantic_api import is_model
-from dbgrains.state.commit.object_graph import find_reachable, frozen_fields, has_parts
+from dbgrains.state.tracking.object_graph import find_reachable, frozen_fields, has_parts
 
 type _Child = tuple[object, object, Callable[[object], None]]
 """A child, its counterpart in the copy, and the function that assigns another child in its place."""

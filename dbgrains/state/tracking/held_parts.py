@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.turns.task_marker import TASK_MARKER
 from dbgrains.errors import StateError
-from dbgrains.state.commit.object_graph import (
+from dbgrains.state.tracking.object_graph import (
     Parts,
     find_reachable,
     has_submessages,
@@ -18,14 +18,16 @@ from dbgrains.state.commit.object_graph import (
     referents_of,
     scheduled_with,
 )
-from dbgrains.state.commit.value_watch import SUBMESSAGES, Uses, watch_of
+from dbgrains.state.tracking.tracked_value import watch_of
+from dbgrains.state.tracking.turn_uses import Uses
+from dbgrains.state.tracking.value_watch import SUBMESSAGES
 
 if TYPE_CHECKING:
-    from dbgrains.state.commit.value_in_memory import ValueInMemory
+    from dbgrains.state.tracking.tracked_value import TrackedValue
 
 
 def parts_of(
-    memory: ValueInMemory[Any], references: list[object] | None = None, errors: Iterable[BaseException] = ()
+    memory: TrackedValue[Any], references: list[object] | None = None, errors: Iterable[BaseException] = ()
 ) -> Parts:
     """Examine the current object, or the first of an open transaction's `references`."""
     watch = memory.watch or watch_of(memory)
@@ -33,13 +35,13 @@ def parts_of(
     if references is None and to_task is None and handed is not None and handed.value is memory.current:
         references = [memory.current] * 2
     else:
-        references = [*(references or ()), memory.current, *(one.value for one in {handed, to_task} if one)]
-        references[:] = [one for one in references if one is references[0]]
+        references = [*(references or ()), memory.current, *(record.value for record in {handed, to_task} if record)]
+        references[:] = [held for held in references if held is references[0]]
     parts = referenced_parts(node := memory.spec.codec.node, references, errors)
     return parts._replace(held={**parts.held, SUBMESSAGES: None}) if has_submessages(node) else parts
 
 
-def keep_parts_of_tasks(memory: ValueInMemory[Any], uses: Uses, held: Collection[int] | None = None) -> None:
+def keep_parts_of_tasks(memory: TrackedValue[Any], uses: Uses, held: Collection[int] | None = None) -> None:
     """Record it if a task or a callback of a call holds a part. Once that call has ended, nothing could find them."""
     watch = watch_of(memory)
     held = parts_of(memory, None, uses.errors).held.keys() if held is None else held
@@ -48,7 +50,7 @@ def keep_parts_of_tasks(memory: ValueInMemory[Any], uses: Uses, held: Collection
 
 
 def find_held_by_grain(
-    memory: ValueInMemory[Any], ids: Collection[int], tasks: Iterable[object] = ()
+    memory: TrackedValue[Any], ids: Collection[int], tasks: Iterable[object] = ()
 ) -> set[int] | None:
     """Search the grain's attributes and callbacks, and `tasks`. None if that is inconclusive."""
     context = memory.session.context
@@ -56,7 +58,7 @@ def find_held_by_grain(
 
 
 def restart_if_grain_holds_part(
-    memory: ValueInMemory[Any], dropped: list[object] | None = None, tasks: Iterable[object] = ()
+    memory: TrackedValue[Any], dropped: list[object] | None = None, tasks: Iterable[object] = ()
 ) -> None:
     """Call this before a rollback drops the current object, or the first of the references in `dropped`.
 
@@ -71,11 +73,13 @@ def restart_if_grain_holds_part(
         context.restart(StateError(f"{memory.name} was rolled back, and the grain keeps a part of it"))
 
 
-def _find(memory: ValueInMemory[Any], ids: Collection[int], roots: Iterable[object]) -> set[int] | None:
+def _find(memory: TrackedValue[Any], ids: Collection[int], roots: Iterable[object]) -> set[int] | None:
     return find_reachable(roots, ids, or_protobuf=has_submessages(memory.spec.codec.node))
 
 
 def tasks_of(uses: Uses) -> list[object]:
     """The unfinished tasks that a call has started, and its callbacks that the event loop has yet to run."""
     markers = [marker for reference in uses.markers if (marker := reference()) is not None]
-    return [one for one in scheduled_with(TASK_MARKER, markers) if one is not asyncio.current_task()] if markers else []
+    return (
+        [work for work in scheduled_with(TASK_MARKER, markers) if work is not asyncio.current_task()] if markers else []
+    )
