@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from contextlib import suppress
-from dataclasses import fields
+from dataclasses import field, fields
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, overload
 
@@ -33,17 +33,16 @@ else:
 
 
 def seconds(default: float | tuple[float, float] | None) -> Any:
-    """Return the default of a `Seconds` field unchanged. Type checkers would reject it as a bare number."""
-    return default
+    """Declare a `Seconds` field of a dataclass, with its default."""
+    return field(default=default, metadata={"is_range": isinstance(default, tuple)})
 
 
 def convert_durations(settings: Any) -> None:
     """Replace the timedeltas in the `Seconds` fields of a frozen dataclass. Call it first in `__post_init__`."""
-    for field in fields(settings):
-        if field.type in ("Seconds", "OptionalSeconds"):
-            object.__setattr__(settings, field.name, in_seconds(getattr(settings, field.name)))
-        elif field.type == "SecondsRange":
-            object.__setattr__(settings, field.name, tuple(map(in_seconds, getattr(settings, field.name))))
+    for setting in fields(settings):
+        if (is_range := setting.metadata.get("is_range")) is not None:
+            given = getattr(settings, setting.name)
+            object.__setattr__(settings, setting.name, tuple(map(in_seconds, given)) if is_range else in_seconds(given))
 
 
 @overload

@@ -1,7 +1,7 @@
 """Test tools: in-process clusters, real database servers, fault injection and virtual time.
 
-Applications import them from here: `from dbgrains.testing import cluster_of`. `__init__.pyi` lists the exported names.
-Each is imported on first access, because some tools need pytest or an extra. The modules are:
+Applications import them from here: `from dbgrains.testing import cluster_of`.
+Each is imported on first use, because some tools need pytest or an extra. The modules are:
 
     cluster_fixture                    several members in one process; start here
     redis_server                       a real Redis server
@@ -21,22 +21,53 @@ activated.
 See docs/guides/testing.md for a guide.
 """
 
-from __future__ import annotations
+lazy from dbgrains.testing.cluster_fixture import ClusterFixture, MemorySite, cluster_of
+lazy from dbgrains.testing.conformance.cluster_provider import ClusterProviderConformance
+lazy from dbgrains.testing.conformance.identity_lookup import IdentityLookupConformance
+lazy from dbgrains.testing.conformance.identity_storage import IdentityStorageConformance
+lazy from dbgrains.testing.conformance.message_log import MessageLogSuite
+lazy from dbgrains.testing.conformance.ordered_provider import OrderedProviderConformance
+lazy from dbgrains.testing.conformance.reminder_store import ReminderStoreSuite
+lazy from dbgrains.testing.conformance.state_index import IndexedStoreSuite
+lazy from dbgrains.testing.conformance.state_store import StateStoreSuite
+lazy from dbgrains.testing.conformance.subscriber_store import SubscriberStoreSuite
+lazy from dbgrains.testing.fake_consul import FakeConsul
+lazy from dbgrains.testing.member_process import MemberProcess
+lazy from dbgrains.testing.postgres_server import PostgresServer
+lazy from dbgrains.testing.pytest_plugin import SeededSimulation
+lazy from dbgrains.testing.redis_server import EmbeddedRedis
+lazy from dbgrains.testing.simulation.checkers import Linearizable, Totals
+lazy from dbgrains.testing.simulation.simulation import SimulatedClient, SimulatedMember, Simulation, Stage
+lazy from dbgrains.testing.simulation.storm import Storm, StormReport, explain, run_storm
+lazy from dbgrains.testing.waiting import until
 
-from importlib import import_module
-
-from dbgrains.util.lazy_exports import exports_in_stub
-
-_MODULES = exports_in_stub(__name__)
-
-__all__ = list(_MODULES)
-
-
-def __getattr__(name: str) -> object:
-    if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(_MODULES[name]), name)
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+__all__ = [
+    "ClusterFixture",
+    "ClusterProviderConformance",
+    "EmbeddedRedis",
+    "FakeConsul",
+    "IdentityLookupConformance",
+    "IdentityStorageConformance",
+    "IndexedStoreSuite",
+    "Linearizable",
+    "MemberProcess",
+    "MemorySite",
+    "MessageLogSuite",
+    "OrderedProviderConformance",
+    "PostgresServer",
+    "ReminderStoreSuite",
+    "SeededSimulation",
+    "SimulatedClient",
+    "SimulatedMember",
+    "Simulation",
+    "Stage",
+    "StateStoreSuite",
+    "Storm",
+    "StormReport",
+    "SubscriberStoreSuite",
+    "Totals",
+    "cluster_of",
+    "explain",
+    "run_storm",
+    "until",
+]

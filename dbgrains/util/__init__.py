@@ -2,5 +2,5 @@
 
 time and pacing    clock, backoff, circuit_breaker, token_bucket
 text               spelling, visible_text
-Python             can_wait, introspection, lazy_exports, stacks, subclasses
+Python             can_wait, introspection, stacks, subclasses
 """
