@@ -1,7 +1,5 @@
 """The command: python -m benchmarks [NAME...] [--all] [--json FILE] [--baseline FILE] [--page] [--peers] [--quick]"""
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

@@ -3,13 +3,9 @@
 `dbgrains` imports this module eagerly, so it defers its own imports until `run` is called.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from dbgrains.api.cluster import Cluster
+lazy from dbgrains.api.cluster import Cluster
 
 
 def run(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | None = None) -> int:

@@ -1,7 +1,5 @@
 """The package version, which members also report to each other."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -7,8 +7,6 @@ pinned here, and installed into a temporary virtualenv.
     python protos/generate.py --check   exit 1 if what is committed differs
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

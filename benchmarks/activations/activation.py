@@ -5,8 +5,6 @@ the state; the baseline writes such records with plain redis-py, without lease c
 compete for CPU on a small machine. The baseline of a local activation is a new object in a dict.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import AsyncIterator, Iterator, Sequence

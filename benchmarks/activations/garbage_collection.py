@@ -4,8 +4,6 @@ The callers run transactions on 50,000 typed grains with one `State`, on Redis. 
 which is embedded and so freezes nothing. The run is long enough to include full collections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

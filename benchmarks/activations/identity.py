@@ -4,8 +4,6 @@ The baseline of claims is a batch script with plain redis-py; that of a failover
 grains are called during each failover, to show whether it delays them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import statistics

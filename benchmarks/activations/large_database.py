@@ -4,8 +4,6 @@ A member has left without releasing its records. A new member activates some of 
 records. The baseline is the same run with 20,000 records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final

@@ -10,8 +10,6 @@ The member runs under `dbgrains run`, and with half as many grains embedded in a
 `python -m benchmarks.activations.large_member --help` shows how to choose the state, size, duration and host.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

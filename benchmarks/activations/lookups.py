@@ -4,8 +4,6 @@ Each lookup has three members, and a client with 256 callers. A first call activ
 lookup. The owner lookup of the other two is timed for 200,000 identities, and the sizes of partitions are computed.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ The grain is a typed counter with one `State`, on Redis, after one transaction. 
 same value, and its ID, in a dict.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

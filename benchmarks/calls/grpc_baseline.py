@@ -5,8 +5,6 @@ all that is queued, writes it as one frame, and repeats: backpressure makes the 
 back. `python -m benchmarks.calls.grpc_baseline` is the server; it announces its port and ends with its parent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import struct

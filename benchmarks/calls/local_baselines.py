@@ -4,8 +4,6 @@
 It has no supervision, deadlines or overload protection.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -3,8 +3,6 @@
 Each peer is called the way its own documentation shows first. None of them is a dependency of anything here.
 """
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

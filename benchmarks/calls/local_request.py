@@ -6,8 +6,6 @@ with their default settings. They are called through method proxies, and dbgrain
 `typed_calls` has the difference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from functools import partial

@@ -3,8 +3,6 @@
 All calls start in one event-loop iteration. The baseline is the same number of tasks that only await a future.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import statistics

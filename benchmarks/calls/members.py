@@ -10,8 +10,6 @@ part: as many *separate clusters* of one member, which divide the grains among t
 each other. Calls between members cost about the difference between the two columns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -8,8 +8,6 @@ With two tiers, the client calls a grain on one member, which calls a grain on a
 for 10 ms. Neither has state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -4,8 +4,6 @@ One client calls one member over loopback, and the grain suspends once per call.
 stream without any dispatch. With three members, it is the row above.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import AsyncExitStack

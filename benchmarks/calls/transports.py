@@ -4,8 +4,6 @@ The baseline of both is the built-in transport without TLS, in the same rounds. 
 does not suspend. CPU time is that of the calling process, including grpcio's threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Iterator, Mapping

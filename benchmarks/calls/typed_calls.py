@@ -3,8 +3,6 @@
 All calls are local, and the baseline is `cluster.request`. Notes give the additional CPU time per call.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import statistics
 from collections.abc import Awaitable, Callable

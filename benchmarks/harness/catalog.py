@@ -1,7 +1,5 @@
 """The list of benchmarks, and how much work they do."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 from collections.abc import Awaitable, Callable

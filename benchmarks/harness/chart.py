@@ -4,8 +4,6 @@ Each panel is an image of its own, so that a page shows them in columns where it
 the other. They have no background, and only colors that are legible on both a light and a dark one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from html import escape
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Describes the machine and the versions with which a published run was measured."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

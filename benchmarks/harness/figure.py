@@ -1,7 +1,5 @@
 """Medians that carry their rounds, so that every table can show how far the rounds were spread."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Iterable
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """Runs each benchmark in a new process, so that neither its failure nor its garbage affects the next one."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import multiprocessing

@@ -5,8 +5,6 @@ processes, and as CPU time of the loop's thread. Both are upper bounds, because 
 two ticks. Garbage collection pauses are included, and also reported separately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

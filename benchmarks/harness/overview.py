@@ -1,7 +1,5 @@
 """The benchmarks of `make bench`, and how they fit into a few minutes on any machine."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import replace

@@ -3,8 +3,6 @@
 For example, `python -m benchmarks.activations.garbage_collection 5000` measures, prints the results and exits.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Coroutine

@@ -1,7 +1,5 @@
 """The pages of results: those that help to choose and to size in the manual, and the rest in benchmarks/README.md."""
 
-from __future__ import annotations
-
 import textwrap
 from collections.abc import Iterable, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """A feature beside the same work in a plain library, as one row."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Generates the pages and the chart from benchmarks/results.json: `python -m benchmarks.harness.publish`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

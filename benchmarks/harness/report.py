@@ -1,7 +1,5 @@
 """Results with their baselines and targets, as a table or as JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The published results, with each round, the versions and the machine. The pages and the chart are made from them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A case runs one round and returns a `Sample`. `interleave` rotates the order of 
 an idle period is slower. Results are medians over the rounds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

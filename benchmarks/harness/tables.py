@@ -1,7 +1,5 @@
 """The Markdown tables of a benchmark's results. Each cell has one number."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final

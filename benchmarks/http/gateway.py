@@ -4,8 +4,6 @@ The baseline is a hand-written FastAPI route that calls the same grain. The ASGI
 without a server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import cProfile
 from functools import partial

@@ -13,8 +13,6 @@ is not sustainable.
 - **DBOS** lists and deletes expired workflows every second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

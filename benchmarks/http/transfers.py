@@ -11,8 +11,6 @@ for each response. With two workers, half of the payees are in another process t
 - **DBOS:** a workflow with one transaction, which has the statement of asyncpg.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -4,8 +4,6 @@ For empty jobs, `solo` workers with a large prefetch use a third less CPU than t
 `python -m benchmarks.jobs.celery_jobs` is a producer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -4,8 +4,6 @@ In each round, 200 callers enqueue 10,000 jobs for 1,000 grains on one member. T
 to the last one completed. The databases run without fsync.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

@@ -14,8 +14,6 @@ Empty jobs show only the overhead, and a rate is not a [delay](#delays): **at th
 sooner.**
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util

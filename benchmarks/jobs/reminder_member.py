@@ -3,8 +3,6 @@
 `python -m benchmarks.jobs.reminder_member --redis URL --cluster NAME --node NAME` runs until its parent exits.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

@@ -5,8 +5,6 @@ reminder activates a grain. The delay is from the due time to the start of the m
 Redis commands and runs nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import statistics

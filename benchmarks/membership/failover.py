@@ -6,8 +6,6 @@ same host detects the kill. The last two rows show how long Redis is blocked whi
 taken over: by the clock, and as CPU time on the slowest of the installed servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import tempfile

@@ -4,8 +4,6 @@ Simulated members run the real protocol and encoding over an in-memory network. 
 excludes network I/O.
 """
 
-from __future__ import annotations
-
 import gc
 import time
 from typing import Final

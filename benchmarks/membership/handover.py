@@ -4,8 +4,6 @@ Three members host 100,000 grains, and one gets SIGTERM. Its grains are then cal
 client keeps calling unaffected grains. The baseline is the longest call in the second before the shutdown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Iterable, Mapping, Sequence

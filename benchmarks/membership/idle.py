@@ -3,8 +3,6 @@
 Each member is a process with default settings and Redis. The result is the mean of all members, as a share of one core.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

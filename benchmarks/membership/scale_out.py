@@ -8,8 +8,6 @@ the number of calls that its grain has had. At the end the members are killed, a
 `python -m benchmarks.membership.scale_out --help` shows how to choose the size, the load and the duration.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

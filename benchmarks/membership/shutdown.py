@@ -8,8 +8,6 @@ signal, as in a rolling restart.
 `python -m benchmarks.membership.shutdown --help` shows how to choose the sizes and the database.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

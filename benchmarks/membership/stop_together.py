@@ -8,8 +8,6 @@ three stored counts, which must each equal the number of acknowledged orders. A 
 `python -m benchmarks.membership.stop_together --help` shows how to choose the sizes and the database.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

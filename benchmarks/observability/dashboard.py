@@ -4,8 +4,6 @@ All members run in one process on an in-memory network, without gossip. CPU time
 dashboard.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

@@ -9,8 +9,6 @@ and PostgreSQL does not fsync. The run fails unless each checkout has sold one t
   has ten connections.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, Final

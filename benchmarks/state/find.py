@@ -8,8 +8,6 @@ The longest command is the lower CPU time of two runs, because a virtual machine
 wall-clock times from Redis' slow log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

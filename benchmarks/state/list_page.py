@@ -5,8 +5,6 @@ on a `jsonb` column with an expression index, whose rows `model_validate_json` r
 about 300 bytes, and half of them are open. Needs PostgreSQL. `DBGRAINS_BENCH_GRAINS` sets the larger number of grains.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

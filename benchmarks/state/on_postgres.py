@@ -5,8 +5,6 @@ are made one after the other, from another member. Both members run in this proc
 baseline is one statement on one connection, and encodes or decodes its values with msgspec.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterator
 from contextlib import aclosing
 from dataclasses import dataclass

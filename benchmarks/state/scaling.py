@@ -4,8 +4,6 @@
 Redis, without fsync. The baseline is the first row; 25 records are about 1 KB.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from contextlib import AsyncExitStack

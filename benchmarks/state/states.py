@@ -3,8 +3,6 @@
 One caller calls a local grain whose map is in Redis. The baseline is one `HSET` with plain redis-py.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from redis.asyncio import Redis

@@ -6,8 +6,6 @@ growth of the database per copy, over 10,000 copies. The keys of a busy grain, a
 dead rows, unlike real traffic.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable

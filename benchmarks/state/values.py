@@ -4,8 +4,6 @@ One caller calls a local grain whose state is in Redis. The baseline encodes the
 stores it with one `SET` of plain redis-py.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from pydantic import BaseModel

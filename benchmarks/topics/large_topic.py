@@ -4,8 +4,6 @@ The subscribers are grains of one process, and the first message activates them.
 20,000 subscribers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

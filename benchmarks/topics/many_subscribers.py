@@ -4,8 +4,6 @@ One message is published to all topics concurrently. The longest event-loop iter
 on that loop. The baseline is one topic with 1,000 subscribers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 from collections.abc import Awaitable, Callable

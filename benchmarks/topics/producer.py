@@ -12,8 +12,6 @@ Each message has 16 bytes, and ends in a call of an async function. A round last
   the fastest way, if every reader knows the format, and nobody needs a result, a position or a retry per message.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -4,8 +4,6 @@ A batching producer publishes 16-byte messages to one topic. Rates count deliver
 is from publish to handler, one message at a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable

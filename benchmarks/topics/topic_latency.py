@@ -5,8 +5,6 @@ subscribers p99 is close to the wait of the last one. The topic is in the publis
 (remote).
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from array import array

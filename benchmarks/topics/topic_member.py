@@ -5,8 +5,6 @@
 For each number N of `--each`, N functions of the process are subscribed to the topic `each-N`.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Awaitable, Callable

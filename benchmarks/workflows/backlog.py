@@ -6,8 +6,6 @@ Each scenario is watched to its end, or for five minutes.
 `python -m benchmarks.workflows.backlog --help` shows how to run others.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 from math import inf

@@ -1,7 +1,5 @@
 """Stores a backlog of due runs, starts members, and watches them drain it while a client makes ordinary calls."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The application of the backlog benchmarks, and a member process that runs it with default settings."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

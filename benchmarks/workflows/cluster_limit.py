@@ -5,8 +5,6 @@ and neither database uses fsync. The first row of each database includes the sta
 wait behind 20 holders when the measurement begins. Vary `--scale` to see whether a longer queue makes a grant slower.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

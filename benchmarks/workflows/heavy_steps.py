@@ -5,8 +5,6 @@ exceeds the limit, which is checked every 20 ms. A client makes calls as in `bac
 end, or for ten minutes.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

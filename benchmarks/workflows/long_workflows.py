@@ -4,8 +4,6 @@ One run at a time executes its steps in sequence, on one member with Redis and w
 row, so a ratio of 1 means that the cost of a step does not grow with the journal.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Final
 

@@ -12,8 +12,6 @@ each, then reads each result. Here, Restate uses a workflow with a durable promi
 `recv`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Final

@@ -15,16 +15,12 @@ await self.behavior.receive(context)`. A `Behavior` can also be the actor itself
 Behavior(shut))`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.config import check_function
-
-if TYPE_CHECKING:
-    from dbgrains.actor.context import Context
+lazy from dbgrains.actor.context import Context
 
 type Handler = Callable[["Context"], object]
 

@@ -4,8 +4,6 @@ A `def` runs synchronously. The coroutines of an `async def` run sequentially, i
 queued. Exceptions are logged, and never reach the publisher.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

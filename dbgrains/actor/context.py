@@ -4,22 +4,18 @@ Use a context only in its own actor. Use `message`, `sender` and `headers` only 
 asyncio tasks, so do not keep `asyncio.current_task()`, a task group or a cancel scope beyond a turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from dbgrains.actor.process import Headers, ReplyTo, Sender
-
-if TYPE_CHECKING:
-    from dbgrains.actor.future import Future
-    from dbgrains.actor.pid import PID
-    from dbgrains.actor.props import Props
-    from dbgrains.actor.reply import SharedRequest
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.actor.timers import Timers
+lazy from dbgrains.actor.future import Future
+lazy from dbgrains.actor.pid import PID
+lazy from dbgrains.actor.props import Props
+lazy from dbgrains.actor.reply import SharedRequest
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.actor.timers import Timers
 
 
 class CapturedContext:

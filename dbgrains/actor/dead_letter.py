@@ -4,11 +4,8 @@ A dead letter is counted, published as a `DeadLetter` event, and logged with a r
 `NotHereError`, and an actor that sent the message gets a `DeadLetterResponse`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.messages import Terminated, TerminatedWhy, Watch
 from dbgrains.actor.pid import PID
@@ -20,9 +17,7 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.logs.throttle import LogThrottle
 from dbgrains.model.headers import OWN_MESSAGE_HEADER
 from dbgrains.serialization.message_copy import copied
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system_base import SystemBase
+lazy from dbgrains.actor.system_base import SystemBase
 
 _log = get_logger(__name__)
 

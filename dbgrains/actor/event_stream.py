@@ -5,11 +5,9 @@ An async handler has its own bounded queue (`callback.py`). Every subscriber get
 plain function may keep it.
 """
 
-from __future__ import annotations
-
 from abc import ABCMeta
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final, cast, get_args
+from typing import Any, Final, cast, get_args
 
 from dbgrains.actor.callback import QUEUE_MAX, Callback
 from dbgrains.actor.dead_letter import DeadLetterProcess
@@ -20,9 +18,7 @@ from dbgrains.errors.failure import is_failure
 from dbgrains.errors.failure_text import failure_fields, repr_of
 from dbgrains.logs.logger import get_logger
 from dbgrains.serialization.message_copy import copied
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process_registry import ProcessRegistry
+lazy from dbgrains.actor.process_registry import ProcessRegistry
 
 _log = get_logger(__name__)
 

@@ -8,8 +8,6 @@ Lifecycle messages arrive in `receive` like any other message:
 - Stopped comes last.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

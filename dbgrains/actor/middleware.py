@@ -20,8 +20,6 @@ messages. Sender middleware that delays an envelope must call the `next` that ca
 headers should keep those that start with `dbgrains-`. Spawn middleware does not apply to grains.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import reduce
@@ -34,16 +32,13 @@ from inspect import (
     iscoroutine,
     iscoroutinefunction,
 )
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.messages import Lifecycle
 from dbgrains.concurrency.awaitables import step_to_end
 from dbgrains.util.can_wait import Handling, handling_of
-
-if TYPE_CHECKING:
-    from dbgrains.actor.context import Context
-    from dbgrains.actor.propagation import Propagation
-    from dbgrains.actor.props import ContextDecorator, Receive, ReceiveMiddleware, ReceiveNext
+lazy from dbgrains.actor.context import Context
+lazy from dbgrains.actor.propagation import Propagation
+lazy from dbgrains.actor.props import ContextDecorator, Receive, ReceiveMiddleware, ReceiveNext
 
 
 def compose_receive(

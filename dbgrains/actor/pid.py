@@ -1,7 +1,5 @@
 """PID: the address of one actor, or of one activation of a grain."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

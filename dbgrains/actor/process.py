@@ -5,8 +5,6 @@ the response to one request. The sender of a message is a PID (the response is s
 response is handed over directly), or None.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Final, Protocol

@@ -4,8 +4,6 @@ IDs are generated (`$1`, `$2`, ...) or chosen by the user. A namespace such as `
 IDs under it, without a registry entry for each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

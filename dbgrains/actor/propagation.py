@@ -10,22 +10,16 @@ everything else: plain messages, topic messages, timers, callbacks, reminders an
 A system without propagators has no `Propagation` object, and no overhead.
 """
 
-from __future__ import annotations
-
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any, Final, Protocol, runtime_checkable
+from typing import Any, Final, Protocol, runtime_checkable
 
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.messages import STARTED
 from dbgrains.actor.process import Headers
 from dbgrains.concurrency.awaitables import is_awaitable
 from dbgrains.model.headers import CAUSE_HEADER, QUEUED_HEADER, UNTRACED_HEADER
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
 
 TRACE_NAMES: Final = frozenset({"traceparent", "tracestate"})
 

@@ -4,28 +4,23 @@ Props are immutable, so any number of actors can share one object. Each `with_..
 also cache whether the handler can wait (`util/can_wait.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from types import CodeType, FunctionType
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
-from dbgrains.actor.mailbox import SeesAll
+from dbgrains.actor.mailbox import Envelope, MailboxFactory, SeesAll
+from dbgrains.actor.supervision import SupervisorStrategy
 from dbgrains.config import check_function, check_part
 from dbgrains.errors import ConfigError
 from dbgrains.util.can_wait import MARKS, Handling, handling_of
 from dbgrains.util.introspection import signature
-
-if TYPE_CHECKING:
-    from dbgrains.actor.cells.actor_cell import ActorCell
-    from dbgrains.actor.context import Context
-    from dbgrains.actor.mailbox import Envelope, MailboxFactory
-    from dbgrains.actor.pid import PID
-    from dbgrains.actor.process import ReplyTo
-    from dbgrains.actor.supervision import SupervisorStrategy
-    from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.actor.cells.actor_cell import ActorCell
+lazy from dbgrains.actor.context import Context
+lazy from dbgrains.actor.pid import PID
+lazy from dbgrains.actor.process import ReplyTo
+lazy from dbgrains.actor.system import ActorSystem
 
 
 @runtime_checkable
@@ -69,10 +64,10 @@ class SenderContext(Protocol):
 class SpawnCall:
     """The arguments of one spawn."""
 
-    system: ActorSystem
+    system: "ActorSystem"
     props: Props
     id: str
-    parent: ActorCell | None = None
+    parent: "ActorCell | None" = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -1,21 +1,17 @@
 """Requests whose response is not simply the result of one local turn: their continuations, and `ReplyTo` wrappers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Keeper, ReplyTo, Sender, has_changed_nothing, passed_on
 from dbgrains.errors import ActorFailedError, DbgrainsError, GrainError, NoReplyError, Outcome
 from dbgrains.errors.failure_text import summary_of, text_of
 from dbgrains.serialization.message_copy import copied
-
-if TYPE_CHECKING:
-    from dbgrains.actor.dead_letter import DeadLetters
-    from dbgrains.actor.fence import Fenced
+lazy from dbgrains.actor.dead_letter import DeadLetters
+lazy from dbgrains.actor.fence import Fenced
 
 
 class SharedRequest:

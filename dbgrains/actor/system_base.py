@@ -1,7 +1,5 @@
 """SystemBase: the part of an `ActorSystem` that knows no actors. Futures, wait queues and time budgets use only it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

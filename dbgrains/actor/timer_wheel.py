@@ -5,8 +5,6 @@ buckets of 50 ms, and a sweep every 50 ms expires the buckets that are due. A wa
 Only a timeout below 50 ms gets its own timer. The sweep stops when nothing is pending, so an idle process has no timer.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from itertools import islice

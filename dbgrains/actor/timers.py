@@ -8,12 +8,10 @@ timer skips its ticks, and a one-shot timer waits. An actor's timer to itself al
 queued or running (`OwnTimer`), so a slow handler starves no caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from dbgrains.actor.cells.status import Phase
 from dbgrains.actor.fence import with_header
@@ -24,14 +22,11 @@ from dbgrains.errors import ConfigError, FencedError, MessageError, StoppedError
 from dbgrains.model.headers import TIMER_HEADER
 from dbgrains.serialization.message_copy import copied
 lazy from dbgrains.actor import sending  # it imports the cells, which import this module
-
-if TYPE_CHECKING:
-    from dbgrains.actor.cells.actor_cell import ActorCell
-    from dbgrains.actor.mailbox import Envelope
-    from dbgrains.actor.process import Headers, ReplyTo
-    from dbgrains.actor.props import SenderContext, SenderNext
-    from dbgrains.actor.system import ActorSystem
-
+lazy from dbgrains.actor.cells.actor_cell import ActorCell
+lazy from dbgrains.actor.mailbox import Envelope
+lazy from dbgrains.actor.process import Headers, ReplyTo
+lazy from dbgrains.actor.props import SenderContext, SenderNext
+lazy from dbgrains.actor.system import ActorSystem
 
 FENCED_RETRY_S: Final = 0.1
 """How often a due one-shot timer checks whether its owner has a valid lease again."""

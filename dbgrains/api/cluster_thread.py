@@ -1,7 +1,5 @@
 """ClusterThread: the background thread and event loop of a `SyncCluster`, and their shutdown at process exit."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures.thread  # noqa: F401  event loops need it, and an atexit handler can't import it
 import os

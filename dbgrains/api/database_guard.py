@@ -15,11 +15,9 @@ and restore the mark. A new member waits until the mark appears, or the renewals
 Members that pass their own state store are rejected only for `unmoved_values`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.api.unmoved_values import check_values_are_moved
 from dbgrains.backends.postgres.cluster_record import ClusterRecord, ClusterRecords
@@ -30,10 +28,8 @@ from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError, StorageConfigError
 from dbgrains.interfaces.capabilities import storage_of
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from dbgrains.backends.postgres.pool import PostgresPool
-    from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.backends.postgres.pool import PostgresPool
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 RENEW_S: Final = 2.0
 

@@ -1,7 +1,5 @@
 """The `redis=` and `postgres=` arguments of a cluster, where None is not the same as omitting them."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from dbgrains.config.checks import UrlObject, check_url

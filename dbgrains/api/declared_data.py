@@ -3,18 +3,12 @@
 Nothing declares reminders, jobs or subscriptions, so their stores run the same check at the first write.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore
 from dbgrains.interfaces.capabilities import storage_of
 from dbgrains.pubsub.topics import Topics
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.kind import ClusterKind
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.grains.kind import ClusterKind
 
 
 async def check_declared_data(cluster: CoreCluster) -> None:

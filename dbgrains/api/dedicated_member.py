@@ -6,8 +6,6 @@ should wait a little longer than that timeout before it sends SIGKILL (`stop_gra
 `terminationGracePeriodSeconds`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

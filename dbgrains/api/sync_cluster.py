@@ -7,8 +7,6 @@ The cluster runs on an event loop in a background thread (`ClusterThread`), from
 or process exit. Any number of threads may call it concurrently.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import deque

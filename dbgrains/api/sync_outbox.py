@@ -3,17 +3,13 @@
 It looks up the asynchronous outbox for each call, because a fork or `close` replaces the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import Any, Protocol, cast
 
 from dbgrains.jobs.queue.rules import ATTEMPTS, JobStatus
-
-if TYPE_CHECKING:
-    from dbgrains.api.cluster import Cluster
-    from dbgrains.outbox.outbox import Outbox, OutboxWithOptions
+lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.outbox.outbox import Outbox, OutboxWithOptions
 
 
 class _BlockingCluster(Protocol):

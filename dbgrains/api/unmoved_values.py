@@ -8,12 +8,9 @@ Such a value is unnamed, and has no owner. A `State` normally records its name a
 Redis after a move to PostgreSQL is not mistaken for it. One with `name=""` records none, so its kind needs the mark.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from shlex import quote
-from typing import TYPE_CHECKING
 
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.core.grains.kind import GrainKind
@@ -23,9 +20,7 @@ from dbgrains.migration.checks.report import Finding, FindingWithCommands
 from dbgrains.migration.schemas.program import application_kinds
 from dbgrains.migration.schemas.risks import Cause
 from dbgrains.model.identity import encoded, from_key_form, shard_of
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 
 async def check_values_are_moved(cluster: CoreCluster, redis: RedisIdentityStorage) -> None:

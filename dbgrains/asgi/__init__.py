@@ -23,8 +23,6 @@ Modules:
 Requests and responses are Starlette's, so the applications work in any ASGI framework. `grain` is for FastAPI.
 """
 
-from __future__ import annotations
-
 from dbgrains.asgi.dashboard_app import DashboardApp, dashboard
 from dbgrains.asgi.disconnect import while_connected
 from dbgrains.asgi.gateway_app import Gateway, gateway

@@ -8,8 +8,6 @@ The static page contains no data, so any browser with an allowed `Host` may load
                 A cookie would leak to other services on the same host
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from hmac import compare_digest
 from http import HTTPStatus

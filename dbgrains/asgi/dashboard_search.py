@@ -1,11 +1,9 @@
 """Finds the grains with a given identity without activating them, and lists their workflow runs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, Literal, get_args
+from typing import Final, Literal, get_args
 from urllib.parse import unquote
 
 import msgspec
@@ -18,9 +16,7 @@ from dbgrains.workflows.listing.search import workflow_names
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.operations.client import RunInspector
 from dbgrains.workflows.operations.messages import ListRuns, RunRow
-
-if TYPE_CHECKING:
-    from dbgrains.management.client.inspector import Inspector
+lazy from dbgrains.management.client.inspector import Inspector
 
 Presence = Literal["active", "stored", "runs", "unknown", "absent"]
 

@@ -1,10 +1,8 @@
 """ClusterViews: the data of the dashboard's pages on members, topics and jobs, cached for all viewers of a cluster."""
 
-from __future__ import annotations
-
 import shlex
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -22,9 +20,7 @@ from dbgrains.management.member.operator import FindIdentity, IdentityFound
 from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.state.search.index import ClassIndexes
 from dbgrains.workflows.listing.search import workflow_names
-
-if TYPE_CHECKING:
-    from dbgrains.api.cluster import Cluster
+lazy from dbgrains.api.cluster import Cluster
 
 REMINDERS_FRESH_S: Final = 10.0
 """Cache TTL of the reminders view, which is expensive because it scans all queues."""

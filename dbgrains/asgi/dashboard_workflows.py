@@ -1,9 +1,7 @@
 """WorkflowViews: the data of the dashboard's workflow pages."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 from urllib.parse import unquote
 
 import msgspec
@@ -14,9 +12,7 @@ from dbgrains.workflows.listing.search import state_named
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.operations.client import PROBLEM_STATES, RunInspector, signal_value
 from dbgrains.workflows.operations.messages import Command, ListRuns
-
-if TYPE_CHECKING:
-    from dbgrains.api.cluster import Cluster
+lazy from dbgrains.api.cluster import Cluster
 
 COUNTS_FRESH_S: Final = 5.0
 

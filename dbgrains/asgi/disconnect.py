@@ -1,20 +1,15 @@
 """Cancel a call when its HTTP client disconnects."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from starlette.exceptions import HTTPException
+lazy from starlette.requests import Request
+lazy from starlette.types import Receive
 
 from dbgrains.concurrency.tasks import new_task
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-    from starlette.types import Receive
-
 
 CLIENT_GONE: Final = 499
 """nginx's status for a client that disconnected. Middleware expects a response to every request."""

@@ -1,9 +1,7 @@
 """Encode stream items, topic messages and other values as server-sent events."""
 
-from __future__ import annotations
-
 import string
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote, unquote
 
 from dbgrains.asgi.event_stream import EventStream
@@ -14,10 +12,8 @@ from dbgrains.json_api.method import JsonMethod, to_json
 from dbgrains.logs.logger import get_logger
 from dbgrains.pubsub.messages import Unreadable
 from dbgrains.pubsub.rules import Position, TopicGap
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.lifecycle import OneTimeEvent
-    from dbgrains.pubsub.persistence.replay import KeptMessage, MessageReader
+lazy from dbgrains.core.cluster.lifecycle import OneTimeEvent
+lazy from dbgrains.pubsub.persistence.replay import KeptMessage, MessageReader
 
 _UNESCAPED: Final = string.punctuation.replace("%", "")
 

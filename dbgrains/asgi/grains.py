@@ -1,7 +1,5 @@
 """Injects grains into FastAPI endpoints."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from datetime import timedelta

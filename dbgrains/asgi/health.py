@@ -1,7 +1,5 @@
 """Health probes of a web process, for process managers and load balancers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from http import HTTPStatus

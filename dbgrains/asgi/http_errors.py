@@ -1,7 +1,5 @@
 """Maps dbgrains errors to the status, headers and body of an HTTP response."""
 
-from __future__ import annotations
-
 import json
 import math
 from http import HTTPStatus

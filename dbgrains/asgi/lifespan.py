@@ -1,7 +1,5 @@
 """Tie a cluster to the ASGI lifespan: `FastAPI(lifespan=cluster_lifespan(cluster))`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager
 from datetime import timedelta

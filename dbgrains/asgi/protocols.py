@@ -1,7 +1,5 @@
 """Default handling of the lifespan and WebSocket protocols."""
 
-from __future__ import annotations
-
 from starlette.types import Receive, Scope, Send
 
 

@@ -1,13 +1,13 @@
 """`sse_response`: the gateway's server-sent events, for the application's own endpoints."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, AsyncIterator, Callable
 from functools import lru_cache, partial
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from starlette.responses import JSONResponse, Response
+lazy from starlette.requests import Request
+lazy from starlette.types import Receive, Scope, Send
 
 from dbgrains.asgi.event_format import field_line, field_value, stream_event, topic_events, value_event
 from dbgrains.asgi.event_stream import HEADERS, EventStream
@@ -21,14 +21,8 @@ from dbgrains.json_api.public_text import is_only_for_the_log
 from dbgrains.logs.logger import get_logger
 from dbgrains.pubsub.persistence.replay import MessageReader
 from dbgrains.serialization.plain import as_shown
-
-if TYPE_CHECKING:
-    from starlette.requests import Request
-    from starlette.types import Receive, Scope, Send
-
-    from dbgrains.api.cluster import Cluster
-    from dbgrains.core.cluster.lifecycle import OneTimeEvent
-
+lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.core.cluster.lifecycle import OneTimeEvent
 
 _json_method: Final = lru_cache(maxsize=1024)(json_method)
 

@@ -5,8 +5,6 @@ So each worker tries to lock a file that is named after the parent process and t
 locked has a sibling.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import tempfile

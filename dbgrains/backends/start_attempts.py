@@ -1,7 +1,5 @@
 """Retries the first contact with a database or registry, which may still be starting too."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -4,8 +4,6 @@ A `SubscriberStore` cannot list its topics, and reads a subscriber list only by 
 activation. A `TopicDatabase` adds both as plain reads. `redis.subscribers` and `postgres.topics` implement it.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import NamedTuple, Protocol

@@ -4,8 +4,6 @@
 An export only reads. An import claims each grain as a member would, so it never overwrites an active grain.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections import defaultdict

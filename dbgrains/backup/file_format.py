@@ -10,8 +10,6 @@ the last have `more` set. The last line of the file has the digest of the preced
 edits. The digest ignores what editors and file transfers add: a byte order mark, CRLF line endings and blank lines.
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import os

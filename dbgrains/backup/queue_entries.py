@@ -1,7 +1,5 @@
 """Reads the stored reminders and jobs from a database or an export, without a member."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from itertools import chain

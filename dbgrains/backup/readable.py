@@ -4,8 +4,6 @@ Scripts read this JSON, so values keep the released forms of `JsonForm`. `dbgrai
 `state put` must convert them back. They are used here only for a value that does not load.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache, partial
 from typing import Final

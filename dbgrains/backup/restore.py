@@ -1,7 +1,5 @@
 """Imports grains from a file that `export` has written. Start with `import_grains`."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

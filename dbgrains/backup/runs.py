@@ -3,8 +3,6 @@
 Runs are recognized by their stored values, so those of a workflow that the program lacks are found too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from itertools import batched, groupby

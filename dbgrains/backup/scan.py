@@ -3,8 +3,6 @@
 A scan holds a snapshot for only one batch. Otherwise PostgreSQL could not vacuum what a migration replaces.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass

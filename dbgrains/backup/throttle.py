@@ -1,7 +1,5 @@
 """Limits export and import to a 50% duty cycle, so that members can still use the database."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 

@@ -7,8 +7,6 @@ above all epochs of the source. The store's fencing does the rest. It rejects th
 opened the topic, and accepts a rerun, whose writes are idempotent. Later epochs are larger, whatever the clocks.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from dataclasses import dataclass, field

@@ -17,8 +17,6 @@ commands that need no cluster, which are tested in `tests/unit/cli` and `tests/m
     doctor/                       the checks of `dbgrains doctor`
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import sys

@@ -1,7 +1,5 @@
 """The Typer application. It imports `options` and `output` on demand, because `--help` needs neither."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import re

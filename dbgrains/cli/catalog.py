@@ -1,7 +1,5 @@
 """The list of commands. Each is a function in a module of `commands/`, which is imported only to run it."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ progress go to stderr.
 Print all data from a cluster with `say`, `table` or `show_json`, which prevent terminal escape injection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Parses an option that names a time in the past: an age such as `90 min`, or a date or a time of day."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import UTC, datetime, time, timedelta

@@ -1,7 +1,5 @@
 """Load an application's `Cluster` from a reference such as `shop:cluster`, `shop` or `shop.py`."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import sys

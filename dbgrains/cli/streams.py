@@ -1,7 +1,5 @@
 """The encoding and buffering of the standard streams."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

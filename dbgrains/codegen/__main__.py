@@ -1,7 +1,5 @@
 """Entry point of `python -m dbgrains.codegen`."""
 
-from __future__ import annotations
-
 import sys
 
 from dbgrains.codegen.command import main

@@ -8,8 +8,6 @@ out = "src/shop/protos"
 imports = "relative"
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ It writes protoc's Python output (`_pb2.py` and `_pb2.pyi`) for the given files 
 for each given file with services. `--check` writes nothing, and fails if a file is stale. Start with `generate`.
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.util
 import shutil

@@ -1,7 +1,5 @@
 """Patch protoc's message modules, so that they pass strict type checks and can be imported from a package."""
 
-from __future__ import annotations
-
 import keyword
 import re
 from collections.abc import Container

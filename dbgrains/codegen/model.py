@@ -4,8 +4,6 @@
 methods are skipped, and listed in `File.left_out`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass

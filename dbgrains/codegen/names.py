@@ -1,7 +1,5 @@
 """Map .proto names to Python names."""
 
-from __future__ import annotations
-
 import keyword
 import re
 from typing import Final

@@ -10,8 +10,6 @@ The options are `imports=absolute` (the default), `imports=relative`, and `packa
 Start with `respond`.
 """
 
-from __future__ import annotations
-
 import sys
 
 from google.protobuf.compiler.plugin_pb2 import CodeGeneratorRequest, CodeGeneratorResponse

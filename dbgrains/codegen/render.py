@@ -7,8 +7,6 @@ the client and a client factory. `tests/typing` has examples of the output.
 should see both forms.
 """
 
-from __future__ import annotations
-
 import keyword
 import textwrap
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Helpers for results of user code that may be awaitable."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Coroutine
 from types import CoroutineType
 from typing import Any, TypeGuard

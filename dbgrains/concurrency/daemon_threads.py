@@ -4,8 +4,6 @@ Python joins the threads of every `ThreadPoolExecutor` at exit, without a timeou
 abandoned instead, because another process repeats it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque

@@ -1,7 +1,5 @@
 """The event loop that dbgrains creates when it owns the process or the thread."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Another thread would corrupt its state. A forked process would write to its pare
 mistake the replies for its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from dbgrains.errors import WrongLoopError

@@ -1,7 +1,5 @@
 """Background loops that mostly sleep, and can be woken or stopped in the middle of a sleep."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -5,8 +5,6 @@ iteration. `asyncio.timeout` would report the timeout. A member would then disca
 ago, and close the connection. This timeout lets the event loop process pending input first.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from types import TracebackType

@@ -4,8 +4,6 @@ asyncio holds only weak references to tasks, and easily loses the exception of a
 keeps each task alive, logs its failure, and lets the owner await or cancel all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Coroutine, Generator

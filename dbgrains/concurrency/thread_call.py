@@ -7,8 +7,6 @@ the waiting thread:
 * The waiting thread frees the task. That runs a callback in which Python ignores exceptions, so the signal is lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Coroutine

@@ -7,8 +7,6 @@ Lease renewals, sockets and timers share the event loop with everything else, so
 - Callbacks and generators use the time budget of their actor system: see `actor/scheduler/budget.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from typing import Final

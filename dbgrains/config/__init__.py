@@ -11,8 +11,6 @@ and a lookup setting to the lookup's `settings`. Include it only if it differs f
 the previous release compare the whole string.
 """
 
-from __future__ import annotations
-
 from dbgrains.config.access import EVERY_KIND, AccessPolicy, Action, Names, Right, name_of
 from dbgrains.config.actors import ActorSystemConfig
 from dbgrains.config.checks import (

@@ -4,8 +4,6 @@
 which also logs denials, and allows everything if there is no policy.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace

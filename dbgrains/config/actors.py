@@ -1,7 +1,5 @@
 """Settings of the actor system of one process."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Validators for settings. Their errors name the setting, its value and the expected values."""
 
-from __future__ import annotations
-
 import inspect
 import math
 from collections.abc import Callable, Iterable
@@ -9,7 +7,7 @@ from dataclasses import fields, is_dataclass
 from difflib import get_close_matches
 from functools import wraps
 from importlib.util import find_spec
-from typing import Any, Final, Protocol, runtime_checkable
+from typing import Any, Final, Protocol, get_args, runtime_checkable
 
 from dbgrains.config.passwords import without_passwords
 from dbgrains.errors import ConfigError
@@ -112,7 +110,7 @@ def check_settings[T](name: str, value: object, cls: type[T]) -> T:
     if isinstance(value, dict):
         example = f"{cls.__name__}({', '.join(f'{key}={content!r:.20}' for key, content in value.items())})"
     for field in fields(cls):  # type: ignore[arg-type]
-        if is_dataclass(value) and type(value).__name__ in str(field.type).split(" | "):
+        if is_dataclass(value) and type(value) in (field.type, *get_args(field.type)):
             example = f"{cls.__name__}({field.name}={type(value).__name__}(...))"
     raise ConfigError(f"{name}: got {described(value)}; expected {name}={example}")
 

@@ -1,7 +1,5 @@
 """Durability: which Redis servers must have a write before it is acknowledged."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from dbgrains.errors import ConfigError

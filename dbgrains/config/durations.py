@@ -3,8 +3,6 @@
 Convert a duration where it enters the library, so that the code behind that point sees only one form.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from dataclasses import field, fields

@@ -1,7 +1,5 @@
 """Settings of the gRPC server for clients outside the cluster."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dbgrains.config.checks import check_count, check_flag, check_positive, check_settings, names_its_settings

@@ -1,7 +1,5 @@
 """Lease settings for the database lookup."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Settings of gossip, failure detection, and the rate at which a crashed member's grains are reactivated."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

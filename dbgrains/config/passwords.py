@@ -1,7 +1,5 @@
 """Masks the passwords of database URLs, for error messages."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

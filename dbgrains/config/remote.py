@@ -1,7 +1,5 @@
 """Settings of the connections between processes: address, TLS, queue limits and timeouts."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from dataclasses import dataclass, replace

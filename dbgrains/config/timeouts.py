@@ -1,7 +1,5 @@
 """Converts `timeout=` arguments, which are seconds or a timedelta."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from dbgrains.config.checks import REQUEST_TIMEOUT_S_MAX, check_positive

@@ -1,7 +1,5 @@
 """The databases of `dbgrains demo` and `dbgrains bench`: an embedded server, or the user's, which are cleaned up."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass

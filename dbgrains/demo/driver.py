@@ -6,8 +6,6 @@ On SIGTERM, Ctrl-C or after `--seconds`, it finishes the calls in flight and rea
 code report whether an acknowledged increment is missing.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import sys

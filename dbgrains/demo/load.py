@@ -7,8 +7,6 @@ others.
 `Ledger` records the outcome of each call, `Latencies` their durations, and `DemoReport` the results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import math
@@ -16,14 +14,11 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.demo.counter import Counter, CounterValue
 from dbgrains.errors import DbgrainsError, GrainError, Outcome
-
-if TYPE_CHECKING:
-    from dbgrains.api.cluster import Cluster
-
+lazy from dbgrains.api.cluster import Cluster
 
 WINDOW: Final = 64
 

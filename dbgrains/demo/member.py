@@ -6,8 +6,6 @@ It hosts counters until a signal arrives, then shuts down gracefully. With `--wi
 it also shuts down when its parent exits.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import socket

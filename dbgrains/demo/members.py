@@ -3,8 +3,6 @@
 `member_cluster` and `client_cluster` show how an application assembles a cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress

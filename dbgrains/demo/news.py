@@ -4,8 +4,6 @@ The producer waits for delivery, and retries a batch whose outcome is unknown. T
 acknowledged message may be missing at the end, but duplicates are allowed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The demo's output: a live table for terminals, plain lines for logs, or nothing."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Sequence

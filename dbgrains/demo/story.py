@@ -4,8 +4,6 @@
 The screen and the report show only what the client has observed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Mapping

@@ -59,8 +59,6 @@ method is repeatable, or had no side effects that dbgrains can see.
         └── TransactionAbortedError          a transaction across grains has deadlocked, lost a grain or run out of time
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy

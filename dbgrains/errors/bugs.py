@@ -1,7 +1,5 @@
 """Tells bugs in application code from expected failures, and new bugs from repeats."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Final
 

@@ -3,8 +3,6 @@
 dbgrains still handles them as a StorageUnavailableError, so such an error has two names.
 """
 
-from __future__ import annotations
-
 from dbgrains.errors import ActorFailedError, StorageUnavailableError
 
 

@@ -1,7 +1,5 @@
 """Tells an exception that user code has raised from one that is meant to end the process or close a coroutine."""
 
-from __future__ import annotations
-
 from dbgrains.errors.tracebacks import comes_from_a_raise, comes_from_a_signal_handler, frame_count
 
 

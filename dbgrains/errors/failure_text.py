@@ -5,8 +5,6 @@ if rich is installed, would leak messages and state. It would also traverse the 
 event loop long enough for leases to expire.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator
 from types import TracebackType

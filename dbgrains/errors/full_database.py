@@ -1,7 +1,5 @@
 """A full database rejects writes until something is deleted, so cleanup must neither be rejected nor wait for them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

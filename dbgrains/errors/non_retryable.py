@@ -1,7 +1,5 @@
 """Recognizes the errors after which a job, a reminder, a step or a topic makes no further attempt."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dbgrains.errors import GrainError, NonRetryableError

@@ -1,7 +1,5 @@
 """The error for credentials that a database has accepted at startup, and rejects later."""
 
-from __future__ import annotations
-
 from dbgrains.errors import StorageAuthError, StorageUnavailableError
 
 

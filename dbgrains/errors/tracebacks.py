@@ -4,8 +4,6 @@ During a database outage, thousands of calls fail on the same line. Looking up t
 so formatted frames are cached.
 """
 
-from __future__ import annotations
-
 import dis
 import signal
 import traceback

@@ -3,8 +3,6 @@
 Some outages raise a ConfigError, and applications catch that class. Only their exit code sets them apart.
 """
 
-from __future__ import annotations
-
 import socket
 from typing import Final
 

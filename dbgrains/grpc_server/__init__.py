@@ -12,8 +12,6 @@ Listening, certificate renewal and the health service are shared with the grpcio
 `dbgrains.remote.transport.grpcio`.
 """
 
-from __future__ import annotations
-
 from dbgrains.config import GrpcServerConfig
 from dbgrains.config.checks import check_installed as _check_installed
 

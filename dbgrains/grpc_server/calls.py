@@ -4,8 +4,6 @@ A grain call inherits the deadline of the RPC. If the client cancels, gRPC cance
 call. Streams have backpressure, because each `write` waits for gRPC's flow control.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
@@ -92,7 +90,7 @@ class Calls:
             if task is not None:
                 task.cancel()
 
-    def handler(self, service: ServedService) -> grpc.GenericRpcHandler[Any, Any]:
+    def handler(self, service: ServedService) -> "grpc.GenericRpcHandler[Any, Any]":
         handlers = {
             name: grpc.unary_stream_rpc_method_handler(partial(self._run_stream, method))
             if method.grains.is_stream

@@ -1,7 +1,5 @@
 """`GrpcServer`, the cluster extension that accepts gRPC calls from outside the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
@@ -179,7 +177,7 @@ def _options(config: GrpcServerConfig, *, shared: bool) -> list[tuple[str, int]]
     ]
 
 
-def reflection_handlers(services: Iterable[ServedService]) -> list[grpc.GenericRpcHandler[Any, Any]]:
+def reflection_handlers(services: Iterable[ServedService]) -> "list[grpc.GenericRpcHandler[Any, Any]]":
     """Return reflection handlers that expose only these services, not others loaded in the process."""
     services = tuple(services)
     pool = descriptions([*(service.file for service in services), reflection_pb2.DESCRIPTOR])

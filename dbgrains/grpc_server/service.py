@@ -1,7 +1,5 @@
 """Resolve grain classes to the .proto services that they implement: names, methods and file descriptors."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from importlib import import_module
 from typing import Any, Final, NamedTuple

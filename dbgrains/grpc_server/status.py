@@ -5,8 +5,6 @@ Many clients retry UNAVAILABLE automatically, so `code_of` uses it only if the g
 The details are `google.rpc.ErrorInfo` and `google.rpc.RetryInfo`, which clients in every language can read.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

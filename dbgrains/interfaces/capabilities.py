@@ -15,8 +15,6 @@ To add an optional method:
 `isinstance` with a runtime protocol is no substitute: it misses the methods that a wrapper forwards with `__getattr__`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache, lru_cache
 from inspect import get_annotations

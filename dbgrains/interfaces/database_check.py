@@ -1,7 +1,5 @@
 """How a built-in store reports whether its database accepts writes. `management/member/databases` runs the checks."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Literal, Protocol, runtime_checkable

@@ -1,7 +1,5 @@
 """FullStateStore: the interface through which dbgrains uses every state store. `capabilities` explains the adapter."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

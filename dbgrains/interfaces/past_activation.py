@@ -6,14 +6,10 @@ the version differs, or if a newer activation may be using the grain. An identit
 A store without activation records cannot tell whether the activation has really ended. The caller must ensure that.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.model.identity import ClusterIdentity
+from dbgrains.actor.system import ActorSystem
+from dbgrains.model.identity import ClusterIdentity
 
 
 @dataclass(frozen=True, slots=True)

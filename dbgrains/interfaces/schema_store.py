@@ -1,7 +1,5 @@
 """SchemaStore: the place of a cluster's recorded schemas. Only the built-in persistent stores have one."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Final, Protocol
 

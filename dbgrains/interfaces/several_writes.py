@@ -1,7 +1,5 @@
 """WritesSeveral: the capability of a state store on which `@transaction(across=True)` depends."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache

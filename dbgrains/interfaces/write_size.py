@@ -1,7 +1,5 @@
 """Measures a `Write`, for the limits of a batch and of a commit."""
 
-from __future__ import annotations
-
 from dbgrains.interfaces.state_store import Write
 
 

@@ -1,7 +1,5 @@
 """Interprets what an application's `login=`, `caller=` or `authenticate=` function returns."""
 
-from __future__ import annotations
-
 import inspect
 
 

@@ -4,11 +4,9 @@ A member that hosts the kind has the types. It receives the request through the 
 calls the grain wherever it is active, and encodes the result. `json_api/method` defines the JSON formats.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -19,11 +17,9 @@ from dbgrains.errors import ClusterStateError, NotHereError
 from dbgrains.json_api.host_service import HostService, ask_host
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.reach import Call
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.contract import GrainContract
-    from dbgrains.json_api.method import JsonMethod
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.json_api.method import JsonMethod
 
 ITEMS_MAX: Final = 1_000
 

@@ -4,25 +4,20 @@ Protobuf parses JSON in Python. A megabyte takes over a second, during which the
 lease. Small values are converted inline, which is faster than the thread switch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from google.protobuf.message import Message
 
 from dbgrains.core.grains.reference import GrainCalls
 from dbgrains.serialization.plain import as_shown
 from dbgrains.serialization.references import in_name_of
-
-if TYPE_CHECKING:
-    from dbgrains.core.grains.method import CallMessage
-    from dbgrains.json_api.method import JsonMethod
-
+lazy from dbgrains.core.grains.method import CallMessage
+lazy from dbgrains.json_api.method import JsonMethod
 
 PROTOBUF_QUICK_BYTES_MAX: Final = 4096
 """Messages up to this size take a few milliseconds at most, and are converted inline."""

@@ -7,8 +7,6 @@ secrets masked.
 `json_method` returns a `TypedJson` for a method of a grain class, and a `ProtoJson` for a method of a .proto service.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, Protocol

@@ -8,8 +8,6 @@ the details go to the log.
 The gateway, the gRPC server and `http_body` all use `public_text`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dbgrains.errors import (

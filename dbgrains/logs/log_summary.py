@@ -5,19 +5,15 @@ one second, and then at doubling intervals. Two events are the same if their nam
 `about` fields identify the individual object.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.errors.bugs import RecentBugs, is_bug, is_deliberate
 from dbgrains.errors.failure_text import failure_fields, headline_of, leaves_of
 from dbgrains.util.backoff import backoff_s
-
-if TYPE_CHECKING:
-    from dbgrains.logs.logger import Logger
+lazy from dbgrains.logs.logger import Logger
 
 EXAMPLES_MAX: Final = 3
 

@@ -8,18 +8,15 @@ Logging never raises, because a faulty handler must not abort a turn or a lease 
 ASCII-only values, and then written to standard error.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from types import FunctionType
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
-if TYPE_CHECKING:
-    from structlog.typing import BindableLogger
+lazy from structlog.typing import BindableLogger
 
 
 class LogMethod(Protocol):

@@ -1,7 +1,5 @@
 """LogThrottle: a rate limit for log events. The current time is an argument, in seconds from any origin."""
 
-from __future__ import annotations
-
 import math
 
 

@@ -1,19 +1,15 @@
 """Combines the requests of one event-loop iteration into a few calls to a database or peer."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.errors import DbgrainsError, OverloadedError, StorageError, StorageUnavailableError
 from dbgrains.errors.failure_text import failure_fields, summary_of
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from dbgrains.interfaces.plugins import Admission
+lazy from dbgrains.interfaces.plugins import Admission
 
 CALLS_MAX: Final = 3
 """Concurrent calls per `Batcher`: enough to hide latency, few enough to keep batches large."""

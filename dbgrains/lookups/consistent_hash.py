@@ -10,8 +10,6 @@ another moving grain, which cannot activate until this one is gone. For the same
 its last messages to a moving grain.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

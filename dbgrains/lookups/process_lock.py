@@ -3,8 +3,6 @@
 Start with `ProcessLock`. `DeadProcessReaper` acts on the proof for leases, and `RegistryProvider` for registrations.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Explains why a stored value does not load, without revealing that value."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress

@@ -4,13 +4,10 @@ A stored field that a class lacks was either removed on purpose, or added by a l
 Another member adds its schemas before it joins, so each join is a reason to read the record again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
 
 from dbgrains.concurrency.daemon_threads import in_new_thread
 from dbgrains.concurrency.tasks import TaskSet
@@ -30,10 +27,8 @@ from dbgrains.model.type_edits import FieldRemoved
 from dbgrains.model.types import Default
 from dbgrains.serialization.defaults import DIGESTED
 from dbgrains.state.encoding.dropped_fields import Dropped
-
-if TYPE_CHECKING:
-    from dbgrains.actor.event_stream import Subscription
-    from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.actor.event_stream import Subscription
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 type _Fields = dict[str, list[Default | None]]
 """By stored key, the default that a field has in each recorded schema."""

@@ -1,7 +1,5 @@
 """Updates the record after a migration, so that it keeps only the schemas and risks that still have data."""
 
-from __future__ import annotations
-
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.report import Report
 from dbgrains.migration.schemas.history import History

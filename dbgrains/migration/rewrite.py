@@ -4,17 +4,11 @@ The request only names them. Their owner reads them again, so a call that came a
 repeating a request is harmless.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.core.grains.context import EditState
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.grains.context import GrainBase
 lazy from dbgrains.state.access.declared import DeclaredList, DeclaredMap, DeclaredState, DeclaredValue, declared_states
 lazy from dbgrains.state.access.locked import LockedState, locked_state
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.grains.context import GrainBase
 
 
 class RewriteState(EditState, frozen=True, tag=True):

@@ -5,13 +5,11 @@ that has stopped. So each member stores which schemas it has. When it joins or l
 compares those of the live members with the record. Concurrent members write the same, or the next change corrects it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -28,10 +26,8 @@ from dbgrains.migration.schemas.schema import MESSAGES, Schema
 from dbgrains.migration.start_check import SEARCH_S, kinds_without_grains
 from dbgrains.model.identity import ulid
 from dbgrains.model.topology import Member, by_age
-
-if TYPE_CHECKING:
-    from dbgrains.actor.event_stream import Subscription
-    from dbgrains.core.cluster.node import Node
+lazy from dbgrains.actor.event_stream import Subscription
+lazy from dbgrains.core.cluster.node import Node
 
 JOIN_S_MAX: Final = 600
 """The entry of a member that is not in the cluster is deleted at this age. A younger member may still be joining."""

@@ -4,13 +4,11 @@ The member refuses to start if its code would lose stored values, and warns of t
 which losses count. This module searches the database for their data, mostly only for any grain of the kind.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.concurrency.daemon_threads import in_new_thread
 from dbgrains.core.cluster.internals import internals
@@ -35,9 +33,7 @@ from dbgrains.migration.schemas.varying_defaults import varying_defaults
 from dbgrains.migration.value_search import ValueSearch
 from dbgrains.pubsub.persistence.retention import KEEP_LABEL
 from dbgrains.state.store_selection import declared_state_store
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 SEARCH_S: Final = 1.0
 """The time for the search for grains, and again for jobs. After it, a member warns as if there were some."""

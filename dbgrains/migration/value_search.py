@@ -1,7 +1,5 @@
 """Searches the stored state of a kind for a value that a loss affects, before a member starts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress

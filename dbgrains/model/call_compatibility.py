@@ -4,8 +4,6 @@ During a deployment, each version both writes and reads arguments and results. S
 directions, and even a type that only accepts more values is incompatible: the other version rejects those values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The messages of errors that have no class of their own. Producers recognize them, so they must not change."""
 
-from __future__ import annotations
-
 from typing import Final
 
 REPLY_WITHHELD: Final = (

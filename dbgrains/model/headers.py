@@ -3,8 +3,6 @@
 Other releases read these strings, so they never change, even where a constant has since got a better name.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 HEADER_PREFIX: Final = "dbgrains-"

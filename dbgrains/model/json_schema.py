@@ -4,8 +4,6 @@ A keyword that has no counterpart in a type becomes a constraint, so any change 
 `oneOf`. Do not make this stricter: a process is rejected if the schemas of two of its classes for one kind differ.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from typing import Any, Final

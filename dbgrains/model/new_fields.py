@@ -1,7 +1,5 @@
 """Finds a field in the arguments of a call that its receiver would ignore, and that another version declares."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -8,8 +8,6 @@ a database. Each member gets a score for each key, and the best score wins. When
 keys move, and the result does not depend on the order of joins.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from collections.abc import Collection, Mapping, Sequence

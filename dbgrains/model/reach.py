@@ -4,8 +4,6 @@ A request that names a grain or an actor yields it from its method `__dbgrains_r
 PID. Under an access policy, `cluster/client_guard` permits the request only if the client may reach all of them itself.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from dbgrains.model.identity import ClusterIdentity

@@ -8,8 +8,6 @@ the largest may have gone to a member that has since crashed, while the others w
 A member publishes a token only if no other member has, so usually only one or two members publish each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final

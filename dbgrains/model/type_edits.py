@@ -4,8 +4,6 @@ This is the only comparer of types. Stored schemas and the contracts of kinds ea
 type that only accepts more values, such as `int | None` for `int`, is no edit.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence

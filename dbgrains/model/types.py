@@ -6,8 +6,6 @@ however many fields use it. The name means nothing else: renaming a class change
 A *path* names a position in a value, such as `.lines[].sku`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import StrEnum

@@ -12,12 +12,10 @@ Each write here voids the version that the queue has read. So after a success th
 after a failure the queue reads the entry again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -36,12 +34,10 @@ from dbgrains.model.identity import key_form
 from dbgrains.serialization.plain import as_stored
 from dbgrains.state.receipts.job_journal import has_stored_steps
 from dbgrains.state.session import session_of
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.turns.turn import Turn
-    from dbgrains.core.grains.context import GrainBase
-    from dbgrains.jobs.queue.store import ReminderStore
-    from dbgrains.state.receipts.job_journal import Journal
+lazy from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.core.grains.context import GrainBase
+lazy from dbgrains.jobs.queue.store import ReminderStore
+lazy from dbgrains.state.receipts.job_journal import Journal
 
 FINISH_BACKOFFS_S: Final = (0.05, 0.2, 0.5, 1.0)
 """Backoffs while a finished job cannot be removed. They outlast a reconnect. The grain's other calls wait for them."""

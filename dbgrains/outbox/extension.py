@@ -3,12 +3,10 @@
 Each member has one, which `Cluster` usually adds automatically. It holds the options, and `runtime` does the work.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.props import Props
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_count, check_part
@@ -31,11 +29,8 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import GROUP_KIND
 from dbgrains.outbox.installation import install_reminders
 from dbgrains.outbox.runtime import JobRuntime
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.jobs.queue.store import ReminderStore
-
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.jobs.queue.store import ReminderStore
 
 CALL_POLL_S: Final = 0.05
 """Interval at which `pass_time` checks whether a call has ended, unless the store notifies it."""

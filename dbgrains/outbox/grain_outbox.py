@@ -1,12 +1,10 @@
 """GrainOutbox: `self.outbox` in a grain. It stores jobs with the grain's state, and cancels them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import msgspec
 
@@ -40,13 +38,11 @@ from dbgrains.outbox.outbox import Outbox, stored_call
 from dbgrains.outbox.rerun import Rerun
 from dbgrains.state.checks.mistakes import JOB_AT_EACH_ACTIVATION, report
 from dbgrains.state.session import session_of
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.core.grains.context import ActivationContext
-    from dbgrains.jobs.queue.runtime import ReminderRuntime
-    from dbgrains.jobs.queue.store import StoredReminder
-    from dbgrains.state.commit.transaction import Transaction
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.grains.context import ActivationContext
+lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
+lazy from dbgrains.jobs.queue.store import StoredReminder
+lazy from dbgrains.state.commit.transaction import Transaction
 
 
 class GrainOutbox(Outbox):

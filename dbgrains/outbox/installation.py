@@ -1,17 +1,13 @@
 """Registers reminders with a cluster. The public API imports this module without loading the extension."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from dbgrains.core.cluster.extensions import Slot
 from dbgrains.core.cluster.internals import internals
 from dbgrains.jobs.queue.slot import REMINDERS
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.outbox.extension import Reminders
-    from dbgrains.outbox.runtime import JobRuntime
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.outbox.extension import Reminders
+lazy from dbgrains.outbox.runtime import JobRuntime
 
 REMINDERS_EXTENSION: Final[Slot[Reminders]] = Slot(REMINDERS.name, REMINDERS.missing)
 """The object that applications see as `cluster.reminders`."""

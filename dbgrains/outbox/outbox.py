@@ -7,13 +7,11 @@ A job is a reminder whose plan has a call (`rules.StoredCall`), so the same queu
 with that grain, so that they can commit with its state. Other jobs are stored with their receivers.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import datetime, timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -33,10 +31,7 @@ from dbgrains.jobs.queue.usage import check_numbers
 from dbgrains.jobs.reminders.times import checked_delay, checked_timeout_us, checked_timestamp
 from dbgrains.model.identity import TOPIC_KIND, check_name, check_topic, key_form
 from dbgrains.pubsub.publishing.stored_publish import stored_message
-
-if TYPE_CHECKING:
-    from dbgrains.jobs.queue.runtime import ReminderRuntime
-
+lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
 
 ARGUMENTS_BYTES_MAX: Final = 256 * 1024
 """Largest size of a job's arguments. A queue reads hundreds of jobs together."""

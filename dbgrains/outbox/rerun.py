@@ -8,26 +8,21 @@ ignored, and its queue starts the duplicate when it has ended.
 The replacement has no condition. The attempt may end at any time, and a failed condition would reject the commit.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from dbgrains.core.activation.short_outage import resending
 from dbgrains.errors import DbgrainsError
+from dbgrains.interfaces.state_store import ReminderWrite
+from dbgrains.jobs.queue.calls import CallId
 from dbgrains.jobs.queue.failed_keys import free_key, must_give_way
 from dbgrains.jobs.queue.job_entries import apply_changes, find_job
+from dbgrains.jobs.queue.runtime import ReminderRuntime
 from dbgrains.jobs.queue.store import ReminderChange, current_us
 from dbgrains.state.commit.changes import Changes
-
-if TYPE_CHECKING:
-    from dbgrains.interfaces.state_store import ReminderWrite
-    from dbgrains.jobs.queue.calls import CallId
-    from dbgrains.jobs.queue.runtime import ReminderRuntime
-    from dbgrains.state.commit.transaction import Transaction
+from dbgrains.state.commit.transaction import Transaction
 
 
 @dataclass(frozen=True, slots=True)

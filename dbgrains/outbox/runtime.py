@@ -1,10 +1,7 @@
 """JobRuntime: connects the outboxes and the tracking of attempts to a cluster's reminders."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.slots import JOB_TRACKER
@@ -18,14 +15,12 @@ from dbgrains.outbox.attempts import check_reminder, record_attempt
 from dbgrains.outbox.grain_outbox import GrainOutbox
 from dbgrains.outbox.outbox import Outbox
 from dbgrains.state.receipts.job_journal import has_stored_steps
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.turns.turn import Turn
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.context import ActivationContext, GrainBase
-    from dbgrains.jobs.queue.group_permits import GroupPermits
-    from dbgrains.jobs.queue.store import ReminderStore
-    from dbgrains.model.identity import ClusterIdentity
+lazy from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.grains.context import ActivationContext, GrainBase
+lazy from dbgrains.jobs.queue.group_permits import GroupPermits
+lazy from dbgrains.jobs.queue.store import ReminderStore
+lazy from dbgrains.model.identity import ClusterIdentity
 
 
 class JobRuntime(ReminderRuntime):

@@ -4,8 +4,6 @@ Linux discards a signal to PID 1 unless that process has a handler for it (`pid_
 the default action there. Other processes keep the real one.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from types import FrameType

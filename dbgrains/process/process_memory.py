@@ -1,7 +1,5 @@
 """Reads how much memory this process uses and how much more it can get, and returns what it has freed."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator

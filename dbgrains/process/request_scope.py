@@ -4,8 +4,6 @@ Django imports its views during the first request, so even module-level code can
 The frameworks have no common flag for this, but their handlers are on the stack.
 """
 
-from __future__ import annotations
-
 import decimal
 from contextvars import Context, copy_context
 from typing import Final

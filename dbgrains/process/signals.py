@@ -8,8 +8,6 @@ every `CHECK_INTERVAL_S` and wraps the new handler.
 `dedicated_member.py` decides how members react to a signal, and `asgi/shutdown.py` how web servers do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

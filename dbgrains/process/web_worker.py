@@ -1,7 +1,5 @@
 """Identify the web server that started this process as one of its workers."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 from contextlib import suppress

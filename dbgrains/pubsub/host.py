@@ -1,23 +1,18 @@
 """TopicHost: the topics that are active in one process, and the process's own subscribers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from dbgrains.pubsub.messages import Report
 from dbgrains.pubsub.receiver.delivery import Deliverer
 from dbgrains.pubsub.runtime import TopicRuntime
 from dbgrains.pubsub.subscriber.subscriptions import HandlerActors, OwnSubscriptions
 from dbgrains.wire.pubsub_pb2 import Unsubscribed
-
-if TYPE_CHECKING:
-    from dbgrains.config import TopicsConfig
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.pubsub.dead_letters import DeadLetterPublisher
-    from dbgrains.pubsub.engine.dispatcher import TopicDispatcher
-    from dbgrains.pubsub.topic import TopicActor
-    from dbgrains.remote.serializer import Serializers
+lazy from dbgrains.config import TopicsConfig
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.pubsub.dead_letters import DeadLetterPublisher
+lazy from dbgrains.pubsub.engine.dispatcher import TopicDispatcher
+lazy from dbgrains.pubsub.topic import TopicActor
+lazy from dbgrains.remote.serializer import Serializers
 
 
 class TopicHost(TopicRuntime):

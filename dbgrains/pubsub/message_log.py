@@ -11,8 +11,6 @@ The log also stores the subscribers' cursors, and an index from idempotency keys
 `dbgrains.testing.conformance.message_log` tests a custom log.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """The requests of operators to topics, their replies, and the statistics of a process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 

@@ -3,18 +3,14 @@
 A refresh runs every `refresh_interval_s`, and sooner after a rejoin, a failed refresh or a signal of data loss.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.concurrency.tasks import cancel_and_wait
 from dbgrains.errors import DbgrainsError
 from dbgrains.util.backoff import backoff_s
-
-if TYPE_CHECKING:
-    from dbgrains.pubsub.host import TopicHost
-    from dbgrains.pubsub.subscriber.subscription_client import SubscriptionClient
+lazy from dbgrains.pubsub.host import TopicHost
+lazy from dbgrains.pubsub.subscriber.subscription_client import SubscriptionClient
 
 FIRST_RETRY_S: Final = 1.0
 

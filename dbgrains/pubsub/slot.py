@@ -1,15 +1,11 @@
 """The slot in which a cluster holds its topics."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.cluster.extensions import Slot
 from dbgrains.core.cluster.internals import internals
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.interfaces.plugins import PubSub
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.interfaces.plugins import PubSub
 
 PUBSUB: Final[Slot[PubSub]] = Slot(
     "topics",

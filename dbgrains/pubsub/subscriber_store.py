@@ -8,8 +8,6 @@ A store may also have a `message_log`. `backends/redis/subscribers` implements b
 `dbgrains.testing.conformance.subscriber_store` tests a custom store.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterable, Sequence

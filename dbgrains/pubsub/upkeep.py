@@ -4,12 +4,10 @@ A tick enforces deadlines and retention. A membership change reaches every topic
 topics compare themselves with the store, and persistent ones are reactivated.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.concurrency.tasks import cancel_and_wait, new_task
 from dbgrains.core.cluster.data_loss import on_possible_data_loss
@@ -26,9 +24,7 @@ from dbgrains.pubsub.persistence.reactivation import reactivate
 from dbgrains.pubsub.persistence.retention import Retention
 from dbgrains.pubsub.refresher import Refresher
 from dbgrains.pubsub.subscriber.subscription_client import SubscriptionClient
-
-if TYPE_CHECKING:
-    from dbgrains.actor.event_stream import Subscription
+lazy from dbgrains.actor.event_stream import Subscription
 
 TICK_S: Final = 1.0
 

@@ -1,7 +1,5 @@
 """Acceptor: runs the streams that peers open, from the handshake until the link ends."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

@@ -4,21 +4,17 @@
 `cluster.access` implements both, if the cluster has an `AccessPolicy`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from dbgrains.logs.throttle import LogThrottle
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Process
-    from dbgrains.errors import DbgrainsError
-    from dbgrains.logs.logger import Logger
-    from dbgrains.remote.frame import Extras
-    from dbgrains.remote.handshake import Hello
-    from dbgrains.remote.serializer import Decode, Serializers, WireType
+lazy from dbgrains.actor.process import Process
+lazy from dbgrains.errors import DbgrainsError
+lazy from dbgrains.logs.logger import Logger
+lazy from dbgrains.remote.frame import Extras
+lazy from dbgrains.remote.handshake import Hello
+lazy from dbgrains.remote.serializer import Decode, Serializers, WireType
 
 REJECTIONS_LOGGED_MAX: Final = 10
 """Log lines per second about rejected peers. The next line reports how many were suppressed."""

@@ -1,7 +1,5 @@
 """BlockList: the incarnations that were declared dead and blocked. It never adopts the blocks in a peer's hello."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final

@@ -1,18 +1,13 @@
 """A resettable timer on the actor system's timer wheel, for the deadlines of remote requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING
 
 from dbgrains.util.clock import SWEEP_S
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.actor.timer_wheel import Bucket
-    from dbgrains.errors import DbgrainsError
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.actor.timer_wheel import Bucket
+lazy from dbgrains.errors import DbgrainsError
 
 
 class DeadlineTimer:

@@ -4,13 +4,11 @@ A peer is identified by (address, member ID). An empty member ID means whichever
 that was declared unreachable is not dialled again for a while (`GonePeers`), and a blocked peer is never dialled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.errors import ConfigError, DbgrainsError, NotHereError, UnreachableError
@@ -24,11 +22,9 @@ from dbgrains.remote.handshake import CLIENT_PREFIX, Hello, Lane
 from dbgrains.remote.parts import RemoteParts
 from dbgrains.remote.probes import greet_blocked, successor_of
 from dbgrains.remote.transport.addresses import split
-
-if TYPE_CHECKING:
-    from dbgrains.actor.pid import PID
-    from dbgrains.remote.link import Link
-    from dbgrains.remote.watch import PeerKey, RemoteWatches
+lazy from dbgrains.actor.pid import PID
+lazy from dbgrains.remote.link import Link
+lazy from dbgrains.remote.watch import PeerKey, RemoteWatches
 
 CLIENT_CONNECTS_S: Final = 2.0
 """Time that clients take to discover a new member and connect to it."""

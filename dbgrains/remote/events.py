@@ -1,7 +1,5 @@
 """The connection events on the system's event stream, and the counters behind `Remote.statistics`."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Self
 

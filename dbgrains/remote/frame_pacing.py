@@ -1,7 +1,5 @@
 """Decides how long a `Link` delays requests so that they share a frame."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ process rejoins. Failure detection ignores it, and probes the peer (`Remote.post
 `BlockList` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

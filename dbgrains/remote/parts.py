@@ -1,22 +1,17 @@
 """RemoteParts: what endpoints, the acceptor and probes need to open a stream."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from itertools import count
-from typing import TYPE_CHECKING
 
+from dbgrains.actor.system import ActorSystem
 from dbgrains.config import RemoteConfig
+from dbgrains.remote.authorization import Admission
 from dbgrains.remote.handshake import Hello, Lane
 from dbgrains.remote.inbound import Inbound
 from dbgrains.remote.link import Link
 from dbgrains.remote.transport import Transport
 from dbgrains.remote.verified_peers import VerifiedPeers
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.remote.authorization import Admission
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,20 +1,15 @@
 """Handshakes that only find out who is at an address. The connection is closed immediately afterwards."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from dbgrains.errors import ConnectionLostError, UnreachableError
 from dbgrains.remote.events import EndpointRejected
 from dbgrains.remote.handshake import HandshakeRefusedError, Lane, RejectionCode, greet
 from dbgrains.util.backoff import backoff_s
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from dbgrains.remote.parts import RemoteParts
-    from dbgrains.remote.watch import PeerKey
+lazy from dbgrains.remote.parts import RemoteParts
+lazy from dbgrains.remote.watch import PeerKey
 
 TIMEOUT_S: Final = 1.0
 

@@ -12,8 +12,6 @@ Every request ends exactly once: by its response, its deadline, a cancellation, 
 Whatever ends it first removes it from `calls`. Its row may stay in `queue`, and is skipped when it is taken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterator, Sequence

@@ -1,8 +1,6 @@
 """Remote spawning: the request, and the process `$spawn` that serves it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -10,10 +8,8 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.errors import ActivationFailedError, ConfigError, DbgrainsError, MessageError, RequestError
 from dbgrains.remote.serializer import Serializers
-
-if TYPE_CHECKING:
-    from dbgrains.actor.props import Props
-    from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.actor.props import Props
+lazy from dbgrains.actor.system import ActorSystem
 
 SPAWNER_ID: Final = "$spawn"
 

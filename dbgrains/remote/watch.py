@@ -8,8 +8,6 @@ A process that rejoins gets a new member ID, which changes its actors' PIDs. Wat
 the watcher's process resends them with the new PIDs. `Terminated` always names the PID that was originally watched.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 

@@ -19,23 +19,19 @@ The rules of `dbgrains state put`, beyond docs/operations/repairing-state.md:
   `--secrets`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from decimal import Decimal
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from dbgrains.core.grains.context import EditState
 from dbgrains.logs.logger import get_logger
 from dbgrains.management.member.operator import NAME_LENGTH_MAX
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.grains.context import GrainBase
 lazy from dbgrains.state.access.locked import locked_state
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.grains.context import GrainBase
 
 encode_states: Final = msgspec.json.Encoder(decimal_format="number").encode
 

@@ -1,7 +1,5 @@
 """Repair: carries out a `PutState` on the member that owns the grain."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial

@@ -3,8 +3,6 @@
 They run after decoding so that msgspec can still decode the whole value natively.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import operator

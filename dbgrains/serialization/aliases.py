@@ -5,8 +5,6 @@ Pydantic's own `by_name` does not reach into a custom `__init__`, and would let 
 `name_fallback` decides which of these fields are moved to their aliases.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container
 from functools import lru_cache
 from typing import Any

@@ -1,7 +1,5 @@
 """Helpers for `typing`: aliases, type variables, and the annotations of a class's fields."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 import typing

@@ -4,8 +4,6 @@ Every check and conversion of a value takes its classes from here. A class that 
 msgspec can encode it: its parts would escape the conversions, and the checks for secrets.
 """
 
-from __future__ import annotations
-
 import array
 import collections
 import datetime

@@ -8,8 +8,6 @@ Two readings can also differ by chance, through `uuid4` or the clock. So their v
 application has used the key, and then repeatedly. Otherwise only their number is.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Set
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A member encodes many types in C, whereas these conversions need several Python frames for each level.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

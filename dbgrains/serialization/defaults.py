@@ -1,7 +1,5 @@
 """Describes defaults, so that a change of one can be noticed. It calls no factory that may have side effects."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import enum

@@ -4,8 +4,6 @@ Nor may it differ from what an earlier release has recorded, or the type would s
 a frozendict is an opaque class, and a sentinel and a `ReadOnly` item are `Any`.
 """
 
-from __future__ import annotations
-
 import datetime
 import enum
 import json

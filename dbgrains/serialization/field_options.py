@@ -1,7 +1,5 @@
 """Reads the options of a class's fields, for code that has a class and no type tree."""
 
-from __future__ import annotations
-
 import dataclasses
 from contextlib import suppress
 from functools import lru_cache

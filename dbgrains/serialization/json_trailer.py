@@ -4,8 +4,6 @@ An array or a scalar has no other place for data that members of earlier release
 JSON has four whitespace characters, so each holds two bits. Compression makes up for that on all but short data.
 """
 
-from __future__ import annotations
-
 import zlib
 from itertools import product
 from typing import Final

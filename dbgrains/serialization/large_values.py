@@ -5,8 +5,6 @@ recursively. A dataclass or Struct is first decoded without its large collection
 with `decode_in_parts`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import inspect

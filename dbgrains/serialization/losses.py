@@ -3,8 +3,6 @@
 The classes in a value decide. Only a value with a class that can lose data is examined further.
 """
 
-from __future__ import annotations
-
 import datetime
 import math
 from collections.abc import Callable, Iterable, Iterator

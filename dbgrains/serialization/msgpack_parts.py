@@ -4,8 +4,6 @@ An array or map is a header with the entry count, followed by the entries. So an
 container when it gets a header. msgspec can find the end of a container without creating objects. Start with `split`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 

@@ -4,8 +4,6 @@ The rule: a name is moved to its alias, unless the application converts it. `con
 old value raises, because a save would otherwise store the default in its place, and in that of the valid ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Set
 from typing import Any, NamedTuple
 

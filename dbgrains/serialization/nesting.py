@@ -4,8 +4,6 @@ It applies where no type describes them, as under `Any`. A recursive type, such 
 as Python's stack allows.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from itertools import chain
 from typing import Any, Final

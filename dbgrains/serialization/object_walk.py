@@ -3,8 +3,6 @@
 Encode the value first. That rejects a cycle, which would make the first levels grow exponentially.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections import deque
 from collections.abc import Iterable, Iterator

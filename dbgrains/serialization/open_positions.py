@@ -4,8 +4,6 @@ In `Page(rows: list[Row], meta: dict[str, Any])`, only `meta` is open. In a stor
 class than its annotation, because a subclass may have attributes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache, partial
 from itertools import chain

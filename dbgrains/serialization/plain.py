@@ -9,8 +9,6 @@
 | such a datetime in an untyped position | extension `HIDDEN`: its timestamp as both forms, then the string |
 """
 
-from __future__ import annotations
-
 import datetime
 import json
 from collections import deque

@@ -1,7 +1,5 @@
 """Protobuf messages in stored values. A message is stored in its binary format, which preserves unknown fields."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from google.protobuf.message import Message

@@ -4,8 +4,6 @@ Each process orders a map differently. Deterministic serialization sorts maps, b
 were packed. Digests of the canonical encoding are stored, so it must never change.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The exceptions that protobuf raises for malformed bytes."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from google.protobuf.message import DecodeError

@@ -3,8 +3,6 @@
 It drops the characters of a `bytes` field that are not base64, and reads `1.7` or `true` as the enum number 1.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

@@ -4,8 +4,6 @@ These errors reach logs, and the viewers of runs and jobs, who may not read valu
 Both libraries copy the text of an inner error into their own, so the text is all that there is to work on.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Grain references in values. They are sent as kind and identity, and call on behalf of their receiver."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from contextvars import ContextVar

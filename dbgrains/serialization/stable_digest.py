@@ -8,8 +8,6 @@ class or a changed default. So if in doubt, this digest must differ: a false mat
 canonical form must never change.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 from collections import OrderedDict, deque

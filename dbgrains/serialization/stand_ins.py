@@ -4,8 +4,6 @@ msgspec would write the attributes' names. So each dataclass with stored names i
 that encodes to the bytes from before the rename. A dict would not, because the encoder of a digest sorts its keys.
 """
 
-from __future__ import annotations
-
 import operator
 from collections.abc import Collection
 from copy import copy

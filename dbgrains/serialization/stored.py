@@ -1,7 +1,5 @@
 """Decodes the records that dbgrains stores for itself, such as journal entries."""
 
-from __future__ import annotations
-
 import msgspec
 
 from dbgrains.errors import StorageCorruptError

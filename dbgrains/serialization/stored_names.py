@@ -4,8 +4,6 @@ A stored name replaces the attribute's name in everything that outlives the proc
 values, digests and contracts. So a field that is renamed this way changes none of them. Web clients see the attribute.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from functools import lru_cache

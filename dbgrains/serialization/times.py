@@ -10,8 +10,6 @@ The usual `[Europe/Berlin]` would be easier to read, but msgspec and pydantic re
 a reader without this module gets the same instant and offset, in msgpack and in JSON.
 """
 
-from __future__ import annotations
-
 import datetime
 import re
 from functools import lru_cache

@@ -6,8 +6,6 @@ gets a *twin*: a msgspec Struct with the same fields. The twins come from pydant
 alone produces errors.
 """
 
-from __future__ import annotations
-
 import datetime
 import uuid
 from collections.abc import Callable, Mapping

@@ -6,8 +6,6 @@ the same form. A false pass would store a value that does not load, so any part 
 fails the check. That rejects nothing: the caller then makes the trial, which alone produces errors and warnings.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import decimal

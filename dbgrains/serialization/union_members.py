@@ -1,7 +1,5 @@
 """Finds the member of a union to which plain data belongs, without decoding it. The data may be old or invalid."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from typing import Any

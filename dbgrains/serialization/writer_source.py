@@ -7,8 +7,6 @@
     if part is not ABSENT: plain["added"] = node.writer(part)
 """
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Callable
 from copy import copy

@@ -1,7 +1,5 @@
 """Gives stored data the keys that the current classes write, so that it can be compared with their output."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any

@@ -1,13 +1,11 @@
 """Adapts an identity storage, such as Redis, to the `StateStore` protocol. `store_selection` chooses the adapter."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from typing import Any, Final, Protocol, cast
 
 from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.interfaces.capabilities import capability, durability_of, flag_of
@@ -28,9 +26,7 @@ from dbgrains.interfaces.state_store import (
     Write,
 )
 from dbgrains.model.identity import ClusterIdentity, key_form, shard_of
-
-if TYPE_CHECKING:
-    from dbgrains.lookups.db.storage import IdentityStorage, IndexedStorage, PagedIndexStorage, ValueStorage
+lazy from dbgrains.lookups.db.storage import IdentityStorage, IndexedStorage, PagedIndexStorage, ValueStorage
 
 SHARD_PAGE: Final = 8
 """Extra entries that a search reads from each shard, so that it rarely needs a second round."""

@@ -1,17 +1,13 @@
 """Finds the defaults that are generated, such as an id. They must be stored, or the next load would make others."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.serialization.annotations import field_names
 from dbgrains.serialization.defaults import WITHOUT_VALUES, looks_generated
 from dbgrains.state.encoding.versioned import VersionedCodec, split_version
-
-if TYPE_CHECKING:
-    from dbgrains.state.commit.value_in_memory import ValueInMemory
+lazy from dbgrains.state.commit.value_in_memory import ValueInMemory
 
 SAMPLES: Final = 32
 """How often a factory must return the same value to count as constant. It may choose among a few values."""

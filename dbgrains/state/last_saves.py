@@ -1,19 +1,15 @@
 """The pending saves of a grain that stops or restarts. Unlike those of `write_behind`, they hold its mailbox."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.messages import Stopping
 from dbgrains.errors import StateFencedError, StorageUnavailableError
 from dbgrains.state.commit.writer_state import Ended
 from dbgrains.state.save_slots import RETRY_S
 from dbgrains.state.write_behind import WriteBehind, try_pending_saves
-
-if TYPE_CHECKING:
-    from dbgrains.state.session import StateSession
+lazy from dbgrains.state.session import StateSession
 
 WRITE_WAIT_S: Final = 1.0
 """The longest time for which a write delays `on_stopping`, of its own grain or of the next one in a shutdown."""

@@ -4,13 +4,11 @@ It validates a class when that is defined, and loads each activation's state bef
 the core's requests on to the modules for searches, idempotency keys, group commit and `save_later`. Start with `load`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, cast, final
+from typing import Any, Final, cast, final
 from weakref import WeakSet
 
 from dbgrains.core.cluster.extensions import Slot
@@ -53,13 +51,10 @@ from dbgrains.state.session import SESSION, StateSession, TransactionalSession, 
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.state.tracking.call_end import check_saved, release
 from dbgrains.state.write_behind import WriteBehind
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.activation.methods.call_group import CallGroup
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.core.cluster.cluster import CoreCluster
-
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.activation.methods.call_group import CallGroup
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 _FINDER: Final[Slot[Finder]] = Slot("finder")
 

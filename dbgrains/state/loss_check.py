@@ -1,20 +1,16 @@
 """LossCheck: after possible data loss, recreates the active grains whose stored state has changed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.cluster.data_loss import on_possible_data_loss
 from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.errors import DbgrainsError
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.cluster.node import Node
 lazy from dbgrains.state.session import session_of
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.core.cluster.node import Node
 
 CONCURRENCY: Final = 4
 """Reads at a time. They share the connections with the calls that an outage has delayed."""

@@ -4,8 +4,6 @@ Reacting to overdue saves would be too late. If calls change grains three times 
 `within=5` has collected 15 seconds of work when the first save is due.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterator
 from math import exp, inf

@@ -1,7 +1,5 @@
 """SaveSlots: the limit on concurrent write-behind saves, and what their outcomes show about the database."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Final

@@ -3,8 +3,6 @@
 The transactions of such a class also track map entries and list items (`commit/tracked_objects`).
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Container

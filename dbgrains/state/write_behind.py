@@ -6,14 +6,12 @@ read. `save_slots` limits these tasks. If the schedule forecasts a missed deadli
 enough, `core/overload/held_grains` slows the callers down. `last_saves` has the saves of a grain that stops.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextvars import Context
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from dbgrains.concurrency.tasks import TaskSet, new_task
 from dbgrains.core.activation.hosted_grain import grain_in
@@ -22,11 +20,9 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.state.save_schedule import TICK_S, SaveSchedule
 from dbgrains.state.save_slots import RETRY_S, SaveSlots
 from dbgrains.state.session import StateSession, session_of
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.protocols import ActivationHost
-    from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.protocols import ActivationHost
+lazy from dbgrains.core.activation.view import ActivationView
 
 WITHIN_MAX_S: Final = 86_400
 

@@ -6,26 +6,22 @@ This is an opt-in extension because it intercepts every call. `metrics` exposes 
 method and outcome. `opentelemetry.observe` also records each call in OpenTelemetry.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal
 
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.management.member.call_meter import Measured
 from dbgrains.management.member.call_outcome import CallOutcome, outcome_of
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.api.cluster import Cluster
-    from dbgrains.core.activation.methods.interceptor import Request
-    from dbgrains.core.activation.methods.method_handler import Around
-    from dbgrains.core.activation.typed_cell import TypedCell
-    from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.core.activation.methods.interceptor import Request
+lazy from dbgrains.core.activation.methods.method_handler import Around
+lazy from dbgrains.core.activation.typed_cell import TypedCell
+lazy from dbgrains.core.grains.method import GrainMethod
 
 Outcome = Literal["ok", "error", "cancelled"]
 

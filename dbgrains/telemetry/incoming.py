@@ -1,7 +1,5 @@
 """Continue the trace of a caller outside the cluster, such as an HTTP client."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext

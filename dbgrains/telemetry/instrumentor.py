@@ -3,19 +3,16 @@
 That command discovers `DbgrainsInstrumentor` through its entry point.
 """
 
-from __future__ import annotations
-
 from functools import wraps
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+
+lazy from opentelemetry.metrics import MeterProvider
+lazy from opentelemetry.trace import TracerProvider
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.telemetry.call_metrics import CallMetrics
 from dbgrains.telemetry.opentelemetry import observe
 from dbgrains.telemetry.tracing import Tracing
-
-if TYPE_CHECKING:
-    from opentelemetry.metrics import MeterProvider
-    from opentelemetry.trace import TracerProvider
 
 
 class DbgrainsInstrumentor:

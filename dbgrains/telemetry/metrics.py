@@ -4,8 +4,6 @@ To add a metric, append it there. `prometheus` and `opentelemetry` export the wh
 docs/reference/metrics.md from it. Labels must have low cardinality: a kind or a state, never a grain identity.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

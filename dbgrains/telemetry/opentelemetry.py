@@ -1,7 +1,5 @@
 """Export metrics to OpenTelemetry with `observe`. Needs the `otel` extra."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final
 from weakref import WeakKeyDictionary

@@ -6,8 +6,6 @@ application with its own registry adds a collector instead:
     REGISTRY.register(ClusterCollector(cluster))
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Reads the samples of each metric in `metrics` from a cluster. Call these functions on its event loop."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final

@@ -10,28 +10,24 @@
 The values are sent as request headers. Processes without the extension neither read nor forward them.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator, Mapping, MutableMapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar, Token
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.actor.fence import with_headers
 from dbgrains.actor.propagation import PREFIX, W3C_NAMES, carried_headers
 from dbgrains.config import check_text
 from dbgrains.errors import ConfigError
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.api.cluster import Cluster
-    from dbgrains.core.activation.methods.interceptor import Request
-    from dbgrains.core.activation.methods.method_handler import Around
-    from dbgrains.core.activation.typed_cell import TypedCell
-    from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.core.activation.methods.interceptor import Request
+lazy from dbgrains.core.activation.methods.method_handler import Around
+lazy from dbgrains.core.activation.typed_cell import TypedCell
+lazy from dbgrains.core.grains.method import GrainMethod
 
 VALUES_BYTES_MAX: Final = 8_192
 """Limit on the total size of names and values, which every call carries. W3C baggage has the same limit."""

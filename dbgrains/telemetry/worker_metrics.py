@@ -5,8 +5,6 @@ own counters, Prometheus would mistake the jumps for counter resets. The scraped
 through the cluster, and responds for all of them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final, cast

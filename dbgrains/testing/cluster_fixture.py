@@ -10,8 +10,6 @@ identity storage and network are in memory. Pass a `Site` to replace them, for e
 ports.
 """
 
-from __future__ import annotations
-
 import inspect
 import itertools
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence

@@ -6,8 +6,6 @@
 It follows Consul's documentation, and passes the provider conformance suites.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Mapping
 from typing import Final, Literal

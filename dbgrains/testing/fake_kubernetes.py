@@ -6,8 +6,6 @@
 It passes the same provider conformance suites as a real API server.
 """
 
-from __future__ import annotations
-
 import ssl
 import uuid
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Base class of the fake service registries: a loopback HTTP server with fault injection."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from typing import Any, Final, Literal, Self

@@ -7,8 +7,6 @@ A call fails either before or after it reaches the lookup. In the second case it
 know that. Requests that the lookup sends to other members fail in the same way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any, Final, cast

@@ -10,8 +10,6 @@ gRPC: the child may crash before `exec`. `subprocess` runs none of our code in t
 This module is independent of clusters. The child usually runs its member with `dbgrains.run`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ It uses the newest binaries under /usr/lib/postgresql (Debian and Ubuntu), or el
 run as root, so root starts it as the user `postgres`.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

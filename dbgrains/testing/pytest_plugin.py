@@ -15,8 +15,6 @@ reproduces it, and the preceding events. `simulation.run(stage, story)` runs a s
 marker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 

@@ -10,8 +10,6 @@ even after SIGKILL.
 Methods block for a few milliseconds. In tests with short leases, use `async with` or `asyncio.to_thread`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -12,8 +12,6 @@ deterministically, as if on an infinitely fast machine. Threads and sockets are 
 and no timer is left, a DeadlockError lists the blocked tasks.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

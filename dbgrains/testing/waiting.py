@@ -1,7 +1,5 @@
 """Poll for a condition with a timeout, instead of sleeping for a fixed time."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable

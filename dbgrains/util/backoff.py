@@ -1,7 +1,5 @@
 """Exponential backoff, and the restart limit of actors and members. Time and randomness are arguments."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -7,8 +7,6 @@ Only the function's own code counts, not that of nested functions. A handler who
 compiled code or a mock, is assumed to wait.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import inspect

@@ -1,7 +1,5 @@
 """A circuit breaker: fails calls to an unavailable server fast, and probes the server with backoff."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, replace
 

@@ -7,8 +7,6 @@
 `CoarseClock` caches `now` for hot paths.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

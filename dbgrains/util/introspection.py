@@ -7,8 +7,6 @@ Python evaluates annotations when they are first read (PEP 649). That has two co
 - Annotations see the finished class, so a method `set` hides the builtin in `set[str]`. Here they see `class_scope`.
 """
 
-from __future__ import annotations
-
 import gc
 import inspect
 import textwrap

@@ -1,7 +1,5 @@
 """Suggests a correction for a misspelled name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from difflib import get_close_matches
 

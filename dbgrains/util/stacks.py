@@ -3,8 +3,6 @@
 Never use this to recognize a function of dbgrains, which a rename would break. Pass an argument instead.
 """
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Callable, Container, Iterator, Mapping

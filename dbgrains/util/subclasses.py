@@ -1,7 +1,5 @@
 """Lists a class and all its loaded subclasses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 

@@ -1,7 +1,5 @@
 """TokenBucket: a rate limit with bursts. The current time is an argument, in seconds from any origin."""
 
-from __future__ import annotations
-
 import math
 
 

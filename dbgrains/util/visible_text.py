@@ -4,8 +4,6 @@ A raw line break could forge a log line, and an escape sequence could control th
 print through `one_line`.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Final

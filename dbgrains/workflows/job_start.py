@@ -4,10 +4,6 @@ The job's id is the run's key, so a retry after a crash or a lost reply finds th
 method. So the run starts only when no member can run that method any more, and only if it has recorded nothing.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.actor.process import passed_on
 from dbgrains.errors import ConfigError
 from dbgrains.jobs.queue.calls import MethodMissingError, job_of
@@ -18,11 +14,9 @@ from dbgrains.jobs.queue.stepped_jobs import HAS_STEPS
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.state.receipts.job_journal import read_job_records
 from dbgrains.workflows.starting import start_run
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.jobs.queue.messages import CallReminded
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.jobs.queue.messages import CallReminded
 
 
 async def start_run_of_job(cluster: CoreCluster, request: CallReminded, workflow: GrainMethod) -> None:

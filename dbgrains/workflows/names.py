@@ -1,7 +1,5 @@
 """The id of a run, and the grain that it names."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from urllib.parse import unquote
 

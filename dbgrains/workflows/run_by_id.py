@@ -1,9 +1,7 @@
 """RunById: the handle that `cluster.workflow(id)` returns. The id is untrusted, because it may come from a URL."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.core.cluster.extensions import core_cluster
 from dbgrains.core.cluster.internals import internals
@@ -13,11 +11,8 @@ from dbgrains.model.identity import check_name
 from dbgrains.workflows.listing.search import is_workflow
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.run import Caller, WorkflowRun, result_decoder
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.workflows.runs.run_grain import RunGrain
-
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.workflows.runs.run_grain import RunGrain
 
 HOST_POLL_S: Final = 0.25
 """The interval at which a request checks whether its workflow has a host by now."""

@@ -1,7 +1,5 @@
 """SignalType: the type that a `workflow.wait` expects."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dbgrains.errors import ConfigError, StorageCorruptError

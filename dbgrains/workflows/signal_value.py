@@ -1,10 +1,8 @@
 """Encodes the value of a signal. Only the run knows its type, so the sender has no annotation."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -19,10 +17,8 @@ from dbgrains.serialization.stand_ins import with_stand_ins
 from dbgrains.serialization.times import has_suffix, without_zones
 from dbgrains.serialization.tree import dump, node_of
 from dbgrains.workflows.records import Signal
-
-if TYPE_CHECKING:
-    from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.serialization.nodes import Node
+lazy from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.serialization.nodes import Node
 
 _CODEC: Final = AnnotationCodec(tuple[Any], is_stored=True)
 

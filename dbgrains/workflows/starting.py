@@ -1,9 +1,6 @@
 """Turns the call message of a workflow's method into the start of a run."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING
 
 from dbgrains.core.cluster.internals import internals
 from dbgrains.jobs.queue.calls import names_of_parameters
@@ -14,11 +11,9 @@ from dbgrains.workflows.replay.matching import digest_of
 from dbgrains.workflows.run import check_size
 from dbgrains.workflows.runs.resent_start import send_start
 from dbgrains.workflows.runs.run_grain import run_class
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.method import CallMessage, GrainMethod
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.grains.method import CallMessage, GrainMethod
 
 
 def start_request(method: GrainMethod, message: CallMessage) -> StartRequest:

@@ -3,16 +3,12 @@
 They look up their asynchronous counterparts for each call, because a fork or `close` replaces the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from dbgrains.workflows.run import WorkflowRun, WorkflowStatus
-
-if TYPE_CHECKING:
-    from dbgrains.api.cluster import Cluster
-    from dbgrains.workflows.method import BoundWorkflow
+lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.workflows.method import BoundWorkflow
 
 
 class BlockingCluster(Protocol):

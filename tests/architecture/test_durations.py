@@ -7,6 +7,7 @@ import pkgutil
 import re
 import sys
 import warnings
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Iterator
 from dataclasses import fields, is_dataclass
 from typing import get_overloads
@@ -42,11 +43,11 @@ def test_public_durations_take_both_forms():
 
 def _parameters() -> Iterator[tuple[str, str, str]]:
     """The function, name and annotation of each public parameter."""
-    yield from (("kind", name, str(annotation)) for name, annotation in GrainOptions.__annotations__.items())
+    yield from (("kind", *option) for option in get_annotations(GrainOptions, format=Format.STRING).items())
     for function in _functions():
         declared = _declared_types(function)
         for variant in (function, *get_overloads(function)):
-            for parameter in inspect.signature(variant).parameters.values():
+            for parameter in inspect.signature(variant, annotation_format=Format.STRING).parameters.values():
                 yield function.__qualname__, parameter.name, declared.get(parameter.name, str(parameter.annotation))
 
 
@@ -56,7 +57,7 @@ def _declared_types(function: Callable[..., object]) -> dict[str, str]:
     cls = getattr(sys.modules[function.__module__], owner, None)
     if name != "__init__" or not is_dataclass(cls):
         return {}
-    return {field.name: field.type for field in fields(cls) if "Seconds" in str(field.type)}
+    return {field.name: "Seconds" for field in fields(cls) if "is_range" in field.metadata}
 
 
 def _functions() -> list[Callable[..., object]]:

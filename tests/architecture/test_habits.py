@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import ast
+import importlib
 import re
+from annotationlib import get_annotations
 from collections.abc import Iterator
+from types import FunctionType
 
 import pytest
 
@@ -26,6 +29,7 @@ FORBIDDEN_MODULES = {
 }
 SUSPECT = re.compile(rf"\b({'|'.join([*LAST_WORDS, *FORBIDDEN_MODULES])})\b")
 OWN_IMPORT = re.compile(r"^ *from ((?:benchmarks|dbgrains|tests)(?:\.\w+)+) import", re.MULTILINE)
+DEFINITIONS = ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef
 OLD_IMPORTS = {  # released packages run these modules too, so they use their paths
     ("tests/simulation/workflows/offline_run.py", f"dbgrains.workflows.{module}")
     for module in ("context", "execution", "matching", "step")
@@ -69,14 +73,35 @@ def test_system_cluster_access_is_typed():
     assert not untyped, listed("use `HostCluster`, `core_cluster` or `Slot.for_system`:", untyped)
 
 
-def test_annotations_are_lazy():
-    evaluated = [
-        source.name
+@pytest.mark.gate
+def test_annotations_can_be_evaluated():
+    """`help` and `create_autospec` evaluate them. In a class, a method such as `random` hides the module."""
+    broken = []
+    for source in sources(PACKAGE):
+        if source.path.stem in ("__init__", "__main__"):
+            continue
+        module = importlib.import_module(source.name.removesuffix(".py").replace("/", "."))
+        defined = [getattr(module, node.name) for node in source.tree.body if isinstance(node, DEFINITIONS)]
+        members = [member for owner in defined if isinstance(owner, type) for member in vars(owner).values()]
+        for thing in (*defined, *members):
+            try:
+                if isinstance(annotated := getattr(thing, "fget", thing), type | FunctionType):
+                    get_annotations(annotated)
+            except (NameError, AttributeError, TypeError, ImportError) as error:
+                broken.append(f"{source.name} {thing!r:.80}: {error}")
+
+    assert not broken, listed("import the name under another one, or quote the annotation:", broken)
+
+
+def test_imports_for_annotations_are_lazy():
+    old_style = [
+        f"{source.name}:{node.lineno}"
         for source in sources(PACKAGE)
-        if any(not _is_docstring(node) for node in source.tree.body) and "annotations" not in _futures(source)
+        for node in source.tree.body
+        if (isinstance(node, ast.ImportFrom) and node.module == "__future__") or _only_imports_for_checkers(node)
     ]
 
-    assert not evaluated, listed("add `from __future__ import annotations`:", evaluated)
+    assert not old_style, listed("use `lazy from`, and no future import:", old_style)
 
 
 @pytest.mark.gate
@@ -182,14 +207,6 @@ def _forbidden(tree: ast.Module) -> Iterator[tuple[int, str, str]]:
                 yield node.lineno, f"from {node.module} import ...", why
 
 
-def _futures(source: Source) -> set[str]:
-    return {
-        alias.name
-        for node in source.tree.body
-        if isinstance(node, ast.ImportFrom) and node.module == "__future__"
-        for alias in node.names
-    }
-
-
-def _is_docstring(node: ast.stmt) -> bool:
-    return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+def _only_imports_for_checkers(node: ast.stmt) -> bool:
+    is_for_checkers = isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING" and not node.orelse
+    return is_for_checkers and any(isinstance(child, ast.Import | ast.ImportFrom) for child in node.body)

@@ -1,11 +1,14 @@
-"""Imports go down only: the contracts of `[tool.importlinter]` in pyproject.toml, run as a test."""
+"""Imports go down only, by the contracts in pyproject.toml, and their cycles stay small."""
 
 from __future__ import annotations
 
+import grimp
 import pytest
 from importlinter.cli import EXIT_STATUS_SUCCESS, lint_imports
 
-from tests.architecture.source import ROOT
+from tests.architecture.source import ROOT, listed
+
+CYCLE_MAX = 15
 
 
 @pytest.mark.gate
@@ -17,3 +20,22 @@ def test_import_contracts_hold(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
     status = lint_imports(config_filename=str(ROOT / "pyproject.toml"), no_cache=True)
 
     assert status == EXIT_STATUS_SUCCESS, capsys.readouterr().out
+
+
+@pytest.mark.gate
+def test_import_cycles_stay_small():
+    """Lazy imports count, because a reader must follow them too."""
+    graph = grimp.build_graph("dbgrains", cache_dir=None)
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
+
+    def reachable(start):
+        found, pending = set(), [start]
+        while pending:
+            pending += (new := imports[pending.pop()] - found)
+            found |= new
+        return found
+
+    below = {module: reachable(module) for module in imports}
+    largest = max(({other for other in below[module] if module in below[other]} for module in imports), key=len)
+
+    assert len(largest) <= CYCLE_MAX, listed("pass a helper what it uses, or move a definition down:", sorted(largest))

@@ -10,8 +10,6 @@ this process, and Redis does not fsync.
   reads one key with redis-py.
 """
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 from benchmarks.calls.features import fixed_costs, large_values

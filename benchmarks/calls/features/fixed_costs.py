@@ -1,7 +1,5 @@
 """Work whose cost does not come from a large value: starts, subscriptions, shared limits and commands."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Long lists as results, streams and states."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from dataclasses import dataclass

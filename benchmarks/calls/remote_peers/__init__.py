@@ -9,8 +9,6 @@ does not use asyncio, and runs on its UDP transport. The other libraries run wit
 because a member postpones collections too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import itertools

@@ -1,7 +1,5 @@
 """The counters in casty: virtual actors whose state is written with each call, which it cannot leave out."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import AsyncIterator

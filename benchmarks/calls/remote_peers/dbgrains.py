@@ -1,7 +1,5 @@
 """The counters in dbgrains: typed grains, found by a Redis that the counting process brings along."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

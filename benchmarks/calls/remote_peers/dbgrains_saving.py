@@ -1,7 +1,5 @@
 """The counters in dbgrains, saved to Redis with each call. Redis does not fsync here."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import uvloop

@@ -1,7 +1,5 @@
 """The counters in lapinbeam: named actors of a node, which another node connects to."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

@@ -1,7 +1,5 @@
 """The counters in thespian, whose actors are processes: one is called, over its transport by UDP."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """The counters in xoscar: actors of a pool in another process."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import sys

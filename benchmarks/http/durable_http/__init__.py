@@ -36,8 +36,6 @@ Restate and DBOS also record each invocation so that they can resume it, which a
 was not measured.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Turns the results of HTTP scenarios into rows, one per system."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from benchmarks.harness.report import Extra, Row, Target, ratio_of, ratio_text

@@ -1,7 +1,5 @@
 """The counters and the workflow in DBOS. An increment is a workflow whose one transaction runs the upsert."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext

@@ -1,7 +1,5 @@
 """The counters as grains behind the HTTP gateway, and the workflows behind routes, on Redis or PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

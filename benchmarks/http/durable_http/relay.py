@@ -1,7 +1,5 @@
 """A process that forwards loopback connections to a database, and delays each reply like a network."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 import sys

@@ -1,7 +1,5 @@
 """What the systems of the durable HTTP benchmark have in common."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """Starts the systems that `durable_http`, `workflows` and `steady_state` compare, and their databases."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 import shutil

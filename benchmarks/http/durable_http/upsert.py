@@ -3,8 +3,6 @@
 The routes are plain Starlette ones in a FastAPI app. Like the gateway of dbgrains, they skip FastAPI's parameters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable

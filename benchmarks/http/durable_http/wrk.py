@@ -1,7 +1,5 @@
 """Send load with wrk, and count exactly how many requests were acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

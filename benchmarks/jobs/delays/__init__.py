@@ -13,8 +13,6 @@ Celery is configured as in `outbox`, with one producer and one worker. Redis pub
 stores nothing. Both have their receiver in a second process, and neither saves any state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util

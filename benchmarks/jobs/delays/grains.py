@@ -1,7 +1,5 @@
 """The routes through dbgrains. `python -m benchmarks.jobs.delays.grains URL` is the member that receives."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -3,8 +3,6 @@
 A timestamp is a `time.monotonic()`, which all processes of a machine share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

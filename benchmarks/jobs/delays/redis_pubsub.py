@@ -1,7 +1,5 @@
 """The route through plain Redis pub/sub. `python -m benchmarks.jobs.delays.redis_pubsub URL` is the subscriber."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -15,8 +15,6 @@ a grain that sends its jobs, and senders take turns without an option. With *ten
 No system has a priority or a reserved slot for the small tenant, because any tenant may be the next with a backlog.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import importlib.util

@@ -1,7 +1,5 @@
 """The tenants in Celery. Its Redis transport reads the queues of a worker in turn."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

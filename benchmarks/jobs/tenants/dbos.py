@@ -3,8 +3,6 @@
 A job is a workflow without steps, which is the least that DBOS stores.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

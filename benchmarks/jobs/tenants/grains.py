@@ -1,7 +1,5 @@
 """The tenants in dbgrains. `python -m benchmarks.jobs.tenants.grains URL` is the member that runs their jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -4,8 +4,6 @@ A round has a directory, through which it starts the backlog, and the jobs of an
 timestamp is a `time.monotonic()`, which all processes of a machine share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

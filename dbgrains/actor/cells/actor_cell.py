@@ -3,12 +3,10 @@
 `context.py` documents the methods. Those that are not in `Context` are internal.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.actor import sending
 from dbgrains.actor.cells.children import Children, awaits_children
@@ -41,9 +39,7 @@ from dbgrains.concurrency.tasks import task_that_cannot_exit
 from dbgrains.config.durations import check_seconds
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StoppedError
 from dbgrains.model.headers import FORWARDER_HEADER, TIMER_HEADER, TOPIC_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.actor.system import ActorSystem
 
 
 class ActorCell(LifecycleCell):

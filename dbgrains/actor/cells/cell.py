@@ -12,13 +12,11 @@ are a single object. Its class is built in four layers, and only the last is ins
 would slow down a local call that reads it by about 5 to 9%.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable
 from operator import attrgetter, is_
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 from weakref import WeakSet
 
 from dbgrains.actor.cells.status import ALWAYS_BOX, ENDED, MAY_WAIT, PHASE_BITS, RUNNING, STOPPED, UNSTARTED, Phase
@@ -33,14 +31,12 @@ from dbgrains.actor.reply import SharedRequest
 from dbgrains.actor.supervision import ChildStats
 from dbgrains.actor.timers import Timers
 from dbgrains.errors import DbgrainsError, FencedError, NoReplyError, NotHereError, OverloadedError, RequestError
-
-if TYPE_CHECKING:
-    from dbgrains.actor.cells.children import Children
-    from dbgrains.actor.cells.lifecycle import LifecycleCell
-    from dbgrains.actor.cells.receive_timeout import ReceiveTimer
-    from dbgrains.actor.props import Actor, Props
-    from dbgrains.actor.reply import Continuation
-    from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.actor.cells.children import Children
+lazy from dbgrains.actor.cells.lifecycle import LifecycleCell
+lazy from dbgrains.actor.cells.receive_timeout import ReceiveTimer
+lazy from dbgrains.actor.props import Actor, Props
+lazy from dbgrains.actor.reply import Continuation
+lazy from dbgrains.actor.system import ActorSystem
 
 
 class TurnRecord(Protocol):

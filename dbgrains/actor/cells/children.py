@@ -1,13 +1,10 @@
 """The `Children` of one actor, and the supervisors: that actor (`Parent`), or a `Guardian` for top-level actors."""
 
-from __future__ import annotations
-
 import asyncio
-import random
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from random import Random
 from types import CoroutineType
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.cells.status import ENDED, SUSPENDED
 from dbgrains.actor.messages import RESTARTING, STARTED
@@ -15,11 +12,9 @@ from dbgrains.actor.pid import PID
 from dbgrains.actor.supervision import DEFAULT_STRATEGY, ChildStats, Escalated, Resume, Supervisor, SupervisorStrategy
 from dbgrains.errors.failure_text import repr_of
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from dbgrains.actor.cells.cell import Cell
-    from dbgrains.actor.cells.lifecycle import LifecycleCell
-    from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.actor.cells.cell import Cell
+lazy from dbgrains.actor.cells.lifecycle import LifecycleCell
+lazy from dbgrains.actor.system import ActorSystem
 
 _log = get_logger(__name__)
 
@@ -70,7 +65,7 @@ class Children:
 class Failure:
     """System message to a parent that has its own `handle_failure`: `child` has failed on `message`."""
 
-    child: LifecycleCell
+    child: "LifecycleCell"
     reason: BaseException
     message: object
 
@@ -89,7 +84,7 @@ class Supervising:
         return self._system.clock.now()
 
     @property
-    def random(self) -> random.Random:
+    def random(self) -> Random:
         return self._system.random
 
     def resume_children(self, *children: PID) -> None:

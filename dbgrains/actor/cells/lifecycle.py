@@ -19,8 +19,6 @@ Restarting are only logged.
 Start at `LifecycleCell.start`, or at `_run_system_messages`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

@@ -1,10 +1,7 @@
 """Runs the turns for Started, Restarting, Stopping and Stopped. `lifecycle.py` decides when."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.cells.status import ASYNC, MAY_WAIT, SUSPENDED, UNSTARTED
 from dbgrains.actor.messages import STARTED, Lifecycle
@@ -14,9 +11,7 @@ from dbgrains.concurrency.awaitables import is_awaitable, returned_awaitable, st
 from dbgrains.errors.failure import is_exit_by_signal, is_failure
 from dbgrains.errors.failure_text import repr_of
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from dbgrains.actor.cells.lifecycle import LifecycleCell
+lazy from dbgrains.actor.cells.lifecycle import LifecycleCell
 
 _log = get_logger(__name__)
 

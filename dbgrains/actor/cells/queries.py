@@ -3,16 +3,12 @@
 These are functions, because a cell is also its actor's context: a method would be visible to applications.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from dbgrains.actor.cells.status import BLOCKED, ENDED, KEPT, PARKED, RUNNING, SCHEDULED, SUSPENDED, SYSTEM, UNSTARTED
 from dbgrains.actor.reply import Continuation
-
-if TYPE_CHECKING:
-    from dbgrains.actor.cells.cell import Cell
-    from dbgrains.actor.process import Headers, Sender
+lazy from dbgrains.actor.cells.cell import Cell
+lazy from dbgrains.actor.process import Headers, Sender
 
 
 def is_in_turn(cell: Cell) -> bool:

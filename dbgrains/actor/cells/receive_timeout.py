@@ -1,15 +1,11 @@
 """ReceiveTimer: notices that an actor has had no message for a while."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.mailbox.batching import MessageBatch
 from dbgrains.actor.messages import NotInfluenceReceiveTimeout
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system_base import SystemBase
+lazy from dbgrains.actor.system_base import SystemBase
 
 _TIMER_SLACK_S: Final = 0.002
 """Event loops have millisecond resolution, and may fire a timer slightly early."""

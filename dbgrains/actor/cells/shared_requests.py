@@ -3,16 +3,10 @@
 Such a request still gets one response. The turns agree on it through a `SharedRequest`.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.actor.cells.status import APPLIED, APPLIED_IN_METHOD, KEPT, RESPONDED, RUNNING, SHARED, SYSTEM_TURN
 from dbgrains.actor.process import ReplyTo, Sender
 from dbgrains.actor.reply import SharedRequest
-
-if TYPE_CHECKING:
-    from dbgrains.actor.cells.turns import TurnCell
+lazy from dbgrains.actor.cells.turns import TurnCell
 
 
 def share_request(cell: TurnCell) -> SharedRequest:

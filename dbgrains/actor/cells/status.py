@@ -15,8 +15,6 @@ every other bit is a reason to queue the message. So one comparison decides:
     anything larger       busy or blocked: queue the message
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final
 

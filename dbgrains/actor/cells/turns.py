@@ -11,8 +11,6 @@ A turn is one call of the actor's `receive`. Its result (a value, None or an exc
 A cell is in the ready queue at most once, and never while it is running. This is what keeps its turns sequential.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import ClassVar, Final

@@ -3,13 +3,10 @@
 They run ahead of queued user messages. Like those, they wait while the actor is suspended or fenced.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextvars import Context
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.cells.cell import RareState
 from dbgrains.actor.cells.shared_requests import continue_request
@@ -21,9 +18,7 @@ from dbgrains.actor.reply import Continuation
 from dbgrains.actor.scheduler.workers import Waiting
 from dbgrains.concurrency.tasks import new_task
 from dbgrains.errors import Outcome, RequestCancelledError
-
-if TYPE_CHECKING:
-    from dbgrains.actor.cells.turns import TurnCell
+lazy from dbgrains.actor.cells.turns import TurnCell
 
 
 def run_later(cell: TurnCell, seconds: float, callback: Callable[[], Awaitable[None]]) -> None:

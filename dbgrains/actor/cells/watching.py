@@ -6,17 +6,12 @@ One name can have several watches: for a stopped actor and its successor, or for
 same address.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.dead_letter import DeadLetterProcess
 from dbgrains.actor.messages import Terminated, TerminatedWhy
 from dbgrains.actor.pid import PID
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process_registry import ProcessRegistry
+lazy from dbgrains.actor.process_registry import ProcessRegistry
 
 type ActorKey = tuple[str, str]
 """The canonical address and ID of an actor. The address is empty for a local actor."""

@@ -10,22 +10,18 @@ This file has the basic mailboxes. `backpressure.py` has the wait queue for `Ove
 `statistics.py` wrap other mailboxes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.messages import PoisonPill
 from dbgrains.actor.process import Headers, Sender
 from dbgrains.config import check_count
-
-if TYPE_CHECKING:
-    from dbgrains.actor.mailbox.backpressure import WaitingLine
+lazy from dbgrains.actor.mailbox.backpressure import WaitingLine
 
 NO_HEADERS: Final[Headers] = MappingProxyType({})
 

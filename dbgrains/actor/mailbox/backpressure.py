@@ -16,21 +16,17 @@ A rejection any later would reach a caller that has timed out, and must assume t
 immutable arguments are encoded only when a call leaves the wait queue, so that calls can share one copy.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.config import WaitingLineConfig
 from dbgrains.errors import DbgrainsError, OverloadedError, QueueTimeoutError
 from dbgrains.util.clock import SWEEP_S
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system_base import SystemBase
-    from dbgrains.actor.timer_wheel import Bucket
+lazy from dbgrains.actor.system_base import SystemBase
+lazy from dbgrains.actor.timer_wheel import Bucket
 
 EARLY_SHARE: Final = 0.05
 

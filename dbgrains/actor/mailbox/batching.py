@@ -6,8 +6,6 @@ fill: a batch holds what arrived while the actor was busy or waiting for a worke
     props.with_mailbox(batching(100))
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 

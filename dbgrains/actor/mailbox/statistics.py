@@ -5,8 +5,6 @@
 Such a mailbox sees every message. Actors without one have no overhead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from dbgrains.actor.mailbox import Mailbox, MailboxFactory, Overflow, Queued, SeesAll

@@ -4,15 +4,10 @@ Wrappers can be nested in either order: `batching(50, observed(statistics, bound
 `observed(statistics, batching(50))` counts batches.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.mailbox import Mailbox, Queued
-
-if TYPE_CHECKING:
-    from dbgrains.actor.mailbox.backpressure import WaitingLine
+lazy from dbgrains.actor.mailbox.backpressure import WaitingLine
 
 
 class MailboxWrapper(Mailbox):

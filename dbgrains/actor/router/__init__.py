@@ -1,7 +1,5 @@
 """Routers: one PID for many actors. Start with `routers.py`; `cell.py` forwards, and `strategies.py` picks a routee."""
 
-from __future__ import annotations
-
 from dbgrains.actor.router.routers import AddRoutee, BroadcastMessage, GetRoutees, RemoveRoutee, RouteeList, group, pool
 from dbgrains.actor.router.strategies import Broadcast, ConsistentHash, RandomChoice, RoundRobin, Strategy
 

@@ -4,8 +4,6 @@ A routed message needs neither a turn nor the router's mailbox. Only management 
 are turns of the router's own actor, which is in `routers.py`.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dbgrains.actor.cells.actor_cell import ActorCell

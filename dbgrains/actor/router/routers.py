@@ -8,11 +8,8 @@ A group routes to existing actors. A pool spawns its routees as its own children
 The actors in this module maintain the list of routees, and watch them so that stopped routees are removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.cells.actor_cell import start_cell
 from dbgrains.actor.mailbox import Mailbox
@@ -24,9 +21,7 @@ from dbgrains.actor.router.cell import CatchUp, RetirePool, RouterCell, RouterMa
 from dbgrains.actor.router.strategies import Routees, Strategy
 from dbgrains.config import check_count
 from dbgrains.errors import ConfigError, MessageError
-
-if TYPE_CHECKING:
-    from dbgrains.actor.context import Context
+lazy from dbgrains.actor.context import Context
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,8 +4,6 @@ Strategies are stateless, so one object can serve many routers. Derived data, su
 `Routees`, which is immutable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from random import Random

@@ -8,19 +8,15 @@ Work that callers run themselves, such as thousands of publishes in one `asyncio
 checks `has_capacity`, and awaits `wait_for_capacity` if too many have started in this iteration.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.concurrency.tasks import settle
 from dbgrains.concurrency.time_slice import SLICE_S
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system_base import SystemBase
+lazy from dbgrains.actor.system_base import SystemBase
 
 BEGUN_MAX: Final = 100
 """Most callers that start in one event-loop iteration. Each typically takes 20 to 50 µs."""

@@ -5,15 +5,10 @@ no single event to wait for, so whatever holds a request registers a check here:
 method, or a draining activation. The caller's own side of a deadline is in `actor/future.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.scheduler.budget import Slices, TimeBudget
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system_base import SystemBase
+lazy from dbgrains.actor.system_base import SystemBase
 
 
 class CallerSweep:

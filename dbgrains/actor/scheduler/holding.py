@@ -1,13 +1,7 @@
 """Takes a cell out of the ready queue without running its messages, for backpressure. A new message schedules it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.actor.cells.status import BLOCKED, BUSY, ENDED, HELD, SCHEDULED, SYSTEM
-
-if TYPE_CHECKING:
-    from dbgrains.actor.cells.turns import TurnCell
+lazy from dbgrains.actor.cells.turns import TurnCell
 
 
 def can_hold(cell: TurnCell) -> bool:

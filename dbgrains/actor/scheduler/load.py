@@ -1,7 +1,5 @@
 """The state that hot paths share with load shedding. `overload/shedding.py` makes the decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from dataclasses import dataclass
 from types import coroutine

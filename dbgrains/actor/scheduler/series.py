@@ -4,8 +4,6 @@ This is the batch form of `inline.py`, and follows the same rules. The subscribe
 only once for the whole series.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextvars import Context

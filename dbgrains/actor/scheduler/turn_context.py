@@ -9,8 +9,6 @@ StopIteration per turn, which is over a tenth of a local call. A `TurnRunner` av
 awaits one turn after another and yields their results. Each worker has a `WaitingTurnRunner`, whose turns may wait.
 """
 
-from __future__ import annotations
-
 import decimal
 from asyncio import isfuture
 from collections.abc import Callable, Coroutine, Generator

@@ -8,8 +8,6 @@ A handler that can wait always runs inside a task, so `asyncio.timeout`, `TaskGr
 That also holds when `WorkerPool.begin` starts a turn inline: see the comment there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from asyncio import current_task, isfuture

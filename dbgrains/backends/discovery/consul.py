@@ -5,15 +5,13 @@ contents and expiry. Consul sessions are not used, because their minimum TTL is 
 members do not appear in the catalog or in DNS.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import ssl
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import quote, urlsplit
 
 import msgspec
@@ -24,9 +22,7 @@ from dbgrains.config.checks import check_installed, names_its_settings
 from dbgrains.errors import ConfigError, StorageAuthError, StorageConfigError, StorageError, StorageUnavailableError
 from dbgrains.errors.failure_text import summary_of
 from dbgrains.remote.transport.certificates import trusting
-
-if TYPE_CHECKING:
-    from dbgrains.backends.discovery.http import HttpApi, HttpResponse
+lazy from dbgrains.backends.discovery.http import HttpApi, HttpResponse
 
 DEFAULT_ADDRESS: Final = "127.0.0.1:8500"
 

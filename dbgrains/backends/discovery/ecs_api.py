@@ -1,7 +1,5 @@
 """The calls of `EcsProvider`: `TaskMetadata` identifies this task, and `Ecs` calls the Amazon ECS API."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable, Mapping

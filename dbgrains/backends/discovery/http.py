@@ -3,8 +3,6 @@
 This is the only module that imports aiohttp, an optional dependency. Import it only when a provider is constructed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

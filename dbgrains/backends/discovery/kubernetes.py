@@ -5,15 +5,13 @@ describes their contents and expiry. Pods are neither read nor changed. Leases h
 Kubernetes would delete a Lease with its pod, and a deleted pod on an unreachable node may still be running.
 """
 
-from __future__ import annotations
-
 import importlib
 import os
 import re
 import ssl
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -22,9 +20,7 @@ from dbgrains.backends.discovery.kv_rules import LIST, Entry
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError, StorageAuthError, StorageConfigError, StorageError, StorageUnavailableError
 from dbgrains.remote.transport.certificates import trusting
-
-if TYPE_CHECKING:
-    from dbgrains.backends.discovery.http import HttpApi, HttpResponse
+lazy from dbgrains.backends.discovery.http import HttpApi, HttpResponse
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 

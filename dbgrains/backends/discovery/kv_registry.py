@@ -1,7 +1,5 @@
 """Registry: the key-value store on which `kv_provider` keeps the members. Users import it from there."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Protocol
 

@@ -28,8 +28,6 @@ write counter, by which a member recognizes its own write.
 Start with `decode` and `next_list`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import Enum

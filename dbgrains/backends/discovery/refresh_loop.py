@@ -1,7 +1,5 @@
 """The background loop of a polling provider, which renews its registration and rereads the member list."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import timedelta
 

@@ -22,8 +22,6 @@ Members share no common list, so this provider is unordered. Use it with the dat
 duplicate activations.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Collection, Sequence

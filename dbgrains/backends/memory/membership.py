@@ -4,8 +4,6 @@ agent = InMemoryAgent()
 Cluster(provider=InMemoryProvider(agent), ...)    # one provider per member, all with the same agent
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field

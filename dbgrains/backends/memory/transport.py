@@ -8,8 +8,6 @@ with `MemoryNetwork`.
 rules for delays and faults.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import MutableMapping

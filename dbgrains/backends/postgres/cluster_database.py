@@ -1,7 +1,5 @@
 """ClusterDatabase: what every statement of a `PostgresStateStore` needs. It is that store's base class."""
 
-from __future__ import annotations
-
 from dbgrains.backends.postgres.plans import PlanGuard
 from dbgrains.backends.postgres.pool import PostgresPool
 

@@ -1,15 +1,11 @@
 """A cluster's row in `dbgrains_clusters`, which says how its members find each other. See `database_guard`."""
 
-from __future__ import annotations
-
 import uuid
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.backends.postgres.tables import CLUSTER_TABLES
-
-if TYPE_CHECKING:
-    from dbgrains.backends.postgres.pool import PostgresPool
+lazy from dbgrains.backends.postgres.pool import PostgresPool
 
 _COLUMNS: Final = "id, coordinator, epoch, abs(extract(epoch FROM now() - seen))::float8"
 

@@ -5,15 +5,12 @@ That tells a slow statement from a dead connection: a server confirms within mil
 firewall has dropped never does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
-if TYPE_CHECKING:
-    from dbgrains.backends.postgres.driver import Connection
+lazy from dbgrains.backends.postgres.driver import Connection
 
 CONFIRM_S: Final = 0.5
 """Time for the server to confirm a cancellation or a close. If it is only slower, the pools needlessly reconnect."""

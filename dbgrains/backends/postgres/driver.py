@@ -1,13 +1,11 @@
 """Typed access to asyncpg. It is an optional dependency, so only type checkers import it here."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    import asyncpg
-    from asyncpg.pool import PoolConnectionProxy
+lazy import asyncpg
+lazy from asyncpg.pool import PoolConnectionProxy
 
+if TYPE_CHECKING:
     type PooledConnection = PoolConnectionProxy[asyncpg.Record]
     type Connection = asyncpg.Connection[asyncpg.Record] | PooledConnection
 else:

@@ -1,10 +1,8 @@
 """Translates the exceptions of asyncpg into dbgrains errors, and classifies them. Start with `translate`."""
 
-from __future__ import annotations
-
 from socket import gaierror
 from ssl import SSLCertVerificationError
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.backends.postgres.search_path import PATH_ADVICE
 from dbgrains.errors import (
@@ -15,9 +13,6 @@ from dbgrains.errors import (
     StorageUnavailableError,
 )
 from dbgrains.errors.full_database import DISK_IS_FULL, KEYS_HINT
-
-if TYPE_CHECKING:
-    pass
 
 _TRANSIENT: Final = ("08", "25", "40", "53", "55", "57", "58", "XX")
 """SQLSTATE classes of transient errors (PostgreSQL, Appendix A): connections, resources and restarts."""

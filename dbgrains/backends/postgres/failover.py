@@ -1,19 +1,15 @@
 """Finds the primary among the hosts of a URL, and tells the pools when to leave it. Start with `primary_of`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from weakref import WeakValueDictionary
+
+lazy import asyncpg
+lazy from asyncpg import Record
 
 from dbgrains.backends.postgres.url import PostgresUrl
 from dbgrains.core.cluster.timeline import Timeline
-
-if TYPE_CHECKING:
-    import asyncpg
-    from asyncpg import Record
-
-    from dbgrains.backends.postgres.driver import Connection
+lazy from dbgrains.backends.postgres.driver import Connection
 
 _START_TIME: Final = "SELECT pg_postmaster_start_time()"
 
@@ -54,7 +50,7 @@ class Primary:
     def expire_connections(self) -> None:
         self.generation += 1
 
-    async def connect(self, _dsn: str, **options: Any) -> asyncpg.Connection[Record]:
+    async def connect(self, _dsn: str, **options: Any) -> "asyncpg.Connection[Record]":
         """Like `asyncpg.connect`, but `timeout` applies to each host, as in libpq. A refused login ends the search.
 
         The current host is tried first, so that a silent one does not delay every connection, and an old primary that

@@ -6,10 +6,10 @@ Unlike there, the COMMIT is a separate request. A save in doubt is settled by it
 may have run already. So a connection that is lost before the COMMIT must store nothing, which lets callers retry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+
+lazy from asyncpg import Record
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
 from dbgrains.backends.postgres.pool import PostgresPool
@@ -22,11 +22,7 @@ from dbgrains.backends.postgres.queue_locks import (
 )
 from dbgrains.core.cluster.timeline import pinned_epoch
 from dbgrains.jobs.queue.store import PAGE_MAX, StoredReminder
-
-if TYPE_CHECKING:
-    from asyncpg import Record
-
-    from dbgrains.backends.postgres.driver import Connection
+lazy from dbgrains.backends.postgres.driver import Connection
 
 REPLACE_REMINDER: Final = """
 ON CONFLICT (cluster, grain, name) DO UPDATE SET version = greatest(known.version + 1, excluded.version),

@@ -8,16 +8,12 @@ One bad plan remains: if the whole table was analyzed when it had a page or two,
 analyzes it again. Statements for several keys would scan it once per key, so they are unnamed, and planned each time.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.interfaces.state_store import PAGE_BYTES, SCAN_MAX, KeyRange, MapWrite
-
-if TYPE_CHECKING:
-    from dbgrains.backends.postgres.driver import Connection
+lazy from dbgrains.backends.postgres.driver import Connection
 
 PIECE: Final = 50_000
 """Rows that one statement deletes or counts, so that a map with millions of entries causes no timeout."""

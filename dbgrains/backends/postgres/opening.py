@@ -3,22 +3,18 @@
 No row is created for a grain without state, because untrusted clients can request any number of identities.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+
+lazy from asyncpg import Record
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
 from dbgrains.backends.postgres.write_statement import IS_UNCHANGED
 from dbgrains.core.cluster.timeline import pinned_epoch
 from dbgrains.interfaces.state_index import split_write_id
 from dbgrains.interfaces.state_store import StoredValues
-
-if TYPE_CHECKING:
-    from asyncpg import Record
-
-    from dbgrains.backends.postgres.cluster_database import ClusterDatabase
+lazy from dbgrains.backends.postgres.cluster_database import ClusterDatabase
 
 BATCHED_BYTES_MAX: Final = 64_000
 """A grain with more bytes in its values is opened alone, which limits the reply to a batch."""

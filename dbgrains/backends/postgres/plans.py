@@ -5,18 +5,15 @@ statement checks the sizes itself, and does nothing if they have changed. It is 
 its text, which gives it a new plan on every connection.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-if TYPE_CHECKING:
-    from asyncpg import Record
+lazy from asyncpg import Record
 
-    from dbgrains.backends.postgres.driver import Connection
+lazy from dbgrains.backends.postgres.driver import Connection
 
 PLAN_IS_CURRENT: Final = "(SELECT is_current FROM sizes)"
 """The condition on which every search and every change in the statement must depend."""

@@ -3,12 +3,12 @@
 A batch waits for no queue's lock. It skips a locked queue, whose request is then sent alone.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from operator import itemgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
+
+lazy from asyncpg import Record
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
 from dbgrains.backends.postgres.plans import PLAN_IS_CURRENT
@@ -16,11 +16,7 @@ from dbgrains.backends.postgres.pool import PostgresPool
 from dbgrains.backends.postgres.queue_locks import EXCLUSIVE, EXCLUSIVE_IF_FREE, QUEUES, QueueStatements, locking
 from dbgrains.core.cluster.timeline import pinned, pinned_epoch
 from dbgrains.jobs.queue.store import PAGE_MAX, ReminderChange
-
-if TYPE_CHECKING:
-    from asyncpg import Record
-
-    from dbgrains.backends.postgres.cluster_database import ClusterDatabase
+lazy from dbgrains.backends.postgres.cluster_database import ClusterDatabase
 
 BACKLOG_MIN: Final = 32
 """A queue with this many due entries is read alone, which limits the reply to a batch."""

@@ -5,11 +5,11 @@ behind the cursor, where it would be missed. To prevent that, a writer takes the
 clock. Batches of writes and of new jobs share the lock. All other statements take it exclusively.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from asyncpg import Record
 
 from dbgrains.backends.postgres.errors import is_lock_timeout, may_be_committed
 from dbgrains.backends.postgres.pool import IDLE_S, PostgresPool
@@ -18,12 +18,8 @@ from dbgrains.jobs.queue.store import QUEUES_MIN
 from dbgrains.jobs.queue.store_clock import StoreClock
 from dbgrains.jobs.reminders.schedule import NEVER_US, SECOND_US
 from dbgrains.model.identity import shard_of
-
-if TYPE_CHECKING:
-    from asyncpg import Record
-
-    from dbgrains.backends.postgres.cluster_database import ClusterDatabase
-    from dbgrains.backends.postgres.driver import Connection
+lazy from dbgrains.backends.postgres.cluster_database import ClusterDatabase
+lazy from dbgrains.backends.postgres.driver import Connection
 
 QUEUES: Final = QUEUES_MIN
 """Part of the stored format: each row holds its queue number."""

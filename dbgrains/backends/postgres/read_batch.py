@@ -1,23 +1,18 @@
 """Concurrent reads by primary key share one statement: the entries of maps, and the jobs that grains acknowledge."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
+
+lazy from asyncpg import Record
 
 from dbgrains.backends.group_commit import Batch, GroupCommit
 from dbgrains.backends.postgres.maps import GrainKey
 from dbgrains.backends.postgres.plans import AVOID_OTHER_INDEX, PLAN_IS_CURRENT
 from dbgrains.core.cluster.timeline import pinned_epoch
 from dbgrains.errors import StateError
-
-if TYPE_CHECKING:
-    from asyncpg import Record
-
-    from dbgrains.backends.postgres.driver import Connection
-    from dbgrains.backends.postgres.state import PostgresStateStore
-
+lazy from dbgrains.backends.postgres.driver import Connection
+lazy from dbgrains.backends.postgres.state import PostgresStateStore
 
 KEYS_MAX: Final = 256
 

@@ -10,19 +10,15 @@ restricted role    existing tables are used as they are; missing permissions are
 The changes are PL/pgSQL fragments, so that members and the script of `migration_sql` run the same code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from textwrap import indent
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.backends.postgres.search_path import PATH_ADVICE, unintended_schema
 from dbgrains.backends.postgres.tables import ALL_TABLES
 from dbgrains.errors import StorageConfigError
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from dbgrains.backends.postgres.driver import Connection
+lazy from dbgrains.backends.postgres.driver import Connection
 
 GUARD: Final = "dbgrains_tables_need_alembic_include_name_filter"
 """The error of a refused DROP TABLE shows only this name, so it states the remedy. `pg_dump -t 'dbgrains_*'` must

@@ -1,15 +1,11 @@
 """A cluster's recorded schemas, as rows of `dbgrains_values` without a row in `dbgrains_grains`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.interfaces.schema_store import SCHEMA_KIND
 from dbgrains.model.identity import encoded
-
-if TYPE_CHECKING:
-    from dbgrains.backends.postgres.pool import PostgresPool
+lazy from dbgrains.backends.postgres.pool import PostgresPool
 
 _READ: Final = "SELECT name, value FROM dbgrains_values WHERE cluster = $1 AND grain = $2"
 

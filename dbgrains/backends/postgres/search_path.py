@@ -4,8 +4,6 @@ It is sent as a startup parameter, which some proxies drop without an error: Neo
 `ignore_startup_parameters`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

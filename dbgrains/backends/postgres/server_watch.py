@@ -1,10 +1,8 @@
 """ServerWatch: signals possible data loss when PostgreSQL has restarted, or was replaced or restored from a backup."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.backends.postgres.tables import STATE_TABLES
 from dbgrains.concurrency.tasks import TaskSet
@@ -13,10 +11,8 @@ from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.notice import MemberNotice
 from dbgrains.errors import DbgrainsError
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from dbgrains.backends.postgres.pool import PostgresPool
-    from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.backends.postgres.pool import PostgresPool
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 POLL_S: Final = 1.0
 

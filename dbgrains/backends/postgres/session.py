@@ -1,11 +1,8 @@
 """Removes what the application's SQL has left in a session, before another transaction gets its connection."""
 
-from __future__ import annotations
+from typing import Final
 
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from dbgrains.backends.postgres.driver import Connection
+lazy from dbgrains.backends.postgres.driver import Connection
 
 _RESET: Final = """
 RESET ALL; RESET SESSION AUTHORIZATION; RESET ROLE; CLOSE ALL; UNLISTEN *; DISCARD TEMP; DISCARD SEQUENCES;

@@ -4,22 +4,17 @@ The usual commit is part of a batch, so a paused member holds no lock. If that s
 database transaction then waits for the rows, and explains a rejection.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from dbgrains.backends.postgres.maps import GrainKey
 from dbgrains.backends.postgres.write_statement import CHANGED_READS, ReadGrain, changes_of, needs_transaction
 from dbgrains.interfaces.several_writes import FencedWrite, Rejection
 from dbgrains.interfaces.state_store import SaveCode, SaveReply, Write
 from dbgrains.model.identity import key_form
-
-if TYPE_CHECKING:
-    from dbgrains.backends.postgres.driver import Connection
-    from dbgrains.backends.postgres.state import PostgresStateStore
-    from dbgrains.backends.postgres.transaction import PostgresTransaction
-    from dbgrains.interfaces.state_store import FencedContext
+lazy from dbgrains.backends.postgres.driver import Connection
+lazy from dbgrains.backends.postgres.state import PostgresStateStore
+lazy from dbgrains.backends.postgres.transaction import PostgresTransaction
+lazy from dbgrains.interfaces.state_store import FencedContext
 
 _Written = tuple[ReadGrain, Write]
 

@@ -4,16 +4,12 @@ Each statement looks up each grain separately, for the reason that `maps` gives.
 turning those lookups into a join.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.jobs.queue.store import StoredReminder
-
-if TYPE_CHECKING:
-    from dbgrains.backends.postgres.driver import Connection
+lazy from dbgrains.backends.postgres.driver import Connection
 
 ENTRIES_MAX: Final = 200
 ENTRY_BYTES_MAX: Final = 100_000

@@ -4,10 +4,8 @@ The member list, topics and state have separate pools. A transaction holds its c
 neither a lease renewal nor a message that it waits for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.backends.postgres.reminders import PostgresReminderStore
 from dbgrains.backends.postgres.state import PostgresStateStore, check_options
@@ -18,9 +16,7 @@ from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError
 from dbgrains.outbox.extension import Reminders
 from dbgrains.pubsub.topics import Topics
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 
 class PostgresStores:

@@ -1,7 +1,5 @@
 """The CREATE statement of every table and index, by name. Each store creates its own group, through `schema`."""
 
-from __future__ import annotations
-
 from typing import Final
 
 STATE_TABLES: Final = {

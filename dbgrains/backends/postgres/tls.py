@@ -1,7 +1,5 @@
 """The TLS settings of a connection string: translates them for asyncpg, and checks them before a pool connects."""
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Mapping

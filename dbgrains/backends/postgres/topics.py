@@ -7,12 +7,12 @@ shared lock, and `open` needs an exclusive lock to raise it. So no write commits
 sweep deletes the row of an empty topic. Without a row, each write fails as `Changed.LOST`.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
+
+lazy from asyncpg import Record
 
 from dbgrains.backends.postgres.driver import Connection, fetch_one
 from dbgrains.backends.postgres.errors import may_be_committed
@@ -32,10 +32,6 @@ from dbgrains.pubsub.persistence.expiry import UnusedLog
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscriber_store import OpenedTopic
 from dbgrains.pubsub.subscription import TopicSubscription, subscription_of
-
-if TYPE_CHECKING:
-    from asyncpg import Record
-
 
 TRIM_BATCH: Final = 1_000
 

@@ -4,8 +4,6 @@ asyncpg accepts only a subset of libpq's URLs, and sends every parameter that it
 setting. Errors here never quote the input: in a malformed URL, any part may belong to the password.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

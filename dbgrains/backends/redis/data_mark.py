@@ -1,7 +1,5 @@
 """What Redis knows about the location of a cluster's data. See `database_guard`."""
 
-from __future__ import annotations
-
 from dbgrains.backends.redis.client.client import as_text
 from dbgrains.backends.redis.client.scan import scan
 from dbgrains.backends.redis.identity import RedisIdentityStorage

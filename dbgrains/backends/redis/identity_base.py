@@ -1,7 +1,5 @@
 """What the three parts of `RedisIdentityStorage` share: the client, the shards' keys, and running a script."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
 from typing import Any, Final
 

@@ -3,8 +3,6 @@
 A grain's own write updates its index entries, in `identity_state`. Start with `_find`, and `lua/identity/find.lua`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from itertools import batched

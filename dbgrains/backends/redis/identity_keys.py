@@ -1,7 +1,5 @@
 """The names of the Redis keys that hold leases, activation records and grain state."""
 
-from __future__ import annotations
-
 
 class ShardKeys:
     """Key names of one shard.

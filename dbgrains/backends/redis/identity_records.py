@@ -4,8 +4,6 @@
 each method. Start with `claim`, and its script `lua/identity/claim.lua`.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 from itertools import batched

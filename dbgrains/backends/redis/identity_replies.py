@@ -1,7 +1,5 @@
 """Decodes the replies of the scripts in `lua/identity/`."""
 
-from __future__ import annotations
-
 from dbgrains.backends.redis.client.client import as_text
 from dbgrains.backends.redis.identity_keys import ShardKeys
 from dbgrains.errors import StorageConfigError, StorageCorruptError

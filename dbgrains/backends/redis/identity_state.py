@@ -4,8 +4,6 @@ State is stored in the shard of its grain's activation record, so that one scrip
 Start with `_write`, then `lua/identity/_writer.lua`, which has that check.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from functools import partial

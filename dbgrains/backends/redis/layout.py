@@ -1,7 +1,5 @@
 """The layout of a new cluster. Whichever store starts first records it, so all stores must propose the same."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dbgrains.backends.redis.client.url import ClusterNodes, Deployment

@@ -23,8 +23,6 @@ the lookup relies on views for ownership (`uses_views`).
     * this process rejoins after its removal    register only when the majority can reach it
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Mapping, Sequence

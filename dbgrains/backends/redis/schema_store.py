@@ -1,7 +1,5 @@
 """A cluster's recorded schemas, as the fields of one hash."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 
 from dbgrains.backends.redis.client.client import ScriptClient, as_text, hash_fields

@@ -4,8 +4,6 @@ Use it to compare machines, networks and databases. For the project's own benchm
 run `make bench` in a checkout.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import uuid

@@ -1,7 +1,5 @@
 """`dbgrains call`: call a grain method with JSON arguments."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Annotated

@@ -1,7 +1,5 @@
 """`dbgrains members`, `where` and `activations`: inspect a running cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Annotated, TypedDict

@@ -1,7 +1,5 @@
 """`dbgrains dashboard`: serve a cluster's dashboard on localhost."""
 
-from __future__ import annotations
-
 import socket
 from typing import Annotated, Final
 

@@ -1,7 +1,5 @@
 """`dbgrains demo`: run the demo in `dbgrains/demo/`."""
 
-from __future__ import annotations
-
 import sys
 from typing import Annotated
 

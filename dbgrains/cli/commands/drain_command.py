@@ -1,7 +1,5 @@
 """`dbgrains drain`: shut one member down gracefully."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Annotated, Any, Final

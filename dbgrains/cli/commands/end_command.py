@@ -1,7 +1,5 @@
 """`dbgrains end`: deactivate a grain, even if it is stuck in a method."""
 
-from __future__ import annotations
-
 import sys
 
 from dbgrains.cli.observer import Address, observing

@@ -1,7 +1,5 @@
 """`dbgrains events`: list recent membership events."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

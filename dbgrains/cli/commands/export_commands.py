@@ -1,7 +1,5 @@
 """`dbgrains export` and `dbgrains import`: back up grain data, or move it to another database."""
 
-from __future__ import annotations
-
 import math
 import os
 import sys

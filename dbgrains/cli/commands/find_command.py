@@ -1,7 +1,5 @@
 """`dbgrains find` and `dbgrains index`: query grains by their stored state, whether or not they are active."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import sys

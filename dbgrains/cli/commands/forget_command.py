@@ -1,7 +1,5 @@
 """`dbgrains forget`: delete all stored data of one grain, or of the grains whose identities have a prefix."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Sequence

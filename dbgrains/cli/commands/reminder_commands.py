@@ -1,7 +1,5 @@
 """`dbgrains jobs` and `dbgrains reminders`: list scheduled and failed entries, and retry or remove them."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """`dbgrains run`: run an application's cluster in one or more member processes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

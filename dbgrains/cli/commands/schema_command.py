@@ -1,7 +1,5 @@
 """`dbgrains schema`: print the DDL of the PostgreSQL tables."""
 
-from __future__ import annotations
-
 from dbgrains.backends.postgres.schema import migration_sql
 
 

@@ -1,7 +1,5 @@
 """`dbgrains top`: show live cluster activity until Ctrl-C."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

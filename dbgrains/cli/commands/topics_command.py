@@ -1,7 +1,5 @@
 """`dbgrains topics`: active topics, their subscribers, retained messages and dead letters."""
 
-from __future__ import annotations
-
 import sys
 from datetime import datetime
 from typing import Annotated

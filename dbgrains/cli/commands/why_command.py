@@ -1,7 +1,5 @@
 """`dbgrains why`: diagnose why a grain does not respond."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Annotated, Final

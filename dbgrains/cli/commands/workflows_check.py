@@ -1,7 +1,5 @@
 """`dbgrains workflows --check`: check stored runs, reminders and jobs against local code, before it is deployed."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """`dbgrains workflows`: list, show and repair the runs of workflows."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -4,8 +4,6 @@ Run it next to a member: `kubectl exec deploy/shop -- dbgrains doctor`. The chec
 nothing outside a container.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The result type of the `dbgrains doctor` checks."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -1,16 +1,12 @@
 """Check for jobs and reminders that have failed, refer to a missing method or are overdue."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.cli.doctor.finding import Finding
 from dbgrains.jobs.queue.messages import JobProblem, ReminderRow
 from dbgrains.jobs.queue.stepped_jobs import HAS_STEPS, REMEDY
 from dbgrains.management.client.reminders import read_job_problems
-
-if TYPE_CHECKING:
-    from dbgrains.api.cluster import Cluster
+lazy from dbgrains.api.cluster import Cluster
 
 NAMED_MAX: Final = 3
 

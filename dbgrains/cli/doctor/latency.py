@@ -1,7 +1,5 @@
 """Check that a server responds fast enough for lease renewals."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Awaitable, Callable

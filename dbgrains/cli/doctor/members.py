@@ -4,8 +4,6 @@ A dead member and a wrong address cause the same connection error. They differ i
 registration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import Final

@@ -1,7 +1,5 @@
 """Check a PostgreSQL server: its version, latency, durability, disk, free connections and tables. Changes nothing."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from dbgrains.api.cluster import Cluster

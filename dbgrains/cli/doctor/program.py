@@ -3,8 +3,6 @@
 An in-memory TLS handshake with the application's own certificate finds errors that would make other members reject it.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Check for workflow runs that need an operator."""
 
-from __future__ import annotations
-
 import shlex
 from typing import Final
 

@@ -1,7 +1,5 @@
 """`dbgrains migrate`: its options, and which of its three uses they select."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import redirect_stdout

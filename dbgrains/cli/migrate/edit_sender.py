@@ -1,11 +1,9 @@
 """EditSender: has members make the writes of `migrate` and `state put`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.pid import PID
 from dbgrains.cli.observer import Observer
@@ -20,9 +18,7 @@ from dbgrains.migration.service import (
     StatesEdited,
 )
 from dbgrains.repair.put import PutState
-
-if TYPE_CHECKING:
-    from dbgrains.model.topology import Member
+lazy from dbgrains.model.topology import Member
 
 WRITES_MAX: Final = 100
 """Grains that are written concurrently. A call waits for at most this many."""

@@ -1,7 +1,5 @@
 """`dbgrains migrate --schema-file`: compares the code with a file, and writes that file. It opens no database."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

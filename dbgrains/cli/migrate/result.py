@@ -1,7 +1,5 @@
 """Result: what `dbgrains migrate` has found, and how it prints that."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

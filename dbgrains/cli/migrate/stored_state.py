@@ -1,7 +1,5 @@
 """StateScan: checks the state of all grains, and has the outdated values rewritten."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection
 from typing import Final

@@ -1,7 +1,5 @@
 """Checks the runs, jobs, reminders and retained messages of a database. `workflows --check` shares the same reads."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import msgspec

@@ -1,7 +1,5 @@
 """`dbgrains state`: its options and its output."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import nullcontext, redirect_stdout

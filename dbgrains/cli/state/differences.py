@@ -1,7 +1,5 @@
 """Describes the changes of a dry run, with a line such as `data.status: "open" -> "closed"` for each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """FileCheck: validates all lines of a file against the stored grains, and plans their changes."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Iterator
 from functools import cache
 from typing import Final

@@ -1,7 +1,5 @@
 """`dbgrains state get`: reads the complete state of grains from the database."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Reads the JSON objects of a file one at a time: from lines, indented, or as the items of one array."""
 
-from __future__ import annotations
-
 import codecs
 import json
 import re

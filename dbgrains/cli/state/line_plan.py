@@ -5,8 +5,6 @@ three things are compared for each state: what was read, what the line says, and
 states are written, and `--merge` can allow changes of the others. A grain is written whole or not at all.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from enum import Enum, auto

@@ -1,7 +1,5 @@
 """Line: one grain in the output of `get`, and in the input of `put`."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from hashlib import blake2b
 from typing import Final, NamedTuple

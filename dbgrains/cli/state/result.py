@@ -1,7 +1,5 @@
 """Result: what `dbgrains state put` has done, and how it prints that."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

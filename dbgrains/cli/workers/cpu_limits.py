@@ -1,7 +1,5 @@
 """How many CPUs this process can use, given its affinity and the quotas of its control groups."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

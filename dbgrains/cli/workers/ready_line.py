@@ -3,8 +3,6 @@
 The supervisor never imports the application, so each worker reports which cluster and database it uses.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -5,8 +5,6 @@ every worker on a loopback socket that the worker inherited. A query is one conn
 the name of a probe or `metrics`, and the worker replies and closes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Generator, Mapping

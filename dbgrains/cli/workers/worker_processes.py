@@ -8,8 +8,6 @@ outlive it. The processes that a crashed worker has started end with it, unless 
 A single worker inherits stdin, so that `pdb` can read the terminal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

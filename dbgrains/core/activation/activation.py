@@ -10,13 +10,11 @@ from a plain actor in three ways:
 `typed_cell.py` has the subclass for grains with methods.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import WeakSet
 
 from dbgrains.actor.cells import queries as cell_queries
@@ -47,18 +45,16 @@ from dbgrains.core.grains.streams import StreamNext
 from dbgrains.errors import ActorFailedError, QueueTimeoutError, RequestError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, OWN_MESSAGE_HEADER, RESENT_HEADER
 from dbgrains.model.identity import ClusterIdentity, key_form
-
-if TYPE_CHECKING:
-    from dbgrains.actor.context import CapturedContext
-    from dbgrains.actor.fence import Fence
-    from dbgrains.actor.future import Future
-    from dbgrains.actor.props import Props
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.activation.pending_activation import PendingActivation
-    from dbgrains.core.activation.protocols import ActivationClient, ActivationHost
-    from dbgrains.core.grains.context import TypedGrain
-    from dbgrains.core.grains.kind import ClusterKind
-    from dbgrains.interfaces.plugins import Granted
+lazy from dbgrains.actor.context import CapturedContext
+lazy from dbgrains.actor.fence import Fence
+lazy from dbgrains.actor.future import Future
+lazy from dbgrains.actor.props import Props
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.activation.pending_activation import PendingActivation
+lazy from dbgrains.core.activation.protocols import ActivationClient, ActivationHost
+lazy from dbgrains.core.grains.context import TypedGrain
+lazy from dbgrains.core.grains.kind import ClusterKind
+lazy from dbgrains.interfaces.plugins import Granted
 
 
 class GrainCell(ActorCell):

@@ -3,13 +3,11 @@
 Plain requests from other members skip this module when their grain is active: they find the activation by its name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX
@@ -30,13 +28,10 @@ from dbgrains.model.headers import (
     REMINDER_HEADER,
     UNSURE_HEADER,
 )
-
-if TYPE_CHECKING:
-    from dbgrains.actor.mailbox import Queued
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.grains.host import HostCluster
-
+lazy from dbgrains.actor.mailbox import Queued
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.grains.host import HostCluster
 
 _SKIP_EVICTION_CHECK: Final = inf
 """A time of a first attempt that is later than any removal, so the idempotency cache cannot have lost the key."""

@@ -6,19 +6,14 @@ once into a `Finder`: a function that returns the current receiver, and is calle
     @enter/<kind>/<identity>    like @place, but always through the activator, for deduplication and probes
 """
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.process import Headers, Process, Sender
 from dbgrains.errors import InvalidIdentityError
 from dbgrains.model.identity import ClusterIdentity, check_name, from_key_form
-
-if TYPE_CHECKING:
-    from dbgrains.actor.mailbox import Queued
-    from dbgrains.actor.process_registry import Finder, ProcessRegistry
-    from dbgrains.core.activation.activator import Activator
+lazy from dbgrains.actor.mailbox import Queued
+lazy from dbgrains.actor.process_registry import Finder, ProcessRegistry
+lazy from dbgrains.core.activation.activator import Activator
 
 
 def serve_grain_names(registry: ProcessRegistry, activator: Activator) -> None:

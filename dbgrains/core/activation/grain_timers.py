@@ -3,11 +3,9 @@
 A tick is a call message without a sender, so it takes the path of any call, and the method's decorators apply.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.timers import OwnTimer, timer_of
@@ -17,11 +15,9 @@ from dbgrains.core.activation.hosted_grain import contract_in
 from dbgrains.core.activation.turns.task_marker import Unmarked
 from dbgrains.core.grains.reference import attribute_of
 from dbgrains.errors import ConfigError
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.grains.context import GrainBase
-    from dbgrains.core.grains.method import CallMessage
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.grains.context import GrainBase
+lazy from dbgrains.core.grains.method import CallMessage
 
 
 class GrainTimers:

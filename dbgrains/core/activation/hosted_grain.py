@@ -1,13 +1,8 @@
 """Typed access from an activation to the application's grain, for the capabilities that work with it."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.core.grains.context import GrainBase
-    from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.grains.context import GrainBase
+lazy from dbgrains.core.grains.contract import GrainContract
 
 
 def grain_in(cell: ActivationView) -> GrainBase | None:

@@ -4,13 +4,12 @@ An identity is in `HostedKind.active`, in `HostedKind.pending`, or in neither. A
 one dict entry. A pending identity is being activated or deactivated: `pending_activation.py` has the phases.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.actor.mailbox import Overflow, bounded
 from dbgrains.actor.mailbox.batching import MessageBatch
@@ -23,17 +22,13 @@ from dbgrains.core.overload.shedding import KindLoad
 from dbgrains.core.overload.turn_limit import TurnLimit
 from dbgrains.errors import DbgrainsError, MovedError, StorageUnavailableError
 from dbgrains.util.backoff import backoff_s
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from dbgrains.actor.mailbox import Queued
-    from dbgrains.actor.process import Headers, Sender
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.protocols import ActivationHost
-    from dbgrains.core.grains.context import ActivationContext
-    from dbgrains.core.grains.kind import ClusterKind
-    from dbgrains.core.grains.method import CallMessage
+lazy from dbgrains.actor.mailbox import Queued
+lazy from dbgrains.actor.process import Headers, Sender
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.protocols import ActivationHost
+lazy from dbgrains.core.grains.context import ActivationContext
+lazy from dbgrains.core.grains.kind import ClusterKind
+lazy from dbgrains.core.grains.method import CallMessage
 
 BACKOFF_MIN_S: Final = 0.2
 

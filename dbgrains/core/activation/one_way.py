@@ -12,22 +12,18 @@ No caller retries an accepted call, so the receiver is responsible for it from t
     deactivation    a call that has not started goes to the next activation, or to `Activator.resend_oneway`
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from dbgrains.actor.mailbox import Mailbox, Queued
 from dbgrains.actor.mailbox.backpressure import WaitEntry
 from dbgrains.actor.process import ABANDONED, Headers, ReplyTo, Sender
 from dbgrains.errors import DbgrainsError, Outcome
 from dbgrains.model.headers import ONEWAY_CALLER_HEADER, RESENT_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.actor.pid import PID
+lazy from dbgrains.actor.pid import PID
 
 
 class OnewaySender(ReplyTo):

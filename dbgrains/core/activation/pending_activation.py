@@ -6,12 +6,10 @@
 activation is claimed only after the previous one is released, so a member never has two activations of one identity.
 """
 
-from __future__ import annotations
-
 import asyncio
 from enum import Enum
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.process import ABANDONED, Headers, ReplyTo, is_abandoned, turn_not_reached
 from dbgrains.core.activation.request_queue import RequestQueue
@@ -19,11 +17,9 @@ from dbgrains.core.activation.turns.call_chain import CALLS_MAX
 from dbgrains.core.grains.context import DataRequest
 from dbgrains.errors import DbgrainsError
 from dbgrains.model.headers import CHAIN_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.actor.mailbox import Queued
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.actor.mailbox import Queued
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
 
 
 class Phase(Enum):

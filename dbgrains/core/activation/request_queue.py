@@ -4,17 +4,12 @@ A request is parked while its grain is being located, activated or migrated, and
 A queue only orders and counts its requests. Each request times out at its own deadline, and its owner then removes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.mailbox.backpressure import held_bytes
 from dbgrains.errors import OverloadedError
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.config import ClusterConfig
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.config import ClusterConfig
 
 
 class QueueLimit:

@@ -25,13 +25,11 @@ host knows that age, and passes the limit to callers in `StorageUnavailableError
 but for that wait. This is the only exception to fencing: see `hold_reply`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.cells.status import RUNNING
 from dbgrains.actor.process import Headers
@@ -49,13 +47,10 @@ from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import DbgrainsError, Outcome, RequestError, StorageUnavailableError
 from dbgrains.model.error_messages import REPLY_WITHHELD
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, REMINDER_HEADER, RUN_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.actor.fence import Fence
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.core.grains.context import StoreSession
-
+lazy from dbgrains.actor.fence import Fence
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.grains.context import StoreSession
 
 RENEWAL_S: Final = 0.75
 """The further wait for a lease that has expired in the outage: the default interval between its renewals."""

@@ -1,7 +1,5 @@
 """What a member and its turns record about an outage of the state store. `short_outage.py` has the rule for waits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

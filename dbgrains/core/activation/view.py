@@ -4,20 +4,16 @@ The cell is one object with six classes, from `Cell` to `TypedCell`. Code outsid
 member here, so that a change of the cell shows what depends on it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
+from dbgrains.core.activation.hosted_kind import HostedKind
 from dbgrains.core.grains.context import ActivationContext
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Sender
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.activation.pending_activation import PendingActivation
-    from dbgrains.core.activation.turns.running_turns import RunningTurns
-    from dbgrains.core.activation.turns.turn import Turn
-    from dbgrains.errors import RequestError
+lazy from dbgrains.actor.process import Sender
+lazy from dbgrains.core.activation.pending_activation import PendingActivation
+lazy from dbgrains.core.activation.turns.running_turns import RunningTurns
+lazy from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.errors import RequestError
 
 
 class ActivationView(ActivationContext, Protocol):

@@ -6,20 +6,15 @@ peer connects, and pass each message of a client to its `Access.guard`, which is
 The rules are in `config/access`. A denial tells the caller which permission it lacks, and the log names the caller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from dbgrains.config import AccessPolicy, Action, Names, name_of
 from dbgrains.core.cluster.client_guard import ClientGuard
 from dbgrains.errors import AccessDeniedError
 from dbgrains.logs.logger import get_logger
 from dbgrains.remote.authorization import RejectionLog
-
-if TYPE_CHECKING:
-    from dbgrains.remote.handshake import Hello
-    from dbgrains.remote.serializer import Serializers
+lazy from dbgrains.remote.handshake import Hello
+lazy from dbgrains.remote.serializer import Serializers
 
 log = get_logger(__name__)
 

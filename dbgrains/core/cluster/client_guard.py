@@ -9,12 +9,10 @@ A message is permitted if the client may reach everything that it names:
 tests/integration/core/cluster/test_access_table.py has the result of every request for every role.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -30,13 +28,11 @@ from dbgrains.model.headers import OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEA
 from dbgrains.model.identity import GROUP_KIND, LIMIT_KIND, ClusterIdentity, encoded, from_key_form
 from dbgrains.model.reach import Call, Read
 from dbgrains.remote.serializer import GRAIN, EncodedMessage, split_wire_type
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Process
-    from dbgrains.config import AccessPolicy
-    from dbgrains.core.cluster.access import Access
-    from dbgrains.remote.frame import Extras
-    from dbgrains.remote.serializer import Decode, Serializers, WireType
+lazy from dbgrains.actor.process import Process
+lazy from dbgrains.config import AccessPolicy
+lazy from dbgrains.core.cluster.access import Access
+lazy from dbgrains.remote.frame import Extras
+lazy from dbgrains.remote.serializer import Decode, Serializers, WireType
 
 GRAINS: Final = frozenset(("@grain", "@place", "@enter"))
 """The process namespaces that address grains; see `serve_grain_names`."""

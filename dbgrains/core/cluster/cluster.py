@@ -5,11 +5,9 @@ belongs to one membership is in a `Node`. `Lifecycle` decides when to join and l
 inherited call path to the current node.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from dbgrains.actor.propagation import Propagation, Propagator
 from dbgrains.actor.system import ActorSystem
@@ -32,17 +30,15 @@ from dbgrains.interfaces.plugins import StrictLookup
 from dbgrains.remote.remote import Remote
 from dbgrains.remote.serializer import Serializers
 from dbgrains.remote.transport.health import Health
-
-if TYPE_CHECKING:
-    from dbgrains.core.grains.contract import GrainContract
-    from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.core.membership.member_list import MemberList
-    from dbgrains.core.messaging.dispatcher import Dispatcher
-    from dbgrains.interfaces.plugins import ClusterProvider, ExtensionOf, IdentityLookup
-    from dbgrains.interfaces.state_store import StateStore
-    from dbgrains.model.identity import ClusterIdentity
-    from dbgrains.model.topology import Member
-    from dbgrains.remote.transport import Transport
+lazy from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.core.membership.member_list import MemberList
+lazy from dbgrains.core.messaging.dispatcher import Dispatcher
+lazy from dbgrains.interfaces.plugins import ClusterProvider, ExtensionOf, IdentityLookup
+lazy from dbgrains.interfaces.state_store import StateStore
+lazy from dbgrains.model.identity import ClusterIdentity
+lazy from dbgrains.model.topology import Member
+lazy from dbgrains.remote.transport import Transport
 
 
 class CoreCluster(MessagingClient, GrainCalls):

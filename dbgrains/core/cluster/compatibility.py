@@ -3,22 +3,18 @@
 `membership/join_check` has the rules. This module feeds it the results of handshakes, and acts on its verdicts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.cluster.phase import MEMBER_PHASES, Phase
 from dbgrains.core.membership.join_check import JoinCheck
 from dbgrains.errors import HandshakeError
 from dbgrains.remote.handshake import CLIENT_PREFIX, RejectionCode
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.remote.events import EndpointConnected, EndpointRejected
-    from dbgrains.remote.handshake import Hello
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.remote.events import EndpointConnected, EndpointRejected
+lazy from dbgrains.remote.handshake import Hello
 
 JOIN_CHECK_S: Final = 1.0
 """The maximum wait for the first member to accept or reject this process. It usually takes one round trip, and the

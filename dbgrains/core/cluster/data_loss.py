@@ -10,16 +10,12 @@ The signal arrives a little late, and at different times on different members. C
 without a write therefore does not rely on it, and asks the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.cluster.notice import MemberNotice
-
-if TYPE_CHECKING:
-    from dbgrains.actor.event_stream import Subscription
-    from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.actor.event_stream import Subscription
+lazy from dbgrains.actor.system import ActorSystem
 
 POSSIBLE_DATA_LOSS: Final = "history broke"
 """The name of the signal, for `ClusterServices.notify`."""

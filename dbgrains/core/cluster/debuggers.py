@@ -4,8 +4,6 @@ Only the stack shows that. A trace function may belong to coverage.py or a profi
 using it, and debugpy may listen for months without a client. An audit hook would slow down the whole process.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from types import FrameType

@@ -5,28 +5,24 @@
 * A `Slot` stores a capability's object on a cluster, and finds it again with its type.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from dbgrains.actor.process import Process
 from dbgrains.concurrency.tasks import ends_task
+from dbgrains.core.activation.protocols import AroundJob, BeforeReminder
+from dbgrains.core.cluster.node import Node
 from dbgrains.errors import ConfigError
 from dbgrains.errors.failure_text import failure_fields, repr_of
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Process
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.activation.protocols import AroundJob, BeforeReminder
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.core.membership.member_list import TopologyChanged
-    from dbgrains.core.messaging.dispatcher import Dispatcher
-    from dbgrains.interfaces.plugins import ExtensionOf
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.membership.member_list import TopologyChanged
+lazy from dbgrains.core.messaging.dispatcher import Dispatcher
+lazy from dbgrains.interfaces.plugins import ExtensionOf
 
 EXTENSION_SHARE: Final = 0.25
 """Fraction of `shutdown_timeout_s` that each extension gets to stop, and that queued calls get to start."""

@@ -1,7 +1,5 @@
 """HardFence: has the kernel kill the process if its event loop cannot suspend grains before their lease expires."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Callable

@@ -4,19 +4,15 @@ They are produced on the event loop, never in a thread, so a member with a block
 declared dead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.membership.heartbeat import ActorStatistics, MemberHeartbeat, MemberState
 from dbgrains.version import __version__
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.model.topology import Member
-    from dbgrains.util.clock import CoarseClock
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.model.topology import Member
+lazy from dbgrains.util.clock import CoarseClock
 
 LAG_INTERVAL_S: Final = 0.1
 """The interval between measurements of event loop lag."""

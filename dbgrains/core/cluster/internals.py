@@ -4,10 +4,9 @@ Every plain name on `Cluster` is public for good. So what only capabilities and 
 which may change with any release.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import Coroutine, Mapping
+from typing import Any
 
 from dbgrains.core.activation.methods.interceptor import Interceptor
 from dbgrains.core.cluster.extensions import Hooks
@@ -17,24 +16,20 @@ from dbgrains.errors import ClusterStateError
 from dbgrains.interfaces.capabilities import storage_of
 from dbgrains.interfaces.database_check import CheckedStore
 from dbgrains.model.topology import by_age
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine, Mapping
-
-    from dbgrains.actor.process import Headers
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.core.grains.contract import GrainContract
-    from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.core.messaging.call import ClusterCall
-    from dbgrains.core.messaging.location_cache import PidCacheStatistics
-    from dbgrains.errors import ClusterNotRunningError
-    from dbgrains.interfaces.full_state_store import FullStateStore
-    from dbgrains.interfaces.state_store import StateStore
-    from dbgrains.model.topology import Member
-    from dbgrains.remote.remote import Remote
-    from dbgrains.remote.serializer import Serializers
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.core.messaging.call import ClusterCall
+lazy from dbgrains.core.messaging.location_cache import PidCacheStatistics
+lazy from dbgrains.errors import ClusterNotRunningError
+lazy from dbgrains.interfaces.full_state_store import FullStateStore
+lazy from dbgrains.interfaces.state_store import StateStore
+lazy from dbgrains.model.topology import Member
+lazy from dbgrains.remote.remote import Remote
+lazy from dbgrains.remote.serializer import Serializers
 
 
 def internals(cluster: CoreCluster) -> ClusterInternals:

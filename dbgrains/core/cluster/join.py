@@ -7,10 +7,8 @@
 5. Wait until they accept its settings (`compatibility`) and can connect to it (`reachability`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.core.activation.delivery import Activate
 from dbgrains.core.activation.grain_names import serve_grain_names
@@ -30,12 +28,10 @@ from dbgrains.remote.events import EndpointConnected, EndpointRejected, Endpoint
 from dbgrains.remote.handshake import CLIENT_PREFIX, Hello, joined_again
 from dbgrains.remote.verified_peers import RenewalSource
 from dbgrains.util.clock import SystemClock
-
-if TYPE_CHECKING:
-    from dbgrains.actor.event_stream import Subscription
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.interfaces.plugins import ClusterProvider, IdentityLookup
-    from dbgrains.remote.remote import Remote
+lazy from dbgrains.actor.event_stream import Subscription
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.interfaces.plugins import ClusterProvider, IdentityLookup
+lazy from dbgrains.remote.remote import Remote
 
 
 class JoinProcedure:

@@ -5,19 +5,14 @@ valid. If the registration has expired and the provider's database is unreachabl
 calls fail as not started instead of waiting. The database lookup does the same for its leases.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING
 
 from dbgrains.config import LAPSED_WAIT_S
 from dbgrains.errors import StorageUnavailableError
 from dbgrains.interfaces.plugins import StoredProvider
 from dbgrains.util.clock import SHORTEST_TIMER_S
-
-if TYPE_CHECKING:
-    from dbgrains.actor.fence import Fence
-    from dbgrains.interfaces.plugins import ClusterProvider, ClusterServices
+lazy from dbgrains.actor.fence import Fence
+lazy from dbgrains.interfaces.plugins import ClusterProvider, ClusterServices
 
 
 class LapsedRegistration:

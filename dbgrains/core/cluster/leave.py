@@ -10,12 +10,10 @@ For a member that has fully joined, a graceful shutdown runs these steps:
 A step that fails or times out is logged, and the next one still runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.core.activation.grain_names import stop_serving_grain_names
 from dbgrains.core.activation.lifecycle.drain import drain, drop, fence_all
@@ -26,14 +24,12 @@ from dbgrains.core.messaging.relay import asker_of, close_relay
 from dbgrains.errors.failure_text import failure_fields
 from dbgrains.logs.logger import get_logger
 from dbgrains.remote.link import LinkReply
-
-if TYPE_CHECKING:
-    from dbgrains.actor.mailbox import Queued
-    from dbgrains.core.cluster.garbage_collection.manager import GcManager
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.core.cluster.watchdog import Watchdog
-    from dbgrains.interfaces.plugins import ClusterProvider, OrderedProvider
-    from dbgrains.model.topology import Member
+lazy from dbgrains.actor.mailbox import Queued
+lazy from dbgrains.core.cluster.garbage_collection.manager import GcManager
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.cluster.watchdog import Watchdog
+lazy from dbgrains.interfaces.plugins import ClusterProvider, OrderedProvider
+lazy from dbgrains.model.topology import Member
 
 OTHERS_LEAVE_WITHIN_S: Final = 1.0
 """The time for the announcements of members that were shut down together with this one to arrive."""

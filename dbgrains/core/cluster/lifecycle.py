@@ -8,14 +8,12 @@
 Each transition runs in its own task, so cancelling a caller never leaves one half done.
 """
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.actor.system import STOPPING
 from dbgrains.concurrency.tasks import is_cancelled, new_task
@@ -27,10 +25,8 @@ from dbgrains.errors import ClusterNotRunningError, DbgrainsError, StorageError,
 from dbgrains.errors.failure_text import failure_fields
 from dbgrains.logs.logger import get_logger
 from dbgrains.util.backoff import Failures, RestartPolicy, backoff_s
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.cluster.garbage_collection.freezer import Freezer
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.garbage_collection.freezer import Freezer
 
 REJOIN_PAUSE_MAX_S: Final = 30.0
 """Maximum backoff before a member that is blocked repeatedly rejoins."""

@@ -11,15 +11,14 @@ the provider and the lookup receive.
 `join` and `leave` have the two procedures, and `topology` reacts to changes of the other members.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any
+from random import Random
+from typing import Any
 
 from dbgrains.actor.cells.cell import Cell
 from dbgrains.actor.fence import Fence
@@ -55,19 +54,14 @@ from dbgrains.model.contract import Fingerprints
 from dbgrains.model.topology import NO_VIEW, Member, Topology, View
 from dbgrains.remote.events import EndpointRejected
 from dbgrains.remote.handshake import HandshakeRefusedError, Lane
-
-if TYPE_CHECKING:
-    import random
-
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.cluster.extensions import NodePlugin
-    from dbgrains.core.cluster.garbage_collection.manager import GcManager
-    from dbgrains.core.messaging.dispatcher import Dispatcher
-    from dbgrains.errors import DbgrainsError
-    from dbgrains.interfaces.plugins import Activation, Answer
-    from dbgrains.model.identity import ClusterIdentity
-    from dbgrains.util.clock import Clock
-
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.extensions import NodePlugin
+lazy from dbgrains.core.cluster.garbage_collection.manager import GcManager
+lazy from dbgrains.core.messaging.dispatcher import Dispatcher
+lazy from dbgrains.errors import DbgrainsError
+lazy from dbgrains.interfaces.plugins import Activation, Answer
+lazy from dbgrains.model.identity import ClusterIdentity
+lazy from dbgrains.util.clock import Clock
 
 log = get_logger(__name__)
 
@@ -243,7 +237,7 @@ class Node:
         return self.system.clock
 
     @property
-    def random(self) -> random.Random:
+    def random(self) -> Random:
         return self.system.random
 
     @property

@@ -1,7 +1,5 @@
 """MemberNotice: an event of this member that operators should see."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -1,7 +1,5 @@
 """The phases of an incarnation, and the policies by which it joins and leaves."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

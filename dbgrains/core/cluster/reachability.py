@@ -3,18 +3,14 @@
 A process that can only make outgoing connections would be assigned grains that no member can call.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.cluster.phase import JoinPolicy, Phase
 from dbgrains.errors import UnreachableError
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.model.topology import Member
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.model.topology import Member
 
 REACHED_BY_MAX: Final = 15
 """The size of the sample of members that are asked to connect to this one."""

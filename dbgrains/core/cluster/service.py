@@ -5,11 +5,9 @@ checks its caller itself. Either way the caller gets a reply or an error.
 `ask_in_turn` is the caller's side, for a request that several members can serve.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from inspect import iscoroutinefunction
-from typing import TYPE_CHECKING, Any, NamedTuple, get_type_hints
+from typing import Any, NamedTuple, get_type_hints
 
 from dbgrains.actor.pid import PID
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
@@ -28,11 +26,9 @@ from dbgrains.errors.failure_text import failure_fields, summary_of, text_of
 from dbgrains.interfaces.plugins import Answer
 from dbgrains.logs.logger import get_logger
 from dbgrains.remote.link import LinkReply
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.model.topology import Member
-    from dbgrains.remote.remote import Remote
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.model.topology import Member
+lazy from dbgrains.remote.remote import Remote
 
 log = get_logger(__name__)
 

@@ -1,17 +1,12 @@
 """What jobs, topics and workflows offer to the layers that cannot import them."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, Protocol
+from collections.abc import Sequence
+from typing import Final, Protocol
 
 from dbgrains.core.cluster.extensions import Slot
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from dbgrains.actor.process import Headers
-    from dbgrains.core.grains.method import CallMessage
-    from dbgrains.model.identity import ClusterIdentity
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.core.grains.method import CallMessage
+lazy from dbgrains.model.identity import ClusterIdentity
 
 
 class JobTracker(Protocol):

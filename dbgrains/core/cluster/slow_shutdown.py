@@ -1,14 +1,10 @@
 """Logs what a shutdown is waiting for, once it has taken longer than an operator would expect."""
 
-from __future__ import annotations
-
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activator import Activator
+lazy from dbgrains.core.activation.activator import Activator
 
 SLOW_SHUTDOWN_S: Final = 2.0
 

@@ -7,8 +7,6 @@ outcome within `pinned`. The store checks the pin once it has a connection, and 
 Only PostgreSQL can recognize a failover. `Epochs` gives a run the same guard on every other store.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Final
 

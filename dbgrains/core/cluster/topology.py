@@ -4,27 +4,21 @@ The gossiper decides which members are alive, suspected or blocked (`membership/
 decisions on to the location cache, the dispatcher, the lookup, the connections and the event stream.
 """
 
-from __future__ import annotations
-
+import asyncio
 import math
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from dbgrains.core.membership.block_list import MemberBlocked, MemberCleared
 from dbgrains.core.membership.heartbeat import GossipKeys
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.topology import Member, Topology, View, by_age
 from dbgrains.remote.transport import addresses
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.core.membership.blocks import BlockEntry
-    from dbgrains.core.membership.gossip_state import Update
-    from dbgrains.core.membership.member_list import TopologyChanged
-    from dbgrains.remote.events import EndpointTerminated
-    from dbgrains.remote.handshake import Hello
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.membership.blocks import BlockEntry
+lazy from dbgrains.core.membership.gossip_state import Update
+lazy from dbgrains.core.membership.member_list import TopologyChanged
+lazy from dbgrains.remote.events import EndpointTerminated
+lazy from dbgrains.remote.handshake import Hello
 
 log = get_logger(__name__)
 

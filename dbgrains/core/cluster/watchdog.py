@@ -1,7 +1,5 @@
 """Watchdog: reports the turn that blocks the event loop, in the log and as an event. It notices debuggers too."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

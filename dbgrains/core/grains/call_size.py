@@ -4,8 +4,6 @@ Encoding each local call would cost more than the call itself. So a reference's 
 strings, bytes and encoded payloads, in generated code. A method whose values have a fixed size gets no such code.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Errors and warnings about grain classes. Each names the attribute and, if known, the line that defines it."""
 
-from __future__ import annotations
-
 import warnings
 from pathlib import Path
 from typing import NoReturn

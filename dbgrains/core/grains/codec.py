@@ -11,8 +11,6 @@ wherever the grain runs. `sharing_test` returns that check as Python source, bec
 function is several times faster than calling a predicate.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import decimal

@@ -3,8 +3,6 @@
 A contract is immutable. Generated code declares it, and `contract_reader` derives it from a grain class.
 """
 
-from __future__ import annotations
-
 from collections.abc import (
     Callable,
     Container,
@@ -13,7 +11,6 @@ from collections.abc import (
 )
 from dataclasses import replace
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 from dbgrains.core.grains.codec import TypedArguments, TypedValue
 from dbgrains.core.grains.method import GrainMethod
@@ -29,9 +26,7 @@ from dbgrains.model.contract import (
 )
 from dbgrains.model.identity import check_name
 from dbgrains.serialization.description import CallDescriber
-
-if TYPE_CHECKING:
-    from dbgrains.remote.serializer import Serializers
+lazy from dbgrains.remote.serializer import Serializers
 
 log = get_logger(__name__)
 

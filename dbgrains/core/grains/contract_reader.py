@@ -4,8 +4,6 @@ It runs when the class is defined, and reports mistakes with file and line. If a
 class is read again when its contract is first needed.
 """
 
-from __future__ import annotations
-
 import builtins
 import inspect
 import re
@@ -22,7 +20,7 @@ from collections.abc import (
     Mapping,
 )
 from functools import cache, cached_property, partial, partialmethod
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from dbgrains.core.grains.class_errors import reject, source_of, warn
 from dbgrains.core.grains.codec import Parameter, TypedArguments, TypedValue, bare_classes, may_be_shared, shape_of
@@ -40,9 +38,6 @@ from dbgrains.model.contract import (
 )
 from dbgrains.serialization import annotations as typed
 from dbgrains.util.introspection import annotations_of, class_scope, signature, type_hints
-
-if TYPE_CHECKING:
-    pass
 
 _STREAMS: Final = (AsyncIterator, AsyncIterable, AsyncGenerator, abc.AsyncIterator)
 

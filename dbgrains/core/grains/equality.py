@@ -3,8 +3,6 @@
 Two activations of one grain stay unequal, so that a cache that is keyed by `self` never mixes them up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import is_dataclass
 from functools import partialmethod

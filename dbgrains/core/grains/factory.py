@@ -6,8 +6,6 @@ manager that is exited when the grain is deactivated. A dependency provider may 
 that need none of this are constructed synchronously.
 """
 
-from __future__ import annotations
-
 import inspect
 import types
 import typing

@@ -4,8 +4,6 @@ A hook may be a plain `def`; it is wrapped here, so that the activation can awai
 resembles a hook gets a warning, because it would never be called.
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Mapping

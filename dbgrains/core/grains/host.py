@@ -1,16 +1,12 @@
 """The type of `ActorSystem.cluster` for the packages below `dbgrains.core.cluster`, which cannot import its class."""
 
-from __future__ import annotations
+from collections.abc import Mapping
+from typing import Protocol
 
-from typing import TYPE_CHECKING, Protocol
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from dbgrains.config import ClusterConfig
-    from dbgrains.core.grains.contract import GrainContract
-    from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.remote.remote import Remote
+from dbgrains.config import ClusterConfig
+lazy from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.remote.remote import Remote
 
 
 class SizeCheck(Protocol):

@@ -1,7 +1,5 @@
 """The idempotency key header of a call. `activation.idempotency.deduplication` acts on it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The identities that applications pass. Inside dbgrains, an identity is always a string."""
 
-from __future__ import annotations
-
 from typing import cast
 from uuid import UUID
 

@@ -1,11 +1,9 @@
 """Rejects method decorators that have no effect where they are written."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Container
 from types import FunctionType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.grains.class_errors import reject
 from dbgrains.core.grains.hooks import HOOKS
@@ -13,9 +11,7 @@ from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import ConfigError
 from dbgrains.logs.logger import get_logger
 from dbgrains.serialization.references import is_grain_class
-
-if TYPE_CHECKING:
-    from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.core.grains.method import GrainMethod
 
 _IN_CONTRACT: Final = frozenset({"idempotent", "oneway", "readonly", "reentrant", "workflow"})
 """The decorators on which callers and hosts must agree."""

@@ -3,23 +3,18 @@
 Without it, a missing method would only fail at the first activation, and wrong parameters at the first call.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterator
 from difflib import get_close_matches
 from functools import partial
-from typing import TYPE_CHECKING
 
 from dbgrains.core.grains.class_errors import source_of
 from dbgrains.errors import ConfigError
 from dbgrains.util.can_wait import function_behind
 from dbgrains.util.introspection import objects_named_by, signature
-
-if TYPE_CHECKING:
-    from dbgrains.core.grains.context import GrainBase
-    from dbgrains.core.grains.contract import GrainContract
-    from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.core.grains.context import GrainBase
+lazy from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.core.grains.method import GrainMethod
 
 
 def check_factory(contract: GrainContract, factory: object, base: type[GrainBase]) -> None:

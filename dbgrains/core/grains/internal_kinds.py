@@ -1,14 +1,9 @@
 """Tells the kinds that dbgrains registers from those of the application."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 from dbgrains.model.identity import is_system_kind
-
-if TYPE_CHECKING:
-    from dbgrains.core.grains.kind import ClusterKind
+lazy from dbgrains.core.grains.kind import ClusterKind
 
 
 def internal_kind_names(kinds: Collection[ClusterKind]) -> set[str]:

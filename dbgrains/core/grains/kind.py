@@ -4,15 +4,12 @@ A `ClusterKind` is a name, an actor and the options of its activations. A `Grain
 `Grain.kind` and generated code create it. `activation.methods.producer` prepares kinds for hosting.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager
 from datetime import timedelta
 from types import MethodType
 from typing import (
-    TYPE_CHECKING,
     Annotated,
     Any,
     ClassVar,
@@ -46,10 +43,8 @@ from dbgrains.model.placement import (
 )
 from dbgrains.util.introspection import type_hints
 from dbgrains.util.spelling import did_you_mean
-
-if TYPE_CHECKING:
-    from dbgrains.core.grains.contract import GrainContract
-    from dbgrains.core.grains.host import HostCluster
+lazy from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.core.grains.host import HostCluster
 
 Guarantee = Literal["strict", "available"]
 """The behavior of an activation while its lease cannot be confirmed. `"strict"` suspends it, so an identity never has

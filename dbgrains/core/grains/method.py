@@ -10,11 +10,9 @@ classes, so the link's table of type names identifies the method, and a call on 
 Replies work the same way. The most common ones, single immutable values, are sent without a wrapping message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol
+from typing import Any, ClassVar, Final, Protocol
 from weakref import WeakSet
 
 import msgspec
@@ -30,10 +28,7 @@ from dbgrains.errors import (
     SerializationError,
 )
 from dbgrains.model.contract import MethodShape
-
-if TYPE_CHECKING:
-    from dbgrains.remote.serializer import Serializers
-
+lazy from dbgrains.remote.serializer import Serializers
 
 _NO_ROLLBACK: Final = "The method has run. If it is transactional, its transaction has committed"
 """Ends the error for an invalid result, which a caller could mistake for a rollback."""

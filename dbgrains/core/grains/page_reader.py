@@ -5,8 +5,6 @@ Cancelling `anext` of an async generator, as `asyncio.wait_for(anext(items), 1)`
 cancelled reader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence

@@ -3,8 +3,6 @@
 Protobuf messages are mutable, so a grain never shares one with its caller: even local calls serialize them.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from hashlib import blake2b

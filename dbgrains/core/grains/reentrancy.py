@@ -13,8 +13,6 @@ free turn in the chain is ignored: it blocks no call, so its calls queue like an
     otherwise                                                       wait
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from enum import Enum
 

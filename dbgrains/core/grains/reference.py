@@ -8,13 +8,11 @@ Each method is compiled from source, as in `dataclasses`, so that Python binds t
 inlined.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
+from typing import Any, Final, NoReturn, Self
 
 import msgspec
 
@@ -32,16 +30,13 @@ from dbgrains.errors import ConfigError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.serialization.references import in_name_of
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.grains.context import TypedGrain
-    from dbgrains.core.grains.contract import GrainContract
-    from dbgrains.core.grains.host import HostCluster
-    from dbgrains.core.grains.method import CallMessage, GrainMethod
-    from dbgrains.interfaces.state_index import FindGrains, FoundGrains, ReadValues, ValuesRead
-
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.grains.context import TypedGrain
+lazy from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.core.grains.host import HostCluster
+lazy from dbgrains.core.grains.method import CallMessage, GrainMethod
+lazy from dbgrains.interfaces.state_index import FindGrains, FoundGrains, ReadValues, ValuesRead
 
 GENERATED_FILE: Final = "<calls of "
 """Prefix of the pseudo file name that tracebacks show for the methods of a reference."""

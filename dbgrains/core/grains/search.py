@@ -4,8 +4,6 @@ A search is a range of index entries. A cursor is the last entry of a page, so t
 (keyset pagination). It needs no state on any member, and insertions or deletions do not shift later pages.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Rejects `items: list[int] = []` on a grain class: it looks like a dataclass field, but the grains share it."""
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from contextlib import suppress

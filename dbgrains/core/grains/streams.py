@@ -12,15 +12,13 @@ stream, and a generator that ran for it would consume items meant for the next r
 `activation.methods.streams` is the grain's side.
 """
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, Self
+from typing import Any, Final, NoReturn, Protocol, Self
 
 import msgspec
 
@@ -31,10 +29,8 @@ from dbgrains.core.grains.page_reader import PageReader
 from dbgrains.errors import DbgrainsError, Outcome, SerializationError, StreamLostError
 from dbgrains.serialization.plain import as_shown
 from dbgrains.serialization.references import in_name_of
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.grains.method import CallMessage, GrainMethod
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.grains.method import CallMessage, GrainMethod
 
 READER_TIMEOUT_S: Final = 60.0
 """A stream is closed if its reader is silent for this long."""

@@ -1,15 +1,10 @@
 """Substitutes the type variables of a generic grain class in its annotations."""
 
-from __future__ import annotations
-
 import typing
 from collections.abc import (
     Mapping,
 )
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    pass
+from typing import Any
 
 
 class OpenTypeError(Exception):

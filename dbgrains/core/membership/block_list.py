@@ -4,20 +4,15 @@ A block applies to one member id. The process can rejoin at the same address at 
 by gossip, and each member drops them `block_expiry_s` after receipt. `blocks` implements the replication.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from dbgrains.config import check_text
 from dbgrains.errors import ClusterNotRunningError
 from dbgrains.model.identity import check_name
 from dbgrains.remote.block_list import BlockedMember
-
-if TYPE_CHECKING:
-    from dbgrains.core.membership.blocks import Blocks
-    from dbgrains.core.membership.gossiper import Gossiper
+lazy from dbgrains.core.membership.blocks import Blocks
+lazy from dbgrains.core.membership.gossiper import Gossiper
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,8 +7,6 @@ Each member expires an entry by its own clock, so others may still gossip it aft
 tombstone with the expired version, and accepts only higher ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from heapq import nsmallest

@@ -4,8 +4,6 @@ Built-in entries have protobuf types, so later releases can add fields. Applicat
 application reads them. An entry that cannot be decoded is relayed unchanged, so that it never stops gossip.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType

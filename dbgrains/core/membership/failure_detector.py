@@ -27,8 +27,6 @@ of a partition. So after half of the members have died, the next failure is left
 that had lost contact with the majority blocks no member for `unreachable_s`, because connections recover one by one.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Final

@@ -4,8 +4,6 @@ A process in a crash loop would receive its fraction of the grains on every star
 crashes, the next member at that address is therefore on probation: it gets no grains that another member can host.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from dbgrains.model.topology import Member

@@ -7,13 +7,11 @@ A process republishes its values when it rejoins under a new member id. Values a
 types must be registered in the same way. Reads are local and return what gossip has delivered so far.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.concurrency.tasks import settle
 from dbgrains.config import check_function, check_positive
@@ -26,12 +24,9 @@ from dbgrains.errors.failure_text import failure_fields
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import check_name, plain
 from dbgrains.remote.serializer import Serializers
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.config import ClusterConfig
-    from dbgrains.core.membership.gossiper import Gossiper
-
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.config import ClusterConfig
+lazy from dbgrains.core.membership.gossiper import Gossiper
 
 KEYS_MAX: Final = 1_000
 

@@ -13,8 +13,6 @@ Start with `merge`. States are immutable. `GossipReplica` holds one process's st
 `protocol` chooses the peers and reacts to updates.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -6,13 +6,11 @@ Gossip uses the system lane, a separate connection, so neither application traff
 another peer can delay it. Replies are handled by callbacks as they are read, without a task per exchange.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from dbgrains.actor.process import Headers, Process, ReplyTo, Sender
 from dbgrains.concurrency.tasks import cancel_and_wait, new_task
@@ -40,13 +38,11 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.remote.handshake import Lane
 from dbgrains.remote.link import LinkReply
 from dbgrains.wire import gossip_pb2 as wire
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.config import ClusterConfig
-    from dbgrains.core.membership.blocks import BlockEntry
-    from dbgrains.model.topology import Member, Topology
-    from dbgrains.remote.remote import Remote
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.config import ClusterConfig
+lazy from dbgrains.core.membership.blocks import BlockEntry
+lazy from dbgrains.model.topology import Member, Topology
+lazy from dbgrains.remote.remote import Remote
 
 GOSSIP_ID: Final = "$gossip"
 """The process id to which peers send gossip."""

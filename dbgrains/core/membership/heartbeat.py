@@ -8,8 +8,6 @@
 These states are self-reported, so there is none for a dead member. `failure_detector` covers silent members.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum

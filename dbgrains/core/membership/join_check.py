@@ -25,8 +25,6 @@ presents itself as still joining to those it rejects. Otherwise two processes th
 The node reports handshake results to `JoinCheck` and acts on its verdict.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 

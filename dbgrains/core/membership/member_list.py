@@ -4,8 +4,6 @@
 disconnected, if another member can host the grain. They remain members.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -17,8 +17,6 @@ member is declared dead in stages:
 `gossiper` does the sending and waiting, `codec` the encoding, and `gossip_state` the merging.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -4,8 +4,6 @@ The handshake rejects members before the previous release. Members of the previo
 not know, so check `all_run` before you store or send something that they would misread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import Final

@@ -1,7 +1,5 @@
 """The messages of the membership protocol, and the steps that `Membership` returns for `gossiper` to execute."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dbgrains.core.membership.blocks import BlockEntry

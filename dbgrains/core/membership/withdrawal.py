@@ -4,8 +4,6 @@ Its identities then belong to the members that stay. If all hosts of a kind leav
 that their last turns and `on_stopping` hooks can still activate the grains that they call.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Final

@@ -23,10 +23,8 @@ still queued. `Future.has_begun` distinguishes queued from running calls, and is
 remote call. `ReplyTo.queued`, `begins` and `waits_again` set it, also for callers that share an idempotency key.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.future import Future
@@ -48,10 +46,8 @@ from dbgrains.errors import (
     TransactionAbortedError,
 )
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, UNSURE_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.core.messaging.dispatcher import Dispatcher
-    from dbgrains.core.messaging.location_cache import CachedLocation, Target
+lazy from dbgrains.core.messaging.dispatcher import Dispatcher
+lazy from dbgrains.core.messaging.location_cache import CachedLocation, Target
 
 
 def _is_in_turn(dispatcher: Dispatcher) -> bool:

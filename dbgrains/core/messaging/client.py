@@ -5,12 +5,10 @@ the turn suspends, the caller awaits a plain `Future`. Every other call, and eve
 a `ClusterCall`, which the `Dispatcher` sends and retries.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.actor.fence import with_header
 from dbgrains.actor.future import Future
@@ -42,14 +40,11 @@ from dbgrains.errors import (
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, TRANSACTION_HEADER
 from dbgrains.model.identity import check_name
 from dbgrains.util.clock import SWEEP_S
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.grains.host import HostCluster
-    from dbgrains.core.messaging.dispatcher import Dispatcher
-
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.grains.host import HostCluster
+lazy from dbgrains.core.messaging.dispatcher import Dispatcher
 
 _NOTHING_CACHED: Final[Mapping[str, Mapping[str, object]]] = {}
 

@@ -5,8 +5,6 @@ codec may encrypt, and a local message may have no encoding. So a message is red
 values. Persistent topics store these digests, so the canonical form must not change.
 """
 
-from __future__ import annotations
-
 import re
 from array import array
 from collections import OrderedDict, deque

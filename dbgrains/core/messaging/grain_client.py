@@ -4,11 +4,9 @@ An activation without a valid lease must not act through other grains either. So
 first, and carries headers that let the link check it again just before sending.
 """
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.pid import PID
@@ -32,16 +30,14 @@ from dbgrains.core.messaging.client import Requests
 from dbgrains.core.messaging.store_and_forward import OnewayCall, StoreAndForward, mark_of
 from dbgrains.errors import FencedError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, ONEWAY_CALLER_HEADER, TRANSACTION_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.config import ClusterConfig
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.protocols import ActivationHost
-    from dbgrains.core.grains.contract import GrainContract
-    from dbgrains.core.grains.host import HostCluster
-    from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.core.messaging.client import MessagingClient
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.config import ClusterConfig
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.protocols import ActivationHost
+lazy from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.core.grains.host import HostCluster
+lazy from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.core.messaging.client import MessagingClient
 
 _POLL_MIN_S: Final = 0.02
 """Shortest wait for stream items, so that a reader does not busy-poll just before the deadline of its turn."""

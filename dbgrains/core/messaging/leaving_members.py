@@ -1,20 +1,16 @@
 """Keeps calls in order while the member that hosts their grain leaves the cluster."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.messaging.call import ClusterCall
 from dbgrains.core.messaging.location_cache import Target
 from dbgrains.core.messaging.route import Route
 from dbgrains.model.identity import ClusterIdentity
-
-if TYPE_CHECKING:
-    from dbgrains.core.messaging.dispatcher import Dispatcher
-    from dbgrains.model.topology import Member
-    from dbgrains.remote.endpoint import Endpoint
-    from dbgrains.remote.send_queue import SendQueue
+lazy from dbgrains.core.messaging.dispatcher import Dispatcher
+lazy from dbgrains.model.topology import Member
+lazy from dbgrains.remote.endpoint import Endpoint
+lazy from dbgrains.remote.send_queue import SendQueue
 
 STALL_S: Final = 3.0
 """Longest wait of new calls for earlier calls to a member that has left. By default, a link that stalls for longer is

@@ -4,18 +4,14 @@ A cached location is only a hint. If it is stale, the member that gets the call 
 the removal rules (LRU, a TTL, and all entries of a member that leaves) limit memory and do not affect correctness.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.core.messaging.relay import relay_name
 from dbgrains.model.identity import key_form
-
-if TYPE_CHECKING:
-    from dbgrains.remote.endpoint import Endpoint
+lazy from dbgrains.remote.endpoint import Endpoint
 
 TOUCH_INTERVAL_S: Final = 1.0
 """An entry's LRU position is updated at most this often, or every tenth of the TTL if that is shorter."""

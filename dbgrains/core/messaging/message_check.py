@@ -1,7 +1,5 @@
 """Warns of messages that stay in this process, and could not be sent to another one."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from dbgrains.core.grains.call_size import size_above

@@ -4,12 +4,10 @@ Identity lookups call this for a grain that is not active anywhere. Each kind ha
 (`ClusterKind.member_strategy`); the built-in ones are in `model.placement`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.errors import ConfigError
 from dbgrains.errors.failure_text import summary_of
@@ -22,10 +20,8 @@ from dbgrains.model.placement import (
     candidates,
 )
 from dbgrains.model.topology import Member
-
-if TYPE_CHECKING:
-    from dbgrains.core.grains.kind import ClusterKind
-    from dbgrains.core.membership.member_list import MemberList
+lazy from dbgrains.core.grains.kind import ClusterKind
+lazy from dbgrains.core.membership.member_list import MemberList
 
 NEAR: Final = "near:"
 """Prefix of the member label for a kind that is placed near its callers. The value is the name of the label that caller

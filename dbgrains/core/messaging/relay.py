@@ -10,23 +10,19 @@ can try another. A request is relayed at most once, so it cannot loop.
 choose their relay in `target_search`.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.process import Headers, Process, Sender
 from dbgrains.errors import ConnectionLostError, NotHereError, RequestError, RequestTimeoutError, UnreachableError
 from dbgrains.model.headers import RELAYED_FOR_HEADER
 from dbgrains.model.topology import Member
 from dbgrains.remote.link import LinkReply
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process_registry import Finder, ProcessRegistry
-    from dbgrains.remote.handshake import Hello, Lane
-    from dbgrains.remote.remote import Remote
+lazy from dbgrains.actor.process_registry import Finder, ProcessRegistry
+lazy from dbgrains.remote.handshake import Hello, Lane
+lazy from dbgrains.remote.remote import Remote
 
 NAMESPACE: Final = "@relay"
 

@@ -29,8 +29,6 @@ last known owner's lease: if that owner has crashed, another member can activate
 This module only decides. `Dispatcher.failed` applies `may_retry`, and `target_search` carries out `next_step`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import Final
 

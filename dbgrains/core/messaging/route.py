@@ -19,10 +19,8 @@ Three rules keep a call from overtaking an earlier one:
 not need if it starts with the right target.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.actor.fence import rejection
 from dbgrains.core.activation.delivery import Activate
@@ -44,10 +42,8 @@ from dbgrains.errors import (
     UnreachableError,
 )
 from dbgrains.model.headers import CHAIN_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.core.messaging.dispatcher import Dispatcher
-    from dbgrains.model.identity import ClusterIdentity
+lazy from dbgrains.core.messaging.dispatcher import Dispatcher
+lazy from dbgrains.model.identity import ClusterIdentity
 
 RETRY_BATCH_MAX: Final = 1_000
 """Number of calls that are retried together at an overloaded member: the default capacity of a mailbox."""

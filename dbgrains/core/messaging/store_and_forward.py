@@ -23,8 +23,6 @@ within its shutdown timeout. A grain delays its deactivation for its own buffere
 activation cannot overtake them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Coroutine
@@ -33,11 +31,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from dbgrains.actor.mailbox.backpressure import held_bytes
 from dbgrains.concurrency.tasks import TaskSet, settle
+from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.delivery import Activate
 from dbgrains.core.grains.method import CallMessage, SharedCall
 from dbgrains.core.messaging.location_cache import target_name
@@ -45,12 +44,9 @@ from dbgrains.errors import DbgrainsError, RequestCancelledError, RequestError
 from dbgrains.errors.failure_text import summary_of
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import IN_LINE_HEADER, ONEWAY_CALLER_HEADER, PROBE_HEADER, RESENT_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.messaging.client import MessagingClient
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.messaging.client import MessagingClient
 
 CHECK_INTERVAL_S: Final = 0.01
 """Interval between checks of the waiting callers."""

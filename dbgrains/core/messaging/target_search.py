@@ -1,11 +1,8 @@
 """Chooses the member that a `Route` tries next. `retry` has the rules, and this module carries them out."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from math import inf
-from typing import TYPE_CHECKING
 
 from dbgrains.core.activation.request_queue import RequestQueue
 from dbgrains.core.activation.short_outage import may_retry_call
@@ -31,10 +28,8 @@ from dbgrains.errors import (
 )
 from dbgrains.errors.failure_text import failure_fields, summary_of
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from dbgrains.core.messaging.dispatcher import Dispatcher
-    from dbgrains.model.identity import ClusterIdentity
+lazy from dbgrains.core.messaging.dispatcher import Dispatcher
+lazy from dbgrains.model.identity import ClusterIdentity
 
 log = get_logger(__name__)
 

@@ -8,10 +8,8 @@ A `@readonly` call adds no save, so it holds no grain. But calls start in order,
 it, polling would turn backpressure off. So a grain that has both kinds of calls stays held, and is released sooner.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.process import Headers, is_abandoned
 from dbgrains.actor.scheduler import holding
@@ -20,10 +18,8 @@ from dbgrains.core.activation.turns.queries import has_interleaved_methods
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.core.overload.shedding import QueueGauge, is_sheddable
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.activation.activation import GrainCell
 
 CALLS_MAX: Final = 32
 """A grain with more queued calls runs them, because together they cause only one save."""

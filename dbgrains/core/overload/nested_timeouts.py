@@ -15,17 +15,11 @@ turns of the method run at once. It cannot see the queue in which their calls wa
 Until a turn fails after a nested timeout, only the start of each method's latest success is recorded.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.core.overload.shedding import is_sheddable
 from dbgrains.core.overload.turn_limit import STREAK_S, TimedOutTurn, TurnLimit
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.turns.turn import Turn
-    from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.errors import OverloadedError
+lazy from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.errors import OverloadedError
 
 
 async def admit_turn(turn: Turn, method: GrainMethod) -> OverloadedError | None:

@@ -11,10 +11,8 @@ Callers could then keep a grain busy for good. So they overtake only while the s
 time. That share is sampled at each purge of the mailbox, so that no turn has to be timed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.cells.queries import is_in_turn, mailbox_headers
 from dbgrains.actor.mailbox import Queued, WaitingMailbox
@@ -22,10 +20,8 @@ from dbgrains.actor.messages import PoisonPill
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.model.headers import KEEP_HEADER, OUTBOX_HEADER, REMINDER_HEADER, RUN_HEADER, URGENT_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.actor.cells.cell import Cell
-    from dbgrains.actor.process import Headers
+lazy from dbgrains.actor.cells.cell import Cell
+lazy from dbgrains.actor.process import Headers
 
 STORED_CALL_HEADERS: Final = frozenset({OUTBOX_HEADER, REMINDER_HEADER, KEEP_HEADER})
 """A job, a reminder or a call step has one of these."""

@@ -13,25 +13,21 @@ The check is made at each shared queue: after a link's buffer, before an activat
 measured until a deadline is missed. `nested_timeouts.py` covers the queues of the members that a method calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.actor.process import Headers, ReplyTo, Sender, turn_not_reached
 from dbgrains.core.grains.method import CallMessage, GrainMethod
 from dbgrains.core.overload.overtaking import STORED_CALL_HEADERS
 from dbgrains.errors import OverloadedError
 from dbgrains.model.headers import CHAIN_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.actor.mailbox import Queued
-    from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.actor.mailbox import Queued
+lazy from dbgrains.actor.system import ActorSystem
 
 INTERVAL_S: Final = 0.25
 """Misses are counted, and queues are sampled, once per interval."""

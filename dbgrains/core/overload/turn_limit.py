@@ -1,7 +1,5 @@
 """TurnLimit: how many turns of a method may run while its calls time out. `nested_timeouts.py` explains the rule."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict, deque
 from math import inf

@@ -1,7 +1,5 @@
 """Connects Django's `DatabaseWrapper` objects to the pool. Each turn has its own, where libraries store the tenant."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

@@ -1,7 +1,5 @@
 """What other packages call. Imports nothing more in a process that has not configured Django."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import weakref

@@ -1,7 +1,5 @@
 """The connections of one member that no turn is using."""
 
-from __future__ import annotations
-
 import math
 import os
 import threading

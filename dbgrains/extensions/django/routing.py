@@ -1,7 +1,5 @@
 """Chooses the executor of `sync_to_async` for a cluster's turns, through internals of asgiref."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Runs the `sync_to_async` functions of each turn in a new thread, and limits how many run concurrently."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import defaultdict, deque

@@ -1,7 +1,5 @@
 """Finds the session of each `sync_to_async` call from its task, so turns that do not query cost nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import weakref

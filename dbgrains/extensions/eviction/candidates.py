@@ -3,24 +3,20 @@
 Keeping activations in order of use would slow every call. Instead, one scan finds the grains for many evictions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from heapq import heappush, heappushpop
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.actor.cells.queries import has_timers
 from dbgrains.concurrency.time_slice import SCANS_PER_STEP, paced
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.lifecycle.pending_work import has_unsaved_state
 from dbgrains.core.activation.lifecycle.reasons_to_stay import reason_to_stay
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
 
 SCANNED_PER_CANDIDATE: Final = 20
 

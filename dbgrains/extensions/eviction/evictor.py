@@ -1,10 +1,8 @@
 """Evictor: measures a member against its limits, warns, and evicts as many grains as `rules` decides."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from weakref import WeakValueDictionary
 
 from dbgrains.concurrency.time_slice import TURNS_PER_STEP, paced
@@ -19,10 +17,8 @@ from dbgrains.extensions.eviction.gauge import Gauge
 from dbgrains.extensions.eviction.notices import Notices
 from dbgrains.extensions.eviction.usage import Limit, Usage, activation_usage
 from dbgrains.extensions.eviction.watched_kind import WatchedKind
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.cluster.node import Node
 
 IDLE_CHECK_INTERVAL_S: Final = 1.0
 """While grains start or are evicted, the member checks at every heartbeat instead."""

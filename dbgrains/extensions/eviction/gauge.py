@@ -1,19 +1,15 @@
 """Gauge: measures a member's memory and its garbage collection pause."""
 
-from __future__ import annotations
-
 import time
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.cluster.garbage_collection.rules import tolerated_pause_s
 from dbgrains.extensions.eviction.usage import MB, Usage, memory_usage, pause_usage
 from dbgrains.logs.logger import get_logger
 from dbgrains.process.process_memory import return_freed_memory, tightest_limit
 from dbgrains.util.clock import SystemClock
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.cluster.node import Node
 
 TRIM_INTERVAL_S: Final = 10.0
 """How often a member near its limit returns freed memory. Above its goal, it does so as often as the cost allows."""

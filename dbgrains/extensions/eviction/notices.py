@@ -1,22 +1,17 @@
 """Notices: tells operators that a member is near a limit, that it evicts, or why it cannot."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from collections.abc import Sequence
+from typing import Final
 
 from dbgrains.actor.cells.queries import has_timers
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.extensions.eviction.usage import Limit
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.extensions.eviction.usage import Usage
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.extensions.eviction.usage import Usage
 
 NAMED_FROM: Final = 100
 """A kind with fewer grains is not blamed for growing."""

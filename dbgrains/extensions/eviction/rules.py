@@ -16,8 +16,6 @@ only in whole megabytes, and something else may hold most of it.
 The number of activations is exact, so `ActivationSlots` needs none of this. It waits for a rejected call.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import ceil

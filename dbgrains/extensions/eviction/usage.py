@@ -1,7 +1,5 @@
 """Usage: how much of one limit a member uses, and from where it warns and evicts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final

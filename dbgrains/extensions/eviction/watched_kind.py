@@ -1,17 +1,11 @@
 """WatchedKind: how one kind has grown on a member, and whether it has grains to spare."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from dbgrains.extensions.eviction import rules
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.extensions.eviction.candidates import Candidates
-    from dbgrains.extensions.eviction.usage import Limit, Usage
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.extensions.eviction.candidates import Candidates
+lazy from dbgrains.extensions.eviction.usage import Limit, Usage
 
 
 class WatchedKind:

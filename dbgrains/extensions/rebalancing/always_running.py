@@ -12,20 +12,16 @@ These kinds use `LeastActivationsStrategy` by default, which spreads the grains.
 members have joined.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.errors import DbgrainsError
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import by_age
 from dbgrains.util.backoff import backoff_s
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.cluster.node import Node
 
 SETTLED_S: Final = 3.0
 """The time without a new member before the first activation. Otherwise the first member would get all grains."""

@@ -10,11 +10,9 @@ This applies to the database lookup, and to the partition lookup that `postgres=
 leaves grains in place, and the consistent-hash lookup has a fixed location for each identity.
 """
 
-from __future__ import annotations
-
 import asyncio
-from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
 
 from dbgrains.actor.cells.queries import has_timers
 from dbgrains.core.activation.lifecycle.reasons_to_stay import reason_to_stay
@@ -43,15 +41,11 @@ from dbgrains.model.identity import is_system_kind
 from dbgrains.model.placement import weights_of
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.token_bucket import TokenBucket
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.core.membership.member_list import TopologyChanged
-    from dbgrains.model.topology import Member
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.membership.member_list import TopologyChanged
+lazy from dbgrains.model.topology import Member
 
 ROUND_S: Final = 0.2
 

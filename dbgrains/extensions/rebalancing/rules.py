@@ -8,8 +8,6 @@ Grains differ in cost, so counts are not enough. A member that is much busier th
 fraction of its usual share that it declines, as if its `weight` label were smaller.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Mapping, Sequence

@@ -11,15 +11,13 @@ the deployment may be stuck.
 Each fingerprint is fetched once, so a hundred new members cause one request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.concurrency.tasks import new_task
 from dbgrains.core.cluster.service import Service
@@ -30,11 +28,9 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.model.contract import ContractShape, Fingerprints, decorator_differences, differences
 from dbgrains.model.topology import by_age, is_older
 from dbgrains.util.backoff import backoff_s
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.core.grains.contract import GrainContract
-    from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.core.grains.method import GrainMethod
 
 SERVICE: Final = "$contracts"
 """The service that describes a contract. The request is a kind, and the response its shape as JSON."""

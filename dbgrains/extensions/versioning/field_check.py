@@ -8,13 +8,11 @@ field. At worst, that moves a grain without need. The same applies to a paramete
 of models: the fingerprint misses its fields, so no contract is fetched for them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -23,18 +21,16 @@ from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.errors import MessageError, RequestError, UnknownMessageTypeError
 from dbgrains.model.headers import OUTBOX_HEADER, RESENT_HEADER, RUN_HEADER
 from dbgrains.model.topology import Member, is_older
+from dbgrains.model.types import TypeGraph
 from dbgrains.remote.link import LinkReply
+lazy from dbgrains.actor.process import Headers, Sender
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.core.grains.kind import ClusterKind
+lazy from dbgrains.core.grains.method import CallMessage
 lazy from dbgrains.extensions.versioning.protobuf_fields import fields_by_number
+lazy from dbgrains.model.contract import ContractShape
 lazy from dbgrains.model.new_fields import new_field_in, parameters_of
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers, Sender
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.core.grains.contract import GrainContract
-    from dbgrains.core.grains.kind import ClusterKind
-    from dbgrains.core.grains.method import CallMessage
-    from dbgrains.model.contract import ContractShape
-    from dbgrains.model.types import TypeGraph
 
 CODE_LABEL: Final = "dbgrains:code"
 """A hash of the fingerprints of all kinds that the member hosts."""

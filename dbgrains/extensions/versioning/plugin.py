@@ -1,18 +1,12 @@
 """Versioning: connects the contract check and the migration of grains to each incarnation."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.core.cluster.internals import internals
 from dbgrains.extensions.versioning.contract_check import ContractCheck
 from dbgrains.extensions.versioning.field_check import FieldChecks
 from dbgrains.extensions.versioning.version_moves import VersionMoves
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.core.messaging.dispatcher import Dispatcher
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.messaging.dispatcher import Dispatcher
 
 
 class Versioning(NodePlugin):

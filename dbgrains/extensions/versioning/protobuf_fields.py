@@ -1,7 +1,5 @@
 """Reads a protobuf message without its class, so that the fields which that class lacks stay visible."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, cast
 

@@ -10,11 +10,8 @@ An older member also cannot activate a grain whose state was saved by a newer ve
 same way, but only while a member is left that has not rejected them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.fence import with_header
 from dbgrains.core.grains.method import CallMessage
@@ -23,13 +20,11 @@ from dbgrains.model.headers import REJECTED_BY_HEADER
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import is_older
 from dbgrains.util.backoff import backoff_s
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.core.messaging.call import ClusterCall
-    from dbgrains.core.messaging.dispatcher import Dispatcher
-    from dbgrains.extensions.versioning.contract_check import ContractCheck
-    from dbgrains.model.topology import Member
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.core.messaging.call import ClusterCall
+lazy from dbgrains.core.messaging.dispatcher import Dispatcher
+lazy from dbgrains.extensions.versioning.contract_check import ContractCheck
+lazy from dbgrains.model.topology import Member
 
 
 def rejected_by(headers: Headers | None) -> list[str]:

@@ -8,11 +8,9 @@ A grain only migrates to a member that started later. So callers of two versions
 rollback works like any other deployment.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.activation.delivery import reject
 from dbgrains.core.activation.hosted_kind import RecentFailure
@@ -24,14 +22,12 @@ from dbgrains.interfaces.plugins import Admission, Elsewhere, Later
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.topology import is_older
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.core.activation.pending_activation import PendingActivation
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.core.messaging.dispatcher import Dispatcher
-    from dbgrains.extensions.versioning.contract_check import ContractCheck
-    from dbgrains.interfaces.plugins import IdentityLookup
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.core.activation.pending_activation import PendingActivation
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.messaging.dispatcher import Dispatcher
+lazy from dbgrains.extensions.versioning.contract_check import ContractCheck
+lazy from dbgrains.interfaces.plugins import IdentityLookup
 
 SERVICE: Final = "$moves"
 """The service that hands over a grain. The request is `[kind, identity]`, from the member that takes the grain."""

@@ -5,12 +5,10 @@ That activates the queue, or asks it to move here from another member. After it 
 the same message as a *wake*, so that the queue does not wait for its next poll. A lost wake only delays the job.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.concurrency.tasks import TaskSet, cancel_and_wait, new_task
 from dbgrains.core.cluster.internals import internals
@@ -24,10 +22,8 @@ from dbgrains.jobs.queue.messages import (
 )
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity, shard_of
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.jobs.queue.store import ReminderStore
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.jobs.queue.store import ReminderStore
 
 TEND_S: Final = 5.0
 """Interval at which a member checks that its queues are active. It also checks when the membership changes."""

@@ -8,8 +8,6 @@ lines, receivers, senders and groups gets a *ration* of tickets. For the entries
 *gap*: the position of the first one. It reads on from there when enough of those tickets have started.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection
 from dataclasses import dataclass

@@ -1,10 +1,8 @@
 """What identifies the call of a reminder or job: its id, its headers, and the turn that runs it. `sending` makes it."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeGuard
+from typing import Any, Final, NamedTuple, TypeGuard
 from urllib.parse import unquote
 
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
@@ -12,13 +10,11 @@ from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.errors import DbgrainsError, ReminderOutdatedError
 from dbgrains.model.headers import OUTBOX_HEADER, REMINDER_HEADER, TIMEOUT_HEADER
 from dbgrains.model.identity import TOPIC_KIND, ClusterIdentity, encoded, from_key_form
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.jobs.queue.rules import Plan, Progress, StoredCall
-    from dbgrains.jobs.queue.store import ReminderStore, StoredReminder
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.jobs.queue.rules import Plan, Progress, StoredCall
+lazy from dbgrains.jobs.queue.store import ReminderStore, StoredReminder
 
 FORGET: Final = "dbgrains.forget"
 """The name and method of the reminder that implements `forget_after`. No grain method can have this name."""

@@ -4,18 +4,14 @@ A receiver may have no more of a grain's entries than are still free. So a dead 
 and the rest stays for healthy receivers. Failed jobs count, and reminders count as jobs for the grain itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.errors import OverloadedError
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.jobs.queue.store import FullReminderStore
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.jobs.queue.store import FullReminderStore
 
 STORED_MAX: Final = 100_000
 

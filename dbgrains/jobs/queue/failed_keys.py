@@ -4,10 +4,8 @@ A key has one entry, so the failed job moves to another, as a job without a key.
 needs the key, and so also for the jobs that an earlier release has left.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -18,9 +16,7 @@ from dbgrains.jobs.queue.stepped_jobs import shows_steps
 from dbgrains.jobs.queue.store import ReminderChange
 from dbgrains.jobs.reminders.schedule import NEVER_US
 from dbgrains.model.identity import shard_of
-
-if TYPE_CHECKING:
-    from dbgrains.jobs.queue.store import ReminderStore, StoredReminder
+lazy from dbgrains.jobs.queue.store import ReminderStore, StoredReminder
 
 HANDLER_WAIT_S: Final = 5.0
 HANDLER_POLL_S: Final = 0.1

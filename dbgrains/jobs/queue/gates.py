@@ -1,7 +1,5 @@
 """The gates that limit calls in flight. No I/O."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Final, override
 

@@ -12,13 +12,11 @@ because a store in a separate database sends no such signal.
 This module does the reading and writing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -39,12 +37,10 @@ from dbgrains.jobs.queue.store_clock import SetBackDetector, loop_us
 from dbgrains.jobs.reminders.schedule import SECOND_US, from_us
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.jobs.queue.queue_calls import Call
-    from dbgrains.jobs.queue.runtime import ReminderRuntime
-    from dbgrains.jobs.queue.tickets import Key
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.jobs.queue.queue_calls import Call
+lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
+lazy from dbgrains.jobs.queue.tickets import Key
 
 HELD_POLL_S: Final = 0.1
 """Interval between reads while grains are held, to notice their release."""

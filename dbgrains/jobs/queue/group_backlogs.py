@@ -1,7 +1,5 @@
 """Counts a backlog by group, and selects the groups to report. There can be as many groups as tickets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Sequence

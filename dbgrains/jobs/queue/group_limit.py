@@ -10,8 +10,6 @@ The record is an entry in the store of the jobs, because a cluster may have no s
 called, so a queue of any release deletes it when it is due. That is its expiry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from contextlib import suppress
@@ -19,7 +17,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from itertools import starmap
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -45,10 +43,8 @@ from dbgrains.jobs.queue.usage import Usage
 from dbgrains.jobs.reminders.schedule import NEVER_US, SECOND_US
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import GROUP_KIND, key_form
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.jobs.queue.runtime import ReminderRuntime
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
 
 RECORD: Final = "usage"
 """The name of the entry, and of the header in its progress that has the record."""

@@ -1,7 +1,5 @@
 """Messages between the limit of a group of jobs and the members that start or run those jobs."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -5,14 +5,12 @@ a job could start, and soon returns those that no job has used. The call carries
 receiver's member can report the start, from which the rate counts, and knows the permit if the sender's member crashes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextvars import Context
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, override
+from typing import Any, Final, override
 from urllib.parse import unquote
 from weakref import WeakValueDictionary
 
@@ -24,11 +22,9 @@ from dbgrains.jobs.queue.tickets import Gate
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import PERMIT_HEADER, UNSURE_HEADER
 from dbgrains.model.identity import GROUP_KIND, encoded
-
-if TYPE_CHECKING:
-    from dbgrains.jobs.queue.rules import JobOptions
-    from dbgrains.jobs.queue.runtime import ReminderRuntime
-    from dbgrains.jobs.queue.tickets import Ticket
+lazy from dbgrains.jobs.queue.rules import JobOptions
+lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
+lazy from dbgrains.jobs.queue.tickets import Ticket
 
 PERMITS_MAX: Final = 256
 """In one request. A gate starts with one, and doubles that while it gets and uses all."""

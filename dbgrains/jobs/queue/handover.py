@@ -17,14 +17,12 @@ member that has just joined may have missed an announcement, so it asks the othe
 A hold ends with its member: after a crash, the next activation joins the calls that are still running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -33,14 +31,12 @@ from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.phase import Phase
 from dbgrains.jobs.queue.messages import QUEUE_KIND, REMINDERS_ID, GetHolds, Hold, Holds
 from dbgrains.model.identity import ClusterIdentity
-
-if TYPE_CHECKING:
-    from dbgrains.concurrency.tasks import TaskSet
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.jobs.queue.queue_calls import Call
-    from dbgrains.model.topology import Member
+lazy from dbgrains.concurrency.tasks import TaskSet
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.jobs.queue.queue_calls import Call
+lazy from dbgrains.model.topology import Member
 
 DRAIN_FRACTION: Final = 0.9
 """Fraction of `ClusterConfig.activation_timeout_s` for which a stopping queue waits for its calls. The next member

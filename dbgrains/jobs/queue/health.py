@@ -6,8 +6,6 @@ that is late or being retried is near its head. Counts are lower bounds if the p
 The backlog of each group is counted from the queues' tickets instead, because a small group may be anywhere in a queue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import defaultdict
@@ -15,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from math import inf
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.internals import internals
@@ -27,12 +25,10 @@ from dbgrains.jobs.queue.rules import PAUSE_MAX_S
 from dbgrains.jobs.queue.sending import jobs_max_of
 from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.model.identity import ClusterIdentity
-
-if TYPE_CHECKING:
-    from dbgrains.jobs.queue.runtime import ReminderRuntime
-    from dbgrains.jobs.queue.starts import QueueStarts
-    from dbgrains.jobs.queue.store import StoredReminder
-    from dbgrains.jobs.queue.tickets import Key, Ticket
+lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
+lazy from dbgrains.jobs.queue.starts import QueueStarts
+lazy from dbgrains.jobs.queue.store import StoredReminder
+lazy from dbgrains.jobs.queue.tickets import Key, Ticket
 
 OVERDUE_S: Final = 60
 """Delay after which a job that is not running is overdue. It is longer than the failover of a member."""

@@ -4,12 +4,10 @@ A job stays with the grain that stored it for its whole life. So its id, its key
 and every change is a compare-and-set on that entry's version. Only a failed job moves: see `failed_keys`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from itertools import chain, starmap
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -20,9 +18,7 @@ from dbgrains.jobs.queue.store import FullReminderStore, ReminderChange
 from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.model.headers import FAILURE_HEADER
 from dbgrains.model.identity import shard_of
-
-if TYPE_CHECKING:
-    from dbgrains.jobs.queue.store import ReminderStore, StoredReminder
+lazy from dbgrains.jobs.queue.store import ReminderStore, StoredReminder
 
 HANDLER_DELAY_US: Final = 3600 * SECOND_US
 """Delay after which a failure handler runs even if `store_failure_handler` was interrupted and never retried."""

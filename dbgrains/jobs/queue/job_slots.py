@@ -5,8 +5,6 @@ deadlock a running job that calls this grain. Of the jobs that a grain runs one 
 slot: the others would hold theirs while they wait in the mailbox. The waiting jobs take turns, as in the scheduler.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Sequence
 from contextlib import asynccontextmanager

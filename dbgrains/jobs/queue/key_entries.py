@@ -4,8 +4,6 @@ The *shared* entry is named after sender, receiver and key. Every release comput
 a job of another method has it, a job uses its method's *own* entry.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from hashlib import sha256
 from typing import NamedTuple, Self

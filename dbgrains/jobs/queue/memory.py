@@ -4,8 +4,6 @@
 `Reminders.pass_time` can simulate a month of reminders in milliseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from bisect import bisect_left, bisect_right, insort

@@ -1,7 +1,5 @@
 """Messages about reminders: between members, and between the command line and a member."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import StrEnum
 from typing import Final

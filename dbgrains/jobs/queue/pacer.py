@@ -9,15 +9,13 @@ A fast member would flood a slower one. So each other member has batches of its 
 which queues behind the work in its event loop. Only the work for that member waits for the ping.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from math import ceil, inf
-from typing import TYPE_CHECKING, Final, override
+from typing import Final, override
 
 from dbgrains.actor.pid import PID
 from dbgrains.concurrency.tasks import TaskSet
@@ -29,10 +27,8 @@ from dbgrains.jobs.queue.tickets import Flow, Gate, Limits, Ticket
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity, shard_of
 from dbgrains.model.placement import PlacementRequest, RendezvousStrategy
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.jobs.queue.store import ReminderStore
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.jobs.queue.store import ReminderStore
 
 BATCH_MIN: Final = 16
 BATCH_MAX: Final = 256

@@ -1,7 +1,5 @@
 """QueuePoller: polls the store once for all waiting reminder queues of a member, instead of once per queue."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Final

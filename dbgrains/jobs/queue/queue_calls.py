@@ -3,15 +3,13 @@
 An ordinary call has no task of its own: creating and waking one would add a tenth to the cost of a reminder.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
@@ -22,6 +20,7 @@ from dbgrains.core.cluster.slots import JOB_TRACKER
 from dbgrains.core.cluster.timeline import pinned
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
+from dbgrains.core.messaging.call import ClusterCall
 from dbgrains.errors import (
     ActivationFailedError,
     DbgrainsError,
@@ -72,12 +71,9 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, PERMIT_HEADER, TRACKED_HEADER, URGENT_HEADER
 from dbgrains.model.identity import ClusterIdentity, from_key_form
 from dbgrains.util.backoff import backoff_s
-
-if TYPE_CHECKING:
-    from dbgrains.actor.cells.cell import Cell
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.core.messaging.call import ClusterCall
-    from dbgrains.jobs.queue.runtime import ReminderRuntime
+lazy from dbgrains.actor.cells.cell import Cell
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
 
 UNREADABLE_S: Final = 60
 """Delay before an entry that this member cannot decode is read again. A newer member may have the queue by then."""

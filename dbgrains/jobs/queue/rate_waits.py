@@ -1,16 +1,12 @@
 """RateWaits: lets `pass_time` skip the time for which due jobs wait for the `per_second` of their groups."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.jobs.queue.group_messages import NextPermit, ReportPermits
 from dbgrains.jobs.queue.store import PAGE_MAX, Place
 from dbgrains.model.identity import GROUP_KIND
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.jobs.queue.store import ReminderStore
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.jobs.queue.store import ReminderStore
 
 FIRST_CHECK_S: Final = 0.1
 """Most tests have no rates, so they pay for no reads until a wait takes this long."""

@@ -8,19 +8,15 @@ is recovered, except for two kinds of jobs of a `@group_commit` method:
 - Those behind the first `WINDOW_MAX` of a grain's backlog. They cannot have been in flight.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.jobs.queue.gates import WINDOW_MAX
 from dbgrains.jobs.queue.routing import has_group_commit
 from dbgrains.jobs.reminders.schedule import SECOND_US
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.jobs.queue.queue_calls import Call
-    from dbgrains.model.identity import ClusterIdentity
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.jobs.queue.queue_calls import Call
+lazy from dbgrains.model.identity import ClusterIdentity
 
 RECENT_US: Final = 30 * SECOND_US
 

@@ -1,7 +1,5 @@
 """Rotation: hierarchical round robin."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import Any, Final
 

@@ -1,9 +1,8 @@
 """Routing: gives each due entry its flow and its limits, from its plan and from the class of its receiver."""
 
-from __future__ import annotations
-
+from collections.abc import Mapping
 from math import ceil
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.grains.method import GROUP_COMMIT
 from dbgrains.core.grains.reentrancy import TurnMode
@@ -12,15 +11,11 @@ from dbgrains.jobs.queue.gates import WINDOW_MAX
 from dbgrains.jobs.queue.messages import QUEUE_KIND
 from dbgrains.jobs.queue.sending import hosted_method, jobs_max_of
 from dbgrains.jobs.queue.tickets import Flow, Limits, Work
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.jobs.queue.rules import Plan
-    from dbgrains.jobs.queue.slot import WorkflowLoad
-    from dbgrains.jobs.queue.store import StoredReminder
-    from dbgrains.model.topology import Topology
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.jobs.queue.rules import Plan
+lazy from dbgrains.jobs.queue.slot import WorkflowLoad
+lazy from dbgrains.jobs.queue.store import StoredReminder
+lazy from dbgrains.model.topology import Topology
 
 RUNNING_MAX: Final = 1000
 """The runs of one workflow that have a step in flight on a member, unless its `steps_max` is larger.

@@ -17,8 +17,6 @@ This module has no I/O, clock or randomness: `now_us` and random numbers are arg
 since 1970 on the database's clock. `Plan` and `Progress` are stored as JSON.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass

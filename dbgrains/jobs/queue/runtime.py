@@ -1,12 +1,10 @@
 """ReminderRuntime: the internal side of the `Reminders` extension, which grains, queues and outboxes use."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.actor.process import Headers
 from dbgrains.actor.propagation import headers_for_later
@@ -64,14 +62,11 @@ from dbgrains.jobs.queue.store import FullReminderStore, StagesJobs, StoredRemin
 from dbgrains.jobs.reminders.grain_reminders import GrainReminders
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ulid
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.context import ActivationContext
-    from dbgrains.jobs.queue.rules import StoredCall
-    from dbgrains.jobs.queue.slot import WorkflowLoad
-    from dbgrains.jobs.queue.store import ReminderStore
-
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.grains.context import ActivationContext
+lazy from dbgrains.jobs.queue.rules import StoredCall
+lazy from dbgrains.jobs.queue.slot import WorkflowLoad
+lazy from dbgrains.jobs.queue.store import ReminderStore
 
 REQUESTS_MAX: Final = 128
 """Concurrent requests of one process to store, read or cancel a job, unless the store has a `requests_max`."""

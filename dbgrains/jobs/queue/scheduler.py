@@ -11,8 +11,6 @@ The permits of a group's limit take a request, and are returned if they stay unu
 again by the time one arrives, so a line could miss both forever. One that has had its turn there *keeps* the permit.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable

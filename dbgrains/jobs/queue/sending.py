@@ -5,13 +5,11 @@ has the class. During a rolling upgrade its own class may lack the method or an 
 another version of the class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -51,14 +49,12 @@ from dbgrains.jobs.queue.slot import REMINDERS, RUN_JOBS
 from dbgrains.jobs.reminders.schedule import SECOND_US, from_us
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER, TRACKED_HEADER
 from dbgrains.model.identity import ClusterIdentity, key_form
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.cluster.slots import JobPublisher
-    from dbgrains.core.grains.contract import GrainContract
-    from dbgrains.core.grains.method import CallMessage, GrainMethod
-    from dbgrains.jobs.queue.rules import StoredCall
-    from dbgrains.model.topology import Member
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.slots import JobPublisher
+lazy from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.core.grains.method import CallMessage, GrainMethod
+lazy from dbgrains.jobs.queue.rules import StoredCall
+lazy from dbgrains.model.topology import Member
 
 HOSTS_ASKED_MAX: Final = 3
 """Members that are tried in turn before a call is rescheduled."""

@@ -1,9 +1,7 @@
 """ReminderService: the process that responds to remote requests about reminders and jobs."""
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
+from typing import Final, Protocol, runtime_checkable
 
 from msgspec.structs import replace
 
@@ -54,12 +52,9 @@ from dbgrains.jobs.queue.store import ListPage, Place, ReminderChange
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import CAUSE_HEADER
 from dbgrains.model.identity import from_key_form, key_form, shard_of
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.jobs.queue.runtime import ReminderRuntime
-    from dbgrains.jobs.queue.store import ReminderStore, StoredReminder
-
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
+lazy from dbgrains.jobs.queue.store import ReminderStore, StoredReminder
 
 SERVICE_REQUESTS_MAX: Final = 10_000
 """Concurrent requests from other members, clients and operators."""

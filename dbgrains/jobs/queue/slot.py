@@ -1,22 +1,18 @@
 """The slots through which state, jobs and workflows reach a cluster's reminders, and reminders reach workflows."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from dbgrains.core.cluster.extensions import Slot
 from dbgrains.core.cluster.slots import RUN_STARTER
-
-if TYPE_CHECKING:
-    from dbgrains.core.grains.context import ActivationContext
-    from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.jobs.queue.job_slots import JobSlots
-    from dbgrains.jobs.queue.messages import CallReminded
-    from dbgrains.jobs.queue.pacer import Pacer
-    from dbgrains.jobs.queue.rules import Expiry
-    from dbgrains.jobs.queue.store import FullReminderStore
-    from dbgrains.jobs.reminders.grain_reminders import GrainReminders
-    from dbgrains.model.identity import ClusterIdentity
+from dbgrains.jobs.queue.pacer import Pacer
+lazy from dbgrains.core.grains.context import ActivationContext
+lazy from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.jobs.queue.job_slots import JobSlots
+lazy from dbgrains.jobs.queue.messages import CallReminded
+lazy from dbgrains.jobs.queue.rules import Expiry
+lazy from dbgrains.jobs.queue.store import FullReminderStore
+lazy from dbgrains.jobs.reminders.grain_reminders import GrainReminders
+lazy from dbgrains.model.identity import ClusterIdentity
 
 
 class WorkflowLoad(Protocol):
@@ -33,7 +29,7 @@ class ReminderAccess(Protocol):
     call_timeout_s: float
     pacer: Pacer
     workflows: dict[str, WorkflowLoad]
-    job_slots: JobSlots
+    job_slots: "JobSlots"
 
     @property
     def store(self) -> FullReminderStore: ...

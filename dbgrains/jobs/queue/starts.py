@@ -1,12 +1,10 @@
 """QueueStarts: the way of one queue's entries from a page, through the member's scheduler, to a call in flight."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from contextvars import Context
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from dbgrains.core.cluster.timeline import epoch_of
 from dbgrains.errors import DbgrainsError
@@ -19,11 +17,9 @@ from dbgrains.jobs.queue.store import PAGE_MAX, DuePage, Place, ReminderChange, 
 from dbgrains.jobs.queue.tickets import Key, Ticket
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.jobs.queue.group_permits import GroupGate
-    from dbgrains.jobs.queue.runtime import ReminderRuntime
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.jobs.queue.group_permits import GroupGate
+lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
 
 PAUSE_S: Final = 0.5
 """Backoff while the store is unavailable, or the lease is in doubt."""

@@ -10,8 +10,6 @@ or has raised NonRetryableError, only its receiver's journal may. The receiver c
 queue after a rejected call. A receiver without state loads no journal, and reads it only for a tracked attempt.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

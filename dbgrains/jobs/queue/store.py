@@ -11,8 +11,6 @@ The implementations are in `memory`, `dbgrains.backends.redis.reminders` and `db
 `dbgrains.testing.conformance.reminder_store` tests them, and custom stores.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence

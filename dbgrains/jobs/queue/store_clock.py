@@ -1,7 +1,5 @@
 """StoreClock: this process's estimate of the reminder store's clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What the scheduler knows of due work: its `Ticket`, its `Flow`, its `Limits`, and a `Gate` that it must pass."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Literal
 

@@ -10,8 +10,6 @@ A grant to a run that no member hosts is not counted, or a crashed service would
 before it uses a grant that may be older than its member; see `earliest_entry_us`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Set
 from math import ceil
 from typing import Final, Protocol

@@ -10,15 +10,13 @@ This module validates a reminder when it is set, so that a mistake does not surf
 what happens after a call.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta, tzinfo
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Never, cast, get_args
+from typing import Any, Final, Never, cast, get_args
 
 from dbgrains.actor.messages import Started
 from dbgrains.actor.propagation import headers_for_later
@@ -52,10 +50,8 @@ from dbgrains.jobs.queue.store import (
 from dbgrains.jobs.reminders.schedule import LATEST, Cron, from_us, name_of_zone
 from dbgrains.jobs.reminders.times import checked_delay, checked_period, checked_timestamp
 from dbgrains.model.identity import check_name, key_form, plain
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.core.grains.context import ActivationContext
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.grains.context import ActivationContext
 
 NAME_BYTES_MAX: Final = 255
 

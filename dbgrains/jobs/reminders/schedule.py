@@ -11,8 +11,6 @@ cronsim yields the local times that match an expression. This module converts th
 through offset changes in whole hours, and some zones change by 30 minutes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo

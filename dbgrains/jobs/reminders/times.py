@@ -3,8 +3,6 @@
 Each function raises a ConfigError that starts with `what` and names the argument.
 """
 
-from __future__ import annotations
-
 import math
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The periodic audit, which detects records that were changed from outside or left behind."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import batched
 from typing import Final

@@ -11,8 +11,6 @@ A claim is one round trip. Every retry uses up an attempt, so the sequence ends 
     no reply       the outcome is unknown: retry with the same request number, which the database deduplicates
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from dbgrains.config import LeaseConfig

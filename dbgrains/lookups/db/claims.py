@@ -4,8 +4,6 @@
 (`batching.Batcher`). `claim_rules` decides how to handle the reply to a claim.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final

@@ -8,8 +8,6 @@ demand. Each class speeds up recovery or frees memory:
     DeadProcessReaper   immediately ends the leases of processes on this host that a `ProcessLock` proves dead
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from typing import Final
 

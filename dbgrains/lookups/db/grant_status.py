@@ -1,7 +1,5 @@
 """Reports whether new activations can start. Only logs and health checks use this; the database enforces it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

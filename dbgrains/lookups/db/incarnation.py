@@ -1,7 +1,5 @@
 """Connects the components of the lookup for one member ID, and starts and stops them in a safe order."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Mapping, Sequence

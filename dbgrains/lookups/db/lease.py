@@ -50,8 +50,6 @@ The code cites these safety and liveness rules by number:
 All times are this machine's boottime in seconds, except in `LeaseReply`, which uses the database's clock.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import Final, NamedTuple

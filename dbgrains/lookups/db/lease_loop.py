@@ -3,8 +3,6 @@
 `lease` interprets the replies, and `shard` applies the result to the fences.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Finds this member's activations by their fence, for `reconcile` and `audit`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 

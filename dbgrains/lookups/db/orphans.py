@@ -1,7 +1,5 @@
 """Releases the records that name this member but have no activation (rule R6 in `lease`)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import batched
 from typing import NamedTuple, cast

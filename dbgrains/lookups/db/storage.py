@@ -11,8 +11,6 @@ All calls are idempotent for the same arguments. All raise StorageUnavailableErr
 StorageConfigError or StorageCorruptError (a key of the whole shard can't be read), and no other errors.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum

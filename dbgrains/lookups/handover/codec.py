@@ -1,7 +1,5 @@
 """Protobuf encoding of the messages of the lookups without a database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """The base class of the lookups without a database, and the search for an identity's owner."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -32,8 +32,6 @@ An incremental report is valid only if *both* members went directly from its bas
 identity that had a third owner in between would be missed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum

@@ -1,7 +1,5 @@
 """Sends this member's handover reports, chunk by chunk, using the transfer protocol in `rules`."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Mapping, Sequence

@@ -8,8 +8,6 @@ Such an entry is valid if this member has owned the identity in every view since
 entries to the newest layer and drops the rest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

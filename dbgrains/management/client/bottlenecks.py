@@ -6,8 +6,6 @@ turn blocks no other call, so it appears only if a blocking turn awaits it. A gr
 that transaction's method.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Final

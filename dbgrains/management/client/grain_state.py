@@ -1,18 +1,14 @@
 """Read one grain's state for an operator: from its member's memory, or from the store if it is not active."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from dbgrains.errors import AccessDeniedError, ClusterNotRunningError, ClusterStateError, DbgrainsError
 from dbgrains.management.member.messages import ReportState, StateReport, StateRow
-
-if TYPE_CHECKING:
-    from dbgrains.management.client.explanation import GrainView
-    from dbgrains.management.client.inspector import Inspector
-    from dbgrains.model.topology import Member
+lazy from dbgrains.management.client.explanation import GrainView
+lazy from dbgrains.management.client.inspector import Inspector
+lazy from dbgrains.model.topology import Member
 
 ASKED_MAX: Final = 3
 """The number of members to try in turn."""

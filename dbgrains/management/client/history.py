@@ -3,15 +3,12 @@
 Members sample calls only while a viewer polls them, so the history has gaps where there was none.
 """
 
-from __future__ import annotations
-
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-if TYPE_CHECKING:
-    from dbgrains.management.client.survey import ClusterView
+lazy from dbgrains.management.client.survey import ClusterView
 
 WINDOW_S: Final = 300.0
 

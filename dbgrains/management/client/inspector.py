@@ -1,19 +1,14 @@
 """Inspector: sends operator requests to members."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.concurrency.tasks import cancel_and_wait
 from dbgrains.errors import ClusterStateError, DbgrainsError
 from dbgrains.management.member.operator import ask_member
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.model.topology import Member
-
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.model.topology import Member
 
 CONCURRENCY_MAX: Final = 64
 

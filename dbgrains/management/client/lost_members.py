@@ -3,17 +3,13 @@
 A failed member is no longer in the member list, so the list looks healthy although its grains were just interrupted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
 from dbgrains.management.member.event_log import LEFT_SILENTLY
-
-if TYPE_CHECKING:
-    from dbgrains.management.client.survey import SharedEvent
+lazy from dbgrains.management.client.survey import SharedEvent
 
 SHOWN_S: Final = 600.0
 """A failed member is shown for this long."""

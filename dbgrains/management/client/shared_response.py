@@ -1,7 +1,5 @@
 """SharedResponse: caches the result of a query that many viewers poll."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -4,14 +4,12 @@
 however many viewers there are.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import fsum
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -32,10 +30,8 @@ from dbgrains.management.member.messages import (
     TurnRow,
 )
 from dbgrains.model.identity import is_system_kind
-
-if TYPE_CHECKING:
-    from dbgrains.management.client.inspector import Inspector
-    from dbgrains.model.topology import Member
+lazy from dbgrains.management.client.inspector import Inspector
+lazy from dbgrains.model.topology import Member
 
 FRESH_S: Final = 1.0
 

@@ -3,11 +3,9 @@
 Any member that hosts topics forwards the requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -26,9 +24,7 @@ from dbgrains.pubsub.monitoring import (
 from dbgrains.pubsub.persistence.replay import KeptMessage
 from dbgrains.pubsub.rules import Position
 from dbgrains.remote.serializer import JSON, MSGPACK, split_wire_type
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 WAIT_S: Final = 5.0
 

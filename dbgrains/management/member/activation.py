@@ -4,14 +4,13 @@ The report reads only what the activation tracks anyway. It adds no cost to call
 with a million grains.
 """
 
-from __future__ import annotations
-
 import linecache
 import sysconfig
+from collections.abc import Collection
 from heapq import nsmallest
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.actor.cells.queries import is_in_turn, mailbox_headers, state_name
 from dbgrains.actor.pid import PID
@@ -35,14 +34,10 @@ from dbgrains.management.member.messages import (
 )
 from dbgrains.model.identity import from_key_form
 from dbgrains.util.stacks import await_stack
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from dbgrains.actor.mailbox import Queued
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.activation.pending_activation import PendingActivation
+lazy from dbgrains.actor.mailbox import Queued
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.activation.pending_activation import PendingActivation
 
 TURNS_MAX: Final = 20
 AWAITED_MAX: Final = 20

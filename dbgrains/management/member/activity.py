@@ -3,13 +3,11 @@
 Nothing here iterates over the activations, so the report's size and cost do not depend on their number.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import asdict, is_dataclass
 from heapq import nlargest
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.turns.turn import Turn
@@ -29,14 +27,12 @@ from dbgrains.management.member.messages import (
 )
 from dbgrains.process.process_memory import MemoryLimit, resident_bytes, tightest_limit
 from dbgrains.version import __version__
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.management.member.call_meter import CallMeter
-    from dbgrains.management.member.event_log import EventLog
-    from dbgrains.management.member.messages import ReportActivity
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.management.member.call_meter import CallMeter
+lazy from dbgrains.management.member.event_log import EventLog
+lazy from dbgrains.management.member.messages import ReportActivity
 
 TURNS_INSPECTED_MAX: Final = 200
 """The number of oldest turns to inspect. Some belong to plain actors."""

@@ -5,15 +5,14 @@ members pay nothing. Only the first `CALLS_MAX` calls of each second are measure
 them. The overhead is therefore the same at a thousand calls per second as at a hundred thousand.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from heapq import nlargest
-from typing import TYPE_CHECKING, Final, NamedTuple
+from types import TracebackType
+from typing import Final, NamedTuple
 
 from dbgrains.core.activation.methods.interceptor import begin_around, end_around
 from dbgrains.core.activation.methods.producer import GrainProducer
@@ -21,14 +20,10 @@ from dbgrains.core.grains.internal_kinds import internal_kind_names
 from dbgrains.core.grains.kind import ClusterKind
 from dbgrains.management.member.call_outcome import CallOutcome, outcome_of
 from dbgrains.management.member.messages import ROWS_MAX, GrainRow, MethodRow
-
-if TYPE_CHECKING:
-    from types import TracebackType
-
-    from dbgrains.actor.process import Headers
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.activation.methods.method_handler import Around, MethodHandler
-    from dbgrains.core.activation.typed_cell import TypedCell
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.activation.methods.method_handler import Around, MethodHandler
+lazy from dbgrains.core.activation.typed_cell import TypedCell
 
 SECOND_S: Final = 1.0
 

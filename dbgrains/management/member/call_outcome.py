@@ -1,7 +1,5 @@
 """Classifies how a call has ended, for the dashboard, metrics and traces."""
 
-from __future__ import annotations
-
 import asyncio
 from enum import Enum, auto
 

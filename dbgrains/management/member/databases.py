@@ -4,12 +4,10 @@ Lease renewals show neither a PostgreSQL outage nor a missing replica, and faile
 traffic. So the stores are checked directly. Checks run on demand, one round at a time, and their results are cached.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.concurrency.reading_timeout import ReadingTimeout
 from dbgrains.concurrency.tasks import TaskSet
@@ -22,11 +20,9 @@ from dbgrains.interfaces.database_check import CheckedStore, DatabaseCheck
 from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.logs.logger import get_logger
 from dbgrains.management.member.messages import DatabaseReport, DatabaseStatus
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
 lazy from dbgrains.pubsub.topics import Topics
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
 
 CACHE_S: Final = 3.0
 

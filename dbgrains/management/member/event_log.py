@@ -3,12 +3,10 @@
 The events come from the actor system's event stream, and are rare. Each member holds its own in memory.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import count
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
@@ -17,10 +15,8 @@ from dbgrains.core.cluster.watchdog import LoopStalled, describe_stall
 from dbgrains.core.membership.block_list import MemberBlocked, MemberCleared
 from dbgrains.core.membership.member_list import TopologyChanged
 from dbgrains.management.member.messages import EventRow
-
-if TYPE_CHECKING:
-    from dbgrains.actor.event_stream import Subscription
-    from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.actor.event_stream import Subscription
+lazy from dbgrains.actor.system import ActorSystem
 
 EVENTS_MAX: Final = 200
 

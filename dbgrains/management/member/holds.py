@@ -1,17 +1,13 @@
 """Transactions across grains in the reports on a grain: which hold it, and what its own ones hold or await."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.core.activation.turns.across import HOLDS, HoldsView, holders_in
 from dbgrains.core.activation.turns.queries import concurrent_turns
+from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.management.member.messages import AwaitedRow
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.core.activation.activation import GrainCell
 
 TRANSACTION: Final = "transaction"
 """The name of a hold in the reports, where other turns and messages have a method."""

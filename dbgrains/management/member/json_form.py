@@ -4,8 +4,6 @@ Operators see grain state in this form. Values without a JSON equivalent become 
 the displayed part of a large value is traversed.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set

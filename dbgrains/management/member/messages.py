@@ -4,8 +4,6 @@ Each reply has a bounded size, however much the member hosts. A field with a def
 ignore unknown fields. A member rejects an unknown request type with UnknownMessageTypeError.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

@@ -3,19 +3,15 @@
 The grain is neither activated nor called, so the report also works for a grain that is stuck in a turn.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.management.member.json_form import JsonForm
 from dbgrains.management.member.messages import StateReport, StateRow, StoredReport
 from dbgrains.model.identity import ClusterIdentity
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.grains.context import StateSeen
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.grains.context import StateSeen
 
 CHARACTERS_MAX: Final = 60_000
 """The size limit of a report, divided equally among the grain's state fields."""

@@ -1,7 +1,5 @@
 """Compares a stored value with the same value after it was loaded and encoded again. Both are plain data."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,9 +1,6 @@
 """ProgramCheck: what the checks of state and of stored work share during one scan."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from dbgrains.migration.checks.report import Report
 from dbgrains.migration.checks.value_check import CheckedValue, ValueCheck
@@ -13,9 +10,7 @@ from dbgrains.migration.schemas.renamed_kinds import renamed_kind
 from dbgrains.migration.schemas.risks import Cause, Risk
 from dbgrains.migration.schemas.schema import Role, Subject
 from dbgrains.model.identity import ClusterIdentity
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 
 class ProgramCheck:

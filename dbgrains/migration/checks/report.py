@@ -1,7 +1,5 @@
 """Report: counts the findings and questions of a scan. Its size depends on the code, not on the number of grains."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Final

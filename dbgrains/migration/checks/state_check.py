@@ -1,7 +1,5 @@
 """StateCheck: checks the stored state of one kind, and chooses what a migration rewrites."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, cast
 

@@ -1,10 +1,8 @@
 """UpgradeCheck: runs the upgrade functions of a state on a stored value, and compares each result with its input."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from functools import cache, partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.migration.checks.differences import Changed, Comparison, Dropped
 from dbgrains.migration.checks.upgrade_run import UpgradeRun, Use, names_in
@@ -13,9 +11,7 @@ from dbgrains.migration.schemas.schema import Subject
 from dbgrains.serialization.plain import unpacked
 from dbgrains.state.access.declared import DeclaredState, DeclaredValue
 from dbgrains.state.encoding.versioned import split_version
-
-if TYPE_CHECKING:
-    from dbgrains.migration.checks.program_check import ProgramCheck
+lazy from dbgrains.migration.checks.program_check import ProgramCheck
 
 _COPY_ADVICE: Final = "copy it to the function's result"
 

@@ -1,7 +1,5 @@
 """UpgradeRun: one call of an upgrade function on a stored value, and whether it has used a certain field."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The value is loaded and encoded again. Usually that gives the same bytes. Otherw
 has done, and the risks of the recorded edits tell the harmless ones, such as a removed field, from the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import cache

@@ -1,7 +1,5 @@
 """Checks stored work: the arguments of jobs, reminders and workflow runs, and messages. None of it is rewritten."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """Acceptance: the risks that an operator has declared as intended, with `--accept`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ What the record says about running and rolled-back schemas decides who may start
 does not exist. Only the database can.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum, IntEnum, auto
 from functools import cache

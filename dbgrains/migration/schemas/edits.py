@@ -1,7 +1,5 @@
 """Compares two schemas of a kind. `model/type_edits` compares their types, and this module the options of states."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 

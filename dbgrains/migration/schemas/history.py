@@ -1,7 +1,5 @@
 """History: the recorded schemas of one kind, in the order of their first deployments, and which of them run."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from copy import copy
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A removal alone is harmless, because its values stay stored and nothing takes th
 may have been meant to go there. Then it is a finding if the two look related, and otherwise a question.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 

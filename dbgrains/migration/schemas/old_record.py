@@ -1,7 +1,5 @@
 """Reads the record of 0.8.0, which has one entry for each layout, and repeats a class at each of its paths."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

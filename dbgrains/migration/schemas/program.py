@@ -1,11 +1,9 @@
 """Describes everything that an application may store, as one schema for each kind and one for its messages."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -19,10 +17,8 @@ from dbgrains.serialization.defaults import DIGESTED, Defaults
 from dbgrains.serialization.description import Describer, scalar_of
 from dbgrains.serialization.nodes import Node
 from dbgrains.state.access.declared import DeclaredList, DeclaredMap, DeclaredState, DeclaredValue, declared_states
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.kind import ClusterKind
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.grains.kind import ClusterKind
 
 
 class Description(NamedTuple):

@@ -1,7 +1,5 @@
 """ProgramReview: the reviews of all kinds of a program."""
 
-from __future__ import annotations
-
 from dbgrains.migration.schemas.admission import Refusal, losses_at, start_of
 from dbgrains.migration.schemas.history import History
 from dbgrains.migration.schemas.program import Description, with_settings

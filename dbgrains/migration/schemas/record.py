@@ -4,8 +4,6 @@ Each schema and each class is a separate entry under its digest, so members that
 docs/design/formats.md lists the entries.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Recognizes a grain class that was renamed without `kind=`, so that its grains start empty."""
 
-from __future__ import annotations
-
 from dbgrains.migration.schemas.risks import Cause, Risk
 from dbgrains.migration.schemas.schema import Role, Schema, Subject
 

@@ -1,7 +1,5 @@
 """Review: compares the current schema of a kind with its history, and collects the risks that are not accepted."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Iterator
 from itertools import chain

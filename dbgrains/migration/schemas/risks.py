@@ -1,7 +1,5 @@
 """Risk: a way in which code may damage stored values. `risk_of` says which edits have one, and what to do about it."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Schema: what the meaning of a kind's stored data depends on. These classes are stored as JSON."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from functools import cached_property

@@ -3,8 +3,6 @@
 It has no history and sees no data. So each risk counts as a finding, even if no stored value would confirm it.
 """
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

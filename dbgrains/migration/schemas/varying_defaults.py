@@ -3,17 +3,12 @@
 A member must not refuse them, or it could never restart. It only warns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from dbgrains.migration.schemas.program import describe
 from dbgrains.model.types import Default
 from dbgrains.serialization.defaults import Defaults, looks_generated
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 
 def varying_defaults(program: CoreCluster) -> set[str]:

@@ -1,19 +1,15 @@
 """Cursor: the position and delivery state of one subscriber. `cursors` moves it, and states the invariants."""
 
-from __future__ import annotations
-
 from collections import Counter
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.pid import PID
 from dbgrains.pubsub.messages import Content, KeptBatch, Location
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, TopicSubscription
-
-if TYPE_CHECKING:
-    from dbgrains.model.identity import ClusterIdentity
-    from dbgrains.pubsub.engine.searches import Slot
+lazy from dbgrains.model.identity import ClusterIdentity
+lazy from dbgrains.pubsub.engine.searches import Slot
 
 NEW_PREFIX: Final = "new:"
 """Prefix of the stored position that represents `Cursor.is_new`."""

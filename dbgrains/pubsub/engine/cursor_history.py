@@ -10,8 +10,6 @@ return to:
     it was written just before the signal      the same, after a failover that was too quick to cause an error
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from math import inf
 from typing import Final

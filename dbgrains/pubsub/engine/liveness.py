@@ -4,18 +4,13 @@ An actor is removed when it has stopped, when its member has been out of the clu
 its client has been unreachable for `client_gone_after_s` and fails a last ping.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING
 
 from dbgrains.pubsub.messages import LOCAL, Location, SubscriberRemoved
 from dbgrains.remote.handshake import CLIENT_PREFIX
-
-if TYPE_CHECKING:
-    from dbgrains.pubsub.engine.cursor import Cursor
-    from dbgrains.pubsub.engine.log import Log
-    from dbgrains.pubsub.runtime import TopicRuntime
+lazy from dbgrains.pubsub.engine.cursor import Cursor
+lazy from dbgrains.pubsub.engine.log import Log
+lazy from dbgrains.pubsub.runtime import TopicRuntime
 
 
 class Liveness:

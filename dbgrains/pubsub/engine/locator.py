@@ -1,20 +1,16 @@
 """Locator: finds, and if necessary activates, the grains that are subscribed to one topic."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.errors import DbgrainsError
 from dbgrains.pubsub.messages import LOCAL
-
-if TYPE_CHECKING:
-    from dbgrains.pubsub.engine.cursor import Cursor
-    from dbgrains.pubsub.engine.cursors import Cursors
-    from dbgrains.pubsub.engine.log import Log
-    from dbgrains.pubsub.engine.searches import Searches
-    from dbgrains.pubsub.runtime import TopicRuntime
+lazy from dbgrains.pubsub.engine.cursor import Cursor
+lazy from dbgrains.pubsub.engine.cursors import Cursors
+lazy from dbgrains.pubsub.engine.log import Log
+lazy from dbgrains.pubsub.engine.searches import Searches
+lazy from dbgrains.pubsub.runtime import TopicRuntime
 
 SENDING_BYTES_PER_S: Final = 100_000_000
 

@@ -8,13 +8,11 @@ ways:
   the log from the time of the first attempt.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Sequence
 from hashlib import blake2b
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.core.grains.idempotency_key import sent_digests
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
@@ -22,9 +20,7 @@ from dbgrains.pubsub.codec import read_stored_keys
 from dbgrains.pubsub.message_log import MessageLog, StoredBatch
 from dbgrains.pubsub.messages import KEY_BYTES
 from dbgrains.pubsub.rules import Position
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
+lazy from dbgrains.actor.process import Headers
 
 KEYS_MAX: Final = 10_000
 LOOKUP_KEYS_MAX: Final = 1_000

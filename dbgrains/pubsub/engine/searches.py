@@ -9,17 +9,14 @@ possibly one that has not received its messages yet. So a located grain holds a 
 has only half as many slots as `max_active`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from dbgrains.actor.scheduler.budget import Slices
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.concurrency.tasks import TaskSet
+lazy from dbgrains.actor.scheduler.budget import Slices
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.concurrency.tasks import TaskSet
 
 SEARCHES_MAX: Final = 500
 

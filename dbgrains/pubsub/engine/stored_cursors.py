@@ -3,21 +3,17 @@
 Changes are collected for `SAVE_S`, and then written together. `cursor_history` decides which cursors to rewind.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.errors import DbgrainsError, StorageUnavailableError
 from dbgrains.pubsub.engine.cursor import NEW_PREFIX
 from dbgrains.pubsub.engine.cursor_history import CursorHistory
 from dbgrains.pubsub.message_log import Changed
 from dbgrains.pubsub.rules import Position
-
-if TYPE_CHECKING:
-    from dbgrains.pubsub.engine.persistent_log import PersistentLog
-    from dbgrains.pubsub.runtime import TopicRuntime
+lazy from dbgrains.pubsub.engine.persistent_log import PersistentLog
+lazy from dbgrains.pubsub.runtime import TopicRuntime
 
 SAVE_S: Final = 0.1
 BEFORE_ALL: Final = Position(0, 0)

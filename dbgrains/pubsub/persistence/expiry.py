@@ -3,18 +3,14 @@
 An active topic trims its own log. A topic that is never used again would keep its messages forever.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, runtime_checkable
+from typing import Final, NamedTuple, Protocol, runtime_checkable
 
 from dbgrains.errors import DbgrainsError
 from dbgrains.pubsub.persistence.log_clock import ago_ms
-
-if TYPE_CHECKING:
-    from dbgrains.pubsub.persistence.retention import Retention
-    from dbgrains.pubsub.runtime import TopicRuntime
+lazy from dbgrains.pubsub.persistence.retention import Retention
+lazy from dbgrains.pubsub.runtime import TopicRuntime
 
 SWEEP_INTERVAL_S: Final = 300.0
 """If `keep` has a prefix, a sweep looks at every topic, and in Redis at every key. So it is rare."""

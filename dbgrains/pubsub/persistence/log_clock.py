@@ -6,14 +6,8 @@ the two times, and the past is measured from the earlier one. By either clock, a
 is.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.core.cluster.slots import JOB_TRACKER
-
-if TYPE_CHECKING:
-    from dbgrains.pubsub.runtime import TopicRuntime
+lazy from dbgrains.pubsub.runtime import TopicRuntime
 
 
 def stamp_ms(runtime: TopicRuntime) -> int:

@@ -4,21 +4,17 @@ A grain is only activated by a request, and such a topic may never get another. 
 and a member activates it after a crash or a shutdown of its host.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Sequence
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.message_log import log_of
 from dbgrains.util.backoff import backoff_s
 from dbgrains.wire.pubsub_pb2 import ReadKept
-
-if TYPE_CHECKING:
-    from dbgrains.pubsub.host import TopicHost
+lazy from dbgrains.pubsub.host import TopicHost
 
 CONCURRENCY: Final = 50
 

@@ -4,13 +4,11 @@ The reader long-polls the topic for what follows its position. So the topic has 
 causes no backpressure.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.core.grains.page_reader import PageReader
 from dbgrains.errors import ConfigError, DbgrainsError, RequestTimeoutError
@@ -19,11 +17,9 @@ from dbgrains.pubsub.messages import FIRST, KeptMessages, Unreadable
 from dbgrains.pubsub.rules import Position, TopicGap
 from dbgrains.serialization.plain import as_shown
 from dbgrains.wire.pubsub_pb2 import ReadKept
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.messaging.client import Requests
-    from dbgrains.remote.serializer import Serializers
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.messaging.client import Requests
+lazy from dbgrains.remote.serializer import Serializers
 
 WAIT_S: Final = 20.0
 """Duration of a long poll."""

@@ -5,12 +5,10 @@ member advertises its `keep` in a label, and a topic that any member lists is pe
 that has left `keep` is activated as a persistent one for as long as its subscribers have a stored backlog.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -21,10 +19,8 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import check_topic, plain
 from dbgrains.pubsub.message_log import optional_log_of
 from dbgrains.pubsub.messages import REDELIVERED_TOPIC
-
-if TYPE_CHECKING:
-    from dbgrains.model.topology import Member
-    from dbgrains.pubsub.subscriber_store import OpenedTopic, SubscriberStore
+lazy from dbgrains.model.topology import Member
+lazy from dbgrains.pubsub.subscriber_store import OpenedTopic, SubscriberStore
 
 KEEP_LABEL: Final = "dbgrains:keep"
 

@@ -5,8 +5,6 @@ key. A persistent topic stores it with the messages, and is asked to search them
 its activation, so it is only asked for the result of the earlier attempt.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

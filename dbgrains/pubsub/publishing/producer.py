@@ -11,8 +11,6 @@ Every queued message has exactly one outcome: published, failed, or cancelled by
 idempotency key, so an activation of the topic deduplicates a retry after a lost response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Coroutine
@@ -21,7 +19,7 @@ from contextvars import copy_context
 from datetime import timedelta
 from enum import Enum
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.concurrency.tasks import ends_task, new_task
 from dbgrains.config import BatchingProducerConfig, described_type
@@ -57,11 +55,9 @@ from dbgrains.pubsub.publishing.producer_queue import Produced, ProducerBatch, P
 from dbgrains.pubsub.publishing.publisher import object_of
 from dbgrains.pubsub.rules import RetryBatch, after_error
 from dbgrains.serialization.classes import SCALAR_TYPES
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.errors import PublishResult
-    from dbgrains.pubsub.publishing.publisher import Publisher
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.errors import PublishResult
+lazy from dbgrains.pubsub.publishing.publisher import Publisher
 
 POLL_S: Final = 0.005
 """Interval at which a producer checks whether its queue is empty during a shutdown."""

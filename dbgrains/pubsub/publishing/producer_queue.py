@@ -1,24 +1,20 @@
 """The messages of a `BatchingProducer`: first in its bounded queue, then in a batch until each has a result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.errors import DbgrainsError, Outcome, ProducerQueueFullError
 from dbgrains.pubsub.messages import size_of_headers
 from dbgrains.pubsub.publishing.publisher import MESSAGE_OVERHEAD_BYTES
 from dbgrains.pubsub.rules import batch_length
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.errors import PublishResult
-    from dbgrains.logs.log_summary import LogSummary
-    from dbgrains.pubsub.messages import Payload
-    from dbgrains.pubsub.publishing.outage import Outage
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.errors import PublishResult
+lazy from dbgrains.logs.log_summary import LogSummary
+lazy from dbgrains.pubsub.messages import Payload
+lazy from dbgrains.pubsub.publishing.outage import Outage
 
 LINE_MAX: Final = 1_000_000
 """Callers that may wait for queue space; more are rejected. An `asyncio.gather` of 50,000 messages must work."""

@@ -1,13 +1,11 @@
 """Publisher: sends messages to topics, and reports the result."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
+from typing import Any, Final, Literal, NamedTuple, cast
 from weakref import WeakSet
 
 from dbgrains.actor.fence import with_header
@@ -47,13 +45,11 @@ from dbgrains.pubsub.rules import longest_s
 from dbgrains.remote.serializer import UnreadableMessageError
 from dbgrains.serialization.classes import SCALAR_TYPES
 from dbgrains.serialization.message_copy import copied, copied_and_shared, is_immutable
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.config import BatchingProducerConfig
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.messaging.client import Requests
-    from dbgrains.pubsub.runtime import TopicRuntime
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.config import BatchingProducerConfig
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.messaging.client import Requests
+lazy from dbgrains.pubsub.runtime import TopicRuntime
 
 WaitFor = Literal["accepted", "delivered"]
 

@@ -5,10 +5,6 @@ stores them with its messages. So an attempt that may not be the first sends the
 part of its log for the key.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from dbgrains.core.cluster.internals import internals
@@ -17,11 +13,9 @@ from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.pubsub.messages import CONTROL_MESSAGES, Content, Publish, not_publishable
 from dbgrains.pubsub.publishing.publisher import Publisher
 from dbgrains.pubsub.slot import PUBSUB
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.pubsub.runtime import TopicRuntime
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.pubsub.runtime import TopicRuntime
 
 
 def stored_message(cluster: CoreCluster, topic: str, message: object) -> bytes:

@@ -8,8 +8,6 @@ A prediction can be wrong, as when the first messages fill a cache. So a call wa
 third of its time. It never passes an earlier call, and never makes one overtake.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice, takewhile
 from typing import Final

@@ -4,19 +4,15 @@ The cache holds one contiguous range of messages per topic, and the topic specif
 Dropping an entry is always safe: a miss only makes the topic resend a delivery.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.pubsub.messages import Content, Deliver, KeptBatch
 from dbgrains.pubsub.rules import Position
-
-if TYPE_CHECKING:
-    from dbgrains.remote.serializer import Serializers
+lazy from dbgrains.remote.serializer import Serializers
 
 IDLE_S: Final = 60.0
 """The messages of a topic are dropped when no delivery has used them for this long."""

@@ -13,13 +13,11 @@ A subscriber without any message from the dead activation cannot tell that the n
 membership, which knows whether the member has announced its departure.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError
@@ -27,9 +25,7 @@ from dbgrains.model.identity import TOPIC_KIND, ClusterIdentity
 from dbgrains.pubsub.messages import LOCAL
 from dbgrains.pubsub.monitoring import LookAtTopic, TopicView
 from dbgrains.pubsub.rules import Position
-
-if TYPE_CHECKING:
-    from dbgrains.pubsub.runtime import TopicRuntime
+lazy from dbgrains.pubsub.runtime import TopicRuntime
 
 CHECK_TIMEOUT_S: Final = 60.0
 """Time for a topic to fail over, and for its subscribers to finish their inboxes. Later, the next message reports."""

@@ -3,13 +3,11 @@
 `ChangeOrder` serializes the changes of each subscription. The topic's side is `subscription_writer`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.actor.callback import Callback
 from dbgrains.actor.fence import with_header
@@ -33,16 +31,13 @@ from dbgrains.pubsub.subscriber.subscriptions import (
 )
 from dbgrains.pubsub.subscription import AT_LEAST_ONCE, AT_MOST_ONCE, Choice, Guarantee, TopicHandler, TopicSubscription
 from dbgrains.wire.pubsub_pb2 import SubscriptionChanged
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.actor.scheduler.budget import Slices
-    from dbgrains.core.messaging.client import Requests
-    from dbgrains.model.identity import ClusterIdentity
-    from dbgrains.pubsub.host import TopicHost
-    from dbgrains.pubsub.rules import TopicGap
-    from dbgrains.pubsub.subscriber_store import SubscriberStore
-
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.actor.scheduler.budget import Slices
+lazy from dbgrains.core.messaging.client import Requests
+lazy from dbgrains.model.identity import ClusterIdentity
+lazy from dbgrains.pubsub.host import TopicHost
+lazy from dbgrains.pubsub.rules import TopicGap
+lazy from dbgrains.pubsub.subscriber_store import SubscriberStore
 
 LEAVE_TIMEOUT_S: Final = 1.0
 """Timeout of each unsubscribe during a shutdown. Topics remove the remaining actors later."""

@@ -4,14 +4,12 @@ An `OwnSubscription` exists from the first attempt to subscribe until the actor 
 makes the changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, TypeGuard, get_origin
+from typing import TypeGuard, get_origin
 
 from dbgrains.actor.callback import Callback
 from dbgrains.actor.cells.cell import Cell
@@ -22,16 +20,14 @@ from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.grains.identity import identity_text
 from dbgrains.errors import ConfigError, NoMemberForKindError
 from dbgrains.model.identity import ClusterIdentity, check_name, is_system_kind
+from dbgrains.pubsub.rules import TopicGap
 from dbgrains.pubsub.subscription import TopicSubscription
 from dbgrains.util.can_wait import Handling, function_behind, handling_of
 from dbgrains.util.introspection import type_hints
-
-if TYPE_CHECKING:
-    from dbgrains.actor.scheduler.budget import Slices
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.pubsub.rules import TopicGap
-    from dbgrains.pubsub.subscription import TopicHandler
+lazy from dbgrains.actor.scheduler.budget import Slices
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.pubsub.subscription import TopicHandler
 
 
 @dataclass(slots=True, eq=False)

@@ -1,14 +1,9 @@
 """Parses and formats `host:port`, with IPv6 hosts in brackets."""
 
-from __future__ import annotations
-
 import ipaddress
-from typing import TYPE_CHECKING
 
 from dbgrains.errors import ConfigError
-
-if TYPE_CHECKING:
-    from dbgrains.config import GrpcServerConfig, RemoteConfig
+lazy from dbgrains.config import GrpcServerConfig, RemoteConfig
 
 _WILDCARDS = frozenset({"0.0.0.0", "::", "[::]", "*"})
 

@@ -1,7 +1,5 @@
 """Adapts a `Connection` for code that awaits one frame at a time, such as handshakes and tests."""
 
-from __future__ import annotations
-
 import asyncio
 
 from dbgrains.concurrency.tasks import settle

@@ -1,7 +1,5 @@
 """Binds listening sockets, and explains how to fix an address that cannot be bound."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -5,8 +5,6 @@ are unaffected. A set that is half-written, inconsistent or outside its validity
 previous set stays in use: a renewal must never take a member down.
 """
 
-from __future__ import annotations
-
 import ssl
 import stat
 import time

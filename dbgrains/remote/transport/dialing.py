@@ -8,8 +8,6 @@ A result is cached for only one second, because the name may point elsewhere nex
 result that arrived after its first caller timed out, so a slow DNS server still works.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

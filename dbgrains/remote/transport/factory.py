@@ -1,7 +1,5 @@
 """Creates the transport that the settings or the environment select."""
 
-from __future__ import annotations
-
 import os
 from importlib.util import find_spec
 from typing import Final

@@ -1,7 +1,5 @@
 """The status that transports report through the standard gRPC health service, grpc.health.v1.Health."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The gRPC service that carries links. Both network transports take its name, limits and connect policy from here."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from collections.abc import Awaitable, Callable

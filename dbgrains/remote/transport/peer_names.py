@@ -1,7 +1,5 @@
 """Extracts the certificate names that an `AccessPolicy` matches against."""
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Content: what one state has in one grain. `after_put` gives what it has after a put."""
 
-from __future__ import annotations
-
 import datetime
 import uuid
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """Names the fields in which two JSON values differ, such as `data.lines[].price`. No name reveals a value or a key."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from dbgrains.model.types import ITEM

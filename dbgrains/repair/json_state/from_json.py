@@ -4,8 +4,6 @@ The stored form supplies what the JSON cannot have: the secret behind a mask, un
 model are unset. The class validates the result afterwards. It would ignore a misspelt name, so that is checked here.
 """
 
-from __future__ import annotations
-
 import datetime
 import re
 from base64 import b64decode

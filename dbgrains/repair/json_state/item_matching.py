@@ -5,8 +5,6 @@ a match only if the list leaves no doubt: no item has moved and only this one wa
 unique, and still in order.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from itertools import cycle

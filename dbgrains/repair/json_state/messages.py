@@ -1,7 +1,5 @@
 """The JSON of stored Protobuf messages, in Protobuf's own mapping."""
 
-from __future__ import annotations
-
 from base64 import b64encode
 from contextlib import suppress
 from typing import Any

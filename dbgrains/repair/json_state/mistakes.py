@@ -1,7 +1,5 @@
 """InvalidJsonError, and the checks of an operator's JSON that need no type."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal
 from typing import Final, NamedTuple

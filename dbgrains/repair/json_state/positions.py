@@ -4,8 +4,6 @@ The value may be invalid, so only its plain form can select a member of a union.
 has all of them, and is secret if it is so in any.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections import abc, defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence

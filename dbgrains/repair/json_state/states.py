@@ -4,8 +4,6 @@ A `State` that was never saved shows its default, unless a factory generates tha
 declares are not shown.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dbgrains.interfaces.state_store import StoredValues

@@ -5,8 +5,6 @@ text. Elsewhere, as in a `dict[str, Any]`, they become an object with one of the
 `$bytes`, `$datetime` or `$float`. A dict with other keys is a `$map` of pairs, and anything else is `$msgpack`.
 """
 
-from __future__ import annotations
-
 import datetime
 import math
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """ValueConverter: converts the bytes of one value, entry or item to JSON, and JSON to the bytes that replace them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Hashable
 from contextlib import nullcontext, suppress

@@ -1,7 +1,5 @@
 """A datetime with a zone in JSON, as RFC 9557 writes it: `2027-03-27T09:00:00+01:00[Europe/Berlin]`."""
 
-from __future__ import annotations
-
 import datetime
 from contextlib import suppress
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError

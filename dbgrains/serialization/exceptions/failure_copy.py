@@ -5,8 +5,6 @@ without `Details`, as 0.5.0 writes it, gives the same copy as in that release, e
 a record of 0.6.0 has no printed values, so its copy may need a subclass for the right text.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from enum import Enum

@@ -1,7 +1,5 @@
 """The format of an exception in a journal or a reply. `recorder` writes it, and `failure_copy` reads it."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from pathlib import PurePath

@@ -4,8 +4,6 @@ A record can name only a standard type. Any other type comes from the reader's o
 the class that is constructed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta

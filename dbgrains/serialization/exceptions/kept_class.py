@@ -4,8 +4,6 @@ The plain GrainError is sent as for any other subclass, and decides the code, de
 record* next to it adds the class names and attributes. Unlike a journal's record, it holds no cause or other exception.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from functools import lru_cache
 

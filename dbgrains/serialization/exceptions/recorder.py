@@ -5,8 +5,6 @@ attributes and the traceback are omitted. If the exception prints another object
 also has that object's text. Only a GrainError with `keep_class=True` also has typed attributes (`kept_attributes`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from enum import Enum

@@ -1,7 +1,5 @@
 """What is needed to record and copy the ValidationError of Django and of pydantic, without importing either."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from typing import Any, Final

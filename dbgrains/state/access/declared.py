@@ -1,7 +1,5 @@
 """The states of a grain class, as tools see them: `DeclaredValue`, `DeclaredMap` and `DeclaredList`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache

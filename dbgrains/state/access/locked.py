@@ -1,12 +1,10 @@
 """LockedState: changes a grain's stored state for an operator, with the writer of the activation that owns it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.errors import ClusterStateError
 from dbgrains.interfaces.state_index import IndexWrite
@@ -28,11 +26,9 @@ from dbgrains.state.loader import new_session
 from dbgrains.state.reader import StateReader
 from dbgrains.state.session import StateSession, session_of
 from dbgrains.state.tracking.change_authors import compare
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.core.grains.context import GrainBase
-    from dbgrains.state.commit.value_in_memory import ValueInMemory
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.grains.context import GrainBase
+lazy from dbgrains.state.commit.value_in_memory import ValueInMemory
 
 PAGE_SIZE: Final = 200
 """Entries that are read before other grains get the event loop."""

@@ -3,14 +3,12 @@
 The coordinator makes them all, also those of its participants. So it knows every hold, and every call that is running.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
 from contextvars import Context
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from dbgrains.actor.sending import response_of
 from dbgrains.concurrency.tasks import new_task
@@ -33,13 +31,11 @@ from dbgrains.state.across.joint import Joining, JointTransaction, joinable
 from dbgrains.state.across.messages import Forward, Joined, Returned
 from dbgrains.state.across.references import Name, shown
 from dbgrains.state.commit.transaction import Phase
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers, ReplyTo
-    from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
-    from dbgrains.core.activation.typed_cell import TypedCell
-    from dbgrains.core.messaging.client import MessagingClient
-    from dbgrains.state.across.holds import Holds
+lazy from dbgrains.actor.process import Headers, ReplyTo
+lazy from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
+lazy from dbgrains.core.activation.typed_cell import TypedCell
+lazy from dbgrains.core.messaging.client import MessagingClient
+lazy from dbgrains.state.across.holds import Holds
 
 GRAINS_MAX: Final = 64
 

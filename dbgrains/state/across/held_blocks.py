@@ -1,14 +1,12 @@
 """The blocks in which a participant runs its calls: `HeldTransaction` if it may write, and else `WithoutWrites`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
+from typing import Any, Final, Protocol, cast
 from weakref import ref
 
-from dbgrains.actor.process import Headers
+from dbgrains.actor.process import Headers, ReplyTo
 from dbgrains.core.activation.turns.open_transaction import OPEN_TRANSACTION, OpenTransaction
 from dbgrains.core.activation.turns.task_marker import TaskMarker
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
@@ -19,16 +17,12 @@ from dbgrains.state.across.joint import DIRECT_EFFECT_RULE, PARTICIPANT_SQL_RULE
 from dbgrains.state.across.messages import Prepared, Release, Verdict
 from dbgrains.state.tracking.change_authors import report_readers_mutation
 from dbgrains.state.tracking.object_graph import is_mutable
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import ReplyTo
-    from dbgrains.core.activation.typed_cell import TypedCell
-    from dbgrains.core.grains.context import GrainBase
-    from dbgrains.core.grains.host import HostCluster
-    from dbgrains.interfaces.several_writes import FencedWrite
-    from dbgrains.interfaces.state_store import SaveReply, Write
-    from dbgrains.state.across.references import Name
-
+lazy from dbgrains.core.activation.typed_cell import TypedCell
+lazy from dbgrains.core.grains.context import GrainBase
+lazy from dbgrains.core.grains.host import HostCluster
+lazy from dbgrains.interfaces.several_writes import FencedWrite
+lazy from dbgrains.interfaces.state_store import SaveReply, Write
+lazy from dbgrains.state.across.references import Name
 
 _SHARED: Final = "A @readonly method that a transaction across grains calls can only read"
 

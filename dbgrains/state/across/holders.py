@@ -1,10 +1,8 @@
 """Hold asks for a grain, and Holders is the turn of its mailbox in which transactions have it. Start with `serve`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from dbgrains.actor.cells.queries import has_queued_work
 from dbgrains.actor.pid import PID
@@ -22,12 +20,10 @@ from dbgrains.state.across.deadlocks import Probe, follow
 from dbgrains.state.across.messages import Forward, Owner, Wait
 from dbgrains.state.across.participant import HoldProcess
 from dbgrains.state.session import session_of
-
-if TYPE_CHECKING:
-    from dbgrains.actor.mailbox import Queued
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
-    from dbgrains.core.activation.typed_cell import TypedCell
+lazy from dbgrains.actor.mailbox import Queued
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
+lazy from dbgrains.core.activation.typed_cell import TypedCell
 
 
 class Hold(HoldGrain, frozen=True, omit_defaults=True):

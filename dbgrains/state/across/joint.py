@@ -1,9 +1,7 @@
 """JointTransaction: one grain's part of a transaction across grains, on the coordinator or on a participant."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import (
@@ -23,12 +21,10 @@ from dbgrains.interfaces.state_store import SaveCode, SaveReply, Write
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
 from dbgrains.state.commit.draft import Draft
 from dbgrains.state.commit.transaction import Transaction
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.state.across.references import Name
-    from dbgrains.state.commit.value_in_memory import ValueInMemory
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.state.across.references import Name
+lazy from dbgrains.state.commit.value_in_memory import ValueInMemory
 
 
 def silence_s(cell: ActivationView) -> float:

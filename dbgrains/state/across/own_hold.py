@@ -1,19 +1,15 @@
 """OwnHold: the hold of a coordinator's idle grain. A busy one gets a `Hold` through its mailbox, like any other."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Self, cast
+from typing import Self, cast
 
 from dbgrains.actor.scheduler.inline import occupy, vacate
 from dbgrains.core.activation.turns.across import HOLDERS
 from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.state.across.holders import Hold, Holders
-
-if TYPE_CHECKING:
-    from dbgrains.actor.pid import PID
-    from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
-    from dbgrains.core.activation.typed_cell import TypedCell
+lazy from dbgrains.actor.pid import PID
+lazy from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
+lazy from dbgrains.core.activation.typed_cell import TypedCell
 
 
 class OwnHold(Holders):

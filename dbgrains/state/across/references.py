@@ -1,7 +1,5 @@
 """Finds the participants of a transaction in the arguments of its method."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from functools import lru_cache
 

@@ -1,9 +1,6 @@
 """Refuses a class or a state store with which a transaction across grains would not be atomic."""
 
-from __future__ import annotations
-
 import inspect
-from typing import TYPE_CHECKING
 
 from dbgrains.core.cluster.extensions import NodePlugin
 from dbgrains.core.grains.class_errors import reject
@@ -13,11 +10,9 @@ from dbgrains.core.grains.method import ACROSS, GROUP_COMMIT
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.several_writes import why_not_several
 from dbgrains.state.store_selection import declared_state_store
+lazy from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.messaging.dispatcher import Dispatcher
 lazy from dbgrains.state.loader import attach_loader  # `dbgrains call` needs no state
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.node import Node
-    from dbgrains.core.messaging.dispatcher import Dispatcher
 
 
 def check_across(cls: type) -> None:

@@ -1,21 +1,17 @@
 """Waits: the grains for which one transaction waits, and its part in finding a deadlock. `deadlocks` has the rest."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.actor import sending
 from dbgrains.state.across.deadlocks import Probe, from_victim, has_failed, send_probe
 from dbgrains.state.across.messages import GiveWay, Loss, Wait
-
-if TYPE_CHECKING:
-    from dbgrains.actor.pid import PID
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.core.activation.turns.across import Attempts
-    from dbgrains.state.across.messages import Owner
-    from dbgrains.state.across.references import Name
+lazy from dbgrains.actor.pid import PID
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.activation.turns.across import Attempts
+lazy from dbgrains.state.across.messages import Owner
+lazy from dbgrains.state.across.references import Name
 
 _LOSSES_MAX: Final = 3
 """A transaction that has given way this often ranks with those that cannot rerun, so that it does not starve."""

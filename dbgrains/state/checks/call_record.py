@@ -1,18 +1,14 @@
 """CallRecord: what a checked call has done. Maps, lists and blocks add to it, and `call_check` judges it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextvars import ContextVar
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.cluster.internals import internals
 from dbgrains.state.checks.mutation_watch import MutationWatch
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.state.encoding.versioned import VersionedCodec
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.state.encoding.versioned import VersionedCodec
 
 ENTRIES_MAX: Final = 10
 """How many written entries or items of one call, and how many read entries, are compared with their loaded form."""

@@ -5,15 +5,13 @@ for one value, and is usually empty. Otherwise the value is decoded and the two 
 validator or `__post_init__` may restore both.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from inspect import getattr_static
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from dbgrains.serialization import pydantic_api as api
 from dbgrains.serialization.annotations import field_names
@@ -24,9 +22,7 @@ from dbgrains.serialization.protobuf import ProtobufNode
 from dbgrains.serialization.records import Record
 from dbgrains.state.checks import mistakes
 from dbgrains.state.tracking.object_graph import is_mutable
-
-if TYPE_CHECKING:
-    from dbgrains.state.encoding.versioned import VersionedCodec
+lazy from dbgrains.state.encoding.versioned import VersionedCodec
 
 OBJECTS_MAX: Final = 300
 """The objects of one value that are examined, the outermost first."""

@@ -5,15 +5,11 @@ An object is encoded when the call reads it, and again when the call ends. Only 
 limits the cost of a scan.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.state.tracking.object_graph import is_mutable
-
-if TYPE_CHECKING:
-    from dbgrains.state.encoding.versioned import VersionedCodec
+lazy from dbgrains.state.encoding.versioned import VersionedCodec
 
 type Entry = tuple["VersionedCodec", bytes, object]
 """An object of a map, with the codec of that map and its key."""

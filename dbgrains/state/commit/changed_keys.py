@@ -1,7 +1,5 @@
 """Sorts the keys that a transaction has changed in a map, so that its counts and scans need not visit them all."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

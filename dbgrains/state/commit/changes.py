@@ -3,8 +3,6 @@
 `to_write` builds the request for the store. `apply_to_memory` follows once that write is known to be applied.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Protocol

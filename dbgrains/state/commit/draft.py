@@ -10,8 +10,6 @@ taken before the block. Instead, the draft encodes a snapshot when the transacti
 So `ValueInMemory` always holds what the code outside the transaction may see.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn

@@ -1,16 +1,11 @@
 """The two reasons for which a grain's new calls wait for the reply to its write."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.process import Headers
 from dbgrains.model.headers import CHAIN_HEADER, OUTBOX_HEADER, REMINDER_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.turns.running_turns import RunningTurns
+lazy from dbgrains.core.activation.turns.running_turns import RunningTurns
 
 
 class PendingCommit:

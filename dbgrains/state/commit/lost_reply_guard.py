@@ -20,11 +20,8 @@ A transaction settles before it starts. Plain saves have these limits:
 * Equal appends of concurrent calls look like a retry of one write. Items with an id avoid that.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.messages import Stopping
 from dbgrains.core.activation.turns.turn import Turn, method_turn, responsible_turns
@@ -38,9 +35,7 @@ from dbgrains.interfaces.state_store import (
     Write,
 )
 from dbgrains.state.commit.changes import Changes, partially_overwrites
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.activation.view import ActivationView
 
 
 @dataclass(slots=True)

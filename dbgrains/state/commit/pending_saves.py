@@ -5,8 +5,6 @@ nothing may make it invalid. A plain `save(value)` or `clear()` is an assignment
 applied, and so comes after the changes until then. docs/design/transactions.md lists the races.
 """
 
-from __future__ import annotations
-
 from dbgrains.core.activation.turns.effects import record_effect
 from dbgrains.core.activation.turns.turn import responsible_turns
 from dbgrains.errors import DbgrainsError, StateError, StorageUnavailableError

@@ -1,7 +1,5 @@
 """Encodes the values of `save_later` for a write: their own, or any other write of the grain."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dbgrains.state.commit.changes import Changes, changes_for

@@ -3,8 +3,6 @@
 A save writes the value as it is when `save` is called. Mutations during the write stay in memory for the next save.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final
 

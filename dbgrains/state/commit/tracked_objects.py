@@ -4,8 +4,6 @@ In a `transactional=True` class, each object has a *snapshot*, its encoded form,
 was mutated. A mutated entry is stored. A mutated item fails the transaction, because a list is append-only.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 

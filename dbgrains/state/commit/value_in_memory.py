@@ -9,8 +9,6 @@
 Start with `apply_save` and `roll_back`. Writes begin in `plain_saves`, `pending_saves` or `draft`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from dbgrains.state.commit.value_save import SaveKind, ValueSave

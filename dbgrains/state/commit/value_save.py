@@ -3,16 +3,11 @@
 It is a struct because each write creates one, and a struct is smaller and faster to create than a dataclass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from enum import Enum, auto
-from typing import TYPE_CHECKING
 
 from dbgrains.state.tracking.value_watch import TrackedSave
-
-if TYPE_CHECKING:
-    from dbgrains.state.commit.value_in_memory import ValueInMemory
+lazy from dbgrains.state.commit.value_in_memory import ValueInMemory
 
 
 class SaveKind(Enum):
@@ -29,7 +24,7 @@ class SaveKind(Enum):
 class ValueSave[T](TrackedSave, eq=False):
     """One save of a value, from the `save` call until its outcome is known."""
 
-    of: ValueInMemory[T]
+    of: "ValueInMemory[T]"
     value: T
     kind: SaveKind
     number: int

@@ -7,24 +7,20 @@ The lock object exists only while it is held: `acquire` sets `StateWriter.lock`,
 the next waiter or resets that field to None.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import msgspec
 
 from dbgrains.core.activation.turns.call_chain import calls_in
 from dbgrains.core.activation.turns.turn import Turn, method_turn
+from dbgrains.core.activation.view import ActivationView
 from dbgrains.errors import StateError, StorageUnavailableError
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.state.commit.changes import Changes
-    from dbgrains.state.commit.held_calls import Replacement
+from dbgrains.state.commit.changes import Changes
+from dbgrains.state.commit.held_calls import Replacement
 
 WAIT_S: Final = 30.0
 """Timeout of a wait behind a transaction. It is extended to the caller's deadline if that is later."""

@@ -5,8 +5,6 @@ Clean ---- no reply ----> InDoubt ---- barrier sent ----> Settling ---- barrier'
 any state ---- fenced, conflict, or grain deleted ----> Ended
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Final

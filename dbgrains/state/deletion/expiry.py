@@ -5,11 +5,9 @@ starts, and periodically while it lives. A grain that has saved nothing has no s
 identities leave nothing behind.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.errors import DbgrainsError
 from dbgrains.jobs.queue.calls import FORGET
@@ -19,10 +17,8 @@ from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import REMINDER_HEADER
 from dbgrains.model.identity import encoded, key_form
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.core.activation.view import ActivationView
 
 INTERVAL_FRACTION: Final = 1 / 8
 """Fraction of `forget_after` after which an active grain resets its reminder."""

@@ -8,13 +8,11 @@ becomes such a key. An operator's deletion takes the keys too.
 Start with `_Deletion`. `interrupted_jobs` decides which jobs must not reach the new grain.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import msgspec
 
@@ -44,12 +42,10 @@ from dbgrains.state.receipts.key_sweep import KeySweep
 from dbgrains.state.receipts.message_dedup import handles_message
 from dbgrains.state.receipts.stored_keys import is_key_sweep
 from dbgrains.state.session import StateSession, session_of
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.core.grains.context import GrainBase
-    from dbgrains.state.commit.transaction import Transaction
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.grains.context import GrainBase
+lazy from dbgrains.state.commit.transaction import Transaction
 
 
 async def forget(grain: GrainBase, *, keeps_keys: bool) -> None:

@@ -1,7 +1,5 @@
 """Finds the jobs that the deletion of a grain interrupts. Other due jobs stay, like calls in a mailbox."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from dbgrains.jobs.queue.calls import CallId, calling_outbox, job_of

@@ -1,7 +1,5 @@
 """Rejects `is_blocked = False` in a stored dataclass: it looks like a field, but an assigned value is not stored."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from typing import Any

@@ -5,8 +5,6 @@ as one object if they have the same path, or share a value that no other stored 
 That is enough to fail a save, but not to keep a field that newer code reads: it could go to the wrong object.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from functools import reduce

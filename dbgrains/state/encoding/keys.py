@@ -1,7 +1,5 @@
 """KeyCodec: encodes the keys of a StateMap as bytes that sort in the same order."""
 
-from __future__ import annotations
-
 import datetime
 import typing
 import uuid

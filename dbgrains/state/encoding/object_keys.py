@@ -3,8 +3,6 @@
 Such a key cannot keep an unknown field: two keys that differ only in it are one key for this version of the class.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compares the type check with the trial decode once per process, because it depends on pydantic's internal schema."""
 
-from __future__ import annotations
-
 import datetime
 import decimal
 import uuid

@@ -3,21 +3,17 @@
 It knows the stored bytes, because fields that only newer versions of the value's class have must stay stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Protocol
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 import msgspec
 
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.state.encoding.versioned import VersionedCodec
-    from dbgrains.state.search.fields import FieldIndex
-    from dbgrains.state.search.index_codec import SavedIndex
-
+from dbgrains.core.activation.view import ActivationView
+from dbgrains.state.encoding.versioned import VersionedCodec
+from dbgrains.state.search.fields import FieldIndex
+from dbgrains.state.search.index_codec import SavedIndex
 
 NO_METADATA: Final[Mapping[str, bytes]] = MappingProxyType({})
 

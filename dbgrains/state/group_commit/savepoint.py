@@ -1,7 +1,5 @@
 """Savepoint: the values of a group, as its last successful call has left them."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dbgrains.core.activation.turns.task_marker import TASK_MARKER

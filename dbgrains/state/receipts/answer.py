@@ -1,9 +1,7 @@
 """Answer: what is stored under an idempotency key, and which errors are final enough to be stored."""
 
-from __future__ import annotations
-
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeGuard
+from typing import Final, TypeGuard
 
 import msgspec
 
@@ -17,10 +15,8 @@ from dbgrains.serialization.references import in_name_of
 from dbgrains.serialization.web import dump_shown
 from dbgrains.state.encoding.renamed_fields import renamed_fields
 from dbgrains.wire.remote_pb2 import Failure
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.turns.turn import Turn
-    from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.core.grains.method import GrainMethod
 
 REPLY_BYTES_MAX: Final = 1_000_000
 """A larger reply is not stored. Its duplicates are still not applied."""

@@ -10,15 +10,11 @@ If the second call fails and the order is redelivered, the first must be skipped
 `message_dedup` records a call's number together with the message's position.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from dbgrains.model.headers import TOPIC_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
+lazy from dbgrains.actor.process import Headers
 
 
 class MessageCall(NamedTuple):

@@ -4,11 +4,8 @@ Start with `in_block`. It chooses a `Receipt` from the running turn, skips a dup
 receipt with the method's changes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import wraps
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.scheduler.load import yield_to_other_writes
 from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
@@ -20,11 +17,9 @@ from dbgrains.model.headers import TOPIC_HEADER
 from dbgrains.state.receipts.keyed_call import KeyReceipt
 from dbgrains.state.receipts.message_dedup import MessageReceipt, handles_message
 from dbgrains.state.receipts.receipt import Receipt
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.turns.turn import Turn
-    from dbgrains.core.grains.context import GrainBase
-    from dbgrains.state.commit.transaction import Transaction
+lazy from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.core.grains.context import GrainBase
+lazy from dbgrains.state.commit.transaction import Transaction
 
 
 def in_block(

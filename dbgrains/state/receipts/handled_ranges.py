@@ -15,8 +15,6 @@ the messages that it never had. So the record lists ranges. It is stored as word
     7-9         the last handled message of epoch 7. It is only read, and only in a record without ranges
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import pairwise

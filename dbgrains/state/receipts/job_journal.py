@@ -12,13 +12,11 @@ A record whose name has further words is a step of 0.10.0 or earlier: see `jobs/
 also stored the signals for such jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -34,12 +32,10 @@ from dbgrains.state.reader import StateReader
 from dbgrains.state.receipts.key_entries import ERASED
 from dbgrains.state.store_selection import declared_state_store
 from dbgrains.util.backoff import backoff_s
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.jobs.queue.store import FullReminderStore
-    from dbgrains.model.identity import ClusterIdentity
-    from dbgrains.state.session import StateSession
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.jobs.queue.store import FullReminderStore
+lazy from dbgrains.model.identity import ClusterIdentity
+lazy from dbgrains.state.session import StateSession
 
 PREFIX: Final = "@call "
 """Starts the name of each record. No state has a name with a space."""

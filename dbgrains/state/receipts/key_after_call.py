@@ -4,11 +4,8 @@ A method that is not a transaction has made its writes by then. And the rejectio
 only once its decorators have ended, because one of them may retry it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.grains.method import IS_TRANSACTION, GrainMethod
@@ -16,10 +13,8 @@ from dbgrains.errors import DbgrainsError
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.receipts.answer import is_rejection
 from dbgrains.state.receipts.keyed_call import KeyReceipt, handler_of, keyed_turn, last_attempt_of
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.turns.turn import Turn
-    from dbgrains.state.session import StateSession
+lazy from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.state.session import StateSession
 
 Call = Callable[[], Awaitable[object]]
 

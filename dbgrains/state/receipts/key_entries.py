@@ -9,8 +9,6 @@ without it count as erased.
 All times are milliseconds since the epoch. No reader needs the entries in order, so Redis needs no sorted set for them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Sequence
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """KeyFilter: tells an activation that an idempotency key is new, without a read."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

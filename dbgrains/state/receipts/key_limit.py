@@ -3,16 +3,12 @@
 It applies to calls that change no grain. Beyond it, they are still answered, and only the activation remembers that.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from weakref import WeakKeyDictionary
 
 from dbgrains.util.token_bucket import TokenBucket
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.activation.view import ActivationView
 
 BYTES_PER_HOUR: Final = 1_000_000
 """For one kind on one member. With keys that last a day, a flood fills about 30 MB."""

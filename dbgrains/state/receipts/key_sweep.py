@@ -9,9 +9,7 @@ write could erase the keys of a busy grain without blocking the database.
 A record that has only keys is deleted with the last one.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -30,9 +28,7 @@ from dbgrains.state.receipts.key_entries import (
     walk_names,
 )
 from dbgrains.state.receipts.stored_keys import Progress, StoredKeys
-
-if TYPE_CHECKING:
-    from dbgrains.state.commit.writer import StateWriter
+lazy from dbgrains.state.commit.writer import StateWriter
 
 SWEEP_PAGE: Final = SCAN_MAX
 

@@ -12,10 +12,8 @@ Start with `MessageReceipt`. `handled_ranges` has the record, and `call_numbers`
 one message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import unquote
 
 import msgspec
@@ -38,10 +36,8 @@ from dbgrains.state.commit.changes import Changes, HandledCall
 from dbgrains.state.receipts.call_numbers import CallNumbers, MessageCall
 from dbgrains.state.receipts.handled_ranges import HandledRanges
 from dbgrains.state.receipts.receipt import Duplicate, Receipt
-
-if TYPE_CHECKING:
-    from dbgrains.state.commit.transaction import Transaction
-    from dbgrains.state.session import StateSession
+lazy from dbgrains.state.commit.transaction import Transaction
+lazy from dbgrains.state.session import StateSession
 
 PREFIX: Final = "@topic "
 """The prefix of the records' names. They cannot collide with the name of a state, which never contains a space."""

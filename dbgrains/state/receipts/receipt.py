@@ -7,12 +7,9 @@
     `message_dedup.MessageReceipt`   a topic message
 """
 
-from __future__ import annotations
+from typing import NamedTuple
 
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from dbgrains.state.commit.changes import Changes
+lazy from dbgrains.state.commit.changes import Changes
 
 
 class Duplicate(NamedTuple):

@@ -13,11 +13,9 @@ Most keys are new, and need no read at all: only the activation can add keys, an
 The keys of earlier activations enter the filter a page at a time. Until all have, every lookup reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -42,9 +40,7 @@ from dbgrains.state.receipts.key_entries import (
     with_mark,
 )
 from dbgrains.state.receipts.key_filter import KeyFilter
-
-if TYPE_CHECKING:
-    from dbgrains.state.commit.writer import StateWriter
+lazy from dbgrains.state.commit.writer import StateWriter
 
 PROGRESS: Final = f"{BUCKETS}.sweep"
 """The name of the value that holds the `Progress` of an unfinished sweep."""

@@ -7,8 +7,6 @@
 start with the bytes of another.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple

@@ -8,15 +8,13 @@ the same functions. Most functions change no indexed value, so until then the in
 its grains shows that it misses some (`stale_index`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import weakref
 from collections.abc import Sequence
 from functools import reduce
 from operator import and_
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.concurrency.periodic import wait_for_event
 from dbgrains.concurrency.tasks import TaskSet
@@ -37,10 +35,8 @@ from dbgrains.model.identity import encoded
 from dbgrains.state.search.index import UPGRADES_MARK, ClassIndexes, Condition
 from dbgrains.state.search.index_build import IndexBuild, check_hosts, not_ready
 from dbgrains.state.search.stale_index import IndexSample
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.model.topology import Topology
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.model.topology import Topology
 
 BUILD_WAIT_S: Final = 3.0
 """Longest wait of a search for an index build."""

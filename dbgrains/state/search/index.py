@@ -10,24 +10,19 @@
 those of `state_index`. `dbgrains/interfaces/state_index` defines how they are stored, and `finder` runs searches.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn
 
 from dbgrains.interfaces.state_index import BASE_MARK, END_OF_VALUE, LISTED, IndexWrite, joined, versions_in
 from dbgrains.interfaces.state_store import KeyRange
 from dbgrains.state.search.index_codec import AFTER_VALUE, after_all
-
-if TYPE_CHECKING:
-    from dbgrains.state.search.fields import FieldIndex
-    from dbgrains.state.search.index_codec import SavedIndex
-    from dbgrains.state.search.state_index import StateIndex
-    from dbgrains.state.value import State
-
+lazy from dbgrains.state.search.fields import FieldIndex
+lazy from dbgrains.state.search.index_codec import SavedIndex
+lazy from dbgrains.state.search.state_index import StateIndex
+lazy from dbgrains.state.value import State
 
 UPGRADES_MARK: Final = "@"
 """Suffix of a second completion mark of an index, whose version includes the upgrade functions."""

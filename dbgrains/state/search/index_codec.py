@@ -1,7 +1,5 @@
 """IndexCodec: encodes the values of an indexed state as bytes that sort in the same order."""
 
-from __future__ import annotations
-
 import datetime
 import struct
 import typing

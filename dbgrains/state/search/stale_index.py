@@ -4,11 +4,9 @@ It loads some grains that were indexed with those functions, and looks up the en
 absent entry is proof. It does not check all grains, because each lookup asks every shard.
 """
 
-from __future__ import annotations
-
 import asyncio
 from itertools import batched
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import unquote
 
 from dbgrains.errors import DbgrainsError
@@ -19,9 +17,7 @@ from dbgrains.state.reader import StateReader
 from dbgrains.state.search.index import ClassIndexes
 from dbgrains.state.search.index_build import CONCURRENCY
 from dbgrains.state.store_selection import declared_state_store
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 GRAINS_MAX: Final = 1_000
 """Usually enough to find a conversion that affects one grain in 200."""

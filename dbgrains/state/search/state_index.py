@@ -8,21 +8,17 @@
 for `State(index=True)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from copy import copy
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self
 
 from dbgrains.config import described
 from dbgrains.errors import ConfigError
 from dbgrains.state.declaration import Declaration, declarations_of
 from dbgrains.state.search.fields import FieldIndex, FieldsCodec, codec_at
 from dbgrains.state.search.index import Condition, TypedCondition
-
-if TYPE_CHECKING:
-    from dbgrains.state.value import State
+lazy from dbgrains.state.value import State
 
 _OPERATORS: Final = {"lt": "<", "lte": "<=", "gt": ">", "gte": ">=", "startswith": "startswith"}
 

@@ -4,10 +4,8 @@ A member that hosts the kind reads the bytes. The caller decodes them with its o
 changed since the index was read and no longer match.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from urllib.parse import unquote
 
 from dbgrains.errors import StorageCorruptError, StorageUnavailableError
@@ -18,10 +16,8 @@ from dbgrains.model.identity import ClusterIdentity
 from dbgrains.state.reader import StateReader
 from dbgrains.state.search.index import ClassIndexes
 from dbgrains.state.store_selection import declared_state_store
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.state.value import State
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.state.value import State
 
 GRAINS_MAX: Final = 100
 """Grains that one request reads."""

@@ -4,8 +4,6 @@
 store a draft, or a field that was only blanked for a reply. `release` runs when the call holds no object any more.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

@@ -10,13 +10,11 @@ That is the value's last user, unless an earlier one still holds a part:
 `call_end` fails the authors that have not saved.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import starmap
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.serialization.annotations import field_names
@@ -24,9 +22,7 @@ from dbgrains.state.tracking.held_parts import find_held_by_grain, parts_of
 from dbgrains.state.tracking.object_graph import is_mutable
 from dbgrains.state.tracking.tracked_value import watch_of
 from dbgrains.state.tracking.value_watch import SUBMESSAGES, UNKNOWN, Other, Use, Watch
-
-if TYPE_CHECKING:
-    from dbgrains.state.tracking.tracked_value import TrackedValue
+lazy from dbgrains.state.tracking.tracked_value import TrackedValue
 
 
 def compare(memory: TrackedValue[Any], known_author: Use | Other | None = None) -> None:

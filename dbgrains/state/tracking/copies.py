@@ -4,18 +4,14 @@ The call fails if it mutates one, and then neither stores nor returns it. Return
 blank a password in its reply. `commit/tracked_objects` has the live entries of a transaction instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.errors import StateError
+from dbgrains.state.encoding.versioned import VersionedCodec
 from dbgrains.state.tracking.object_graph import has_submessages, is_frozen, is_mutable, parts_in, referenced_parts
-
-if TYPE_CHECKING:
-    from dbgrains.state.encoding.versioned import VersionedCodec
 
 EVICTION_BYTES: Final = 1_000_000
 """The size of the tracked entries at which the first ones are dropped."""

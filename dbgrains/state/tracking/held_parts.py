@@ -1,10 +1,8 @@
 """Finds the parts of a state value that the application holds, and whether the grain or one of its tasks does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.turns.task_marker import TASK_MARKER
@@ -21,9 +19,7 @@ from dbgrains.state.tracking.object_graph import (
 from dbgrains.state.tracking.tracked_value import watch_of
 from dbgrains.state.tracking.turn_uses import Uses
 from dbgrains.state.tracking.value_watch import SUBMESSAGES
-
-if TYPE_CHECKING:
-    from dbgrains.state.tracking.tracked_value import TrackedValue
+lazy from dbgrains.state.tracking.tracked_value import TrackedValue
 
 
 def parts_of(

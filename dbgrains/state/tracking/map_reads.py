@@ -6,8 +6,6 @@ number at each of its reads. A missing key counts as read, and so does every key
 Both records are bounded. Each treats what it has dropped as if it concerned all keys, so it can only reject too much.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Lists and dicts support no weak references. So this does what the garbage collec
 within a value from each part's reference count. Start with `referenced_parts`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

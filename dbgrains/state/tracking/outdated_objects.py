@@ -1,9 +1,7 @@
 """Finds the objects that code has read before a rollback or a commit replaced them. Their mutations would be lost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.core.activation.turns.turn import method_turn
 from dbgrains.errors import StateError
@@ -11,10 +9,8 @@ from dbgrains.state.tracking.held_parts import parts_of
 from dbgrains.state.tracking.object_graph import find_reachable, is_mutable
 from dbgrains.state.tracking.stale_reads import reader_of, stale_read_error
 from dbgrains.state.tracking.value_watch import SUBMESSAGES, Use
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
-    from dbgrains.state.tracking.tracked_value import TrackedValue
+lazy from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.state.tracking.tracked_value import TrackedValue
 
 
 def check_may_mutate(memory: TrackedValue[Any], values: Iterable[TrackedValue[Any]]) -> Use | None:

@@ -1,7 +1,5 @@
 """Replaces some parts of a state value by copies. All others keep their identity, because a method may hold them."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterator, Set
 from functools import partial

@@ -1,7 +1,5 @@
 """The numbers that order the saves of one state value, and the reads between them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

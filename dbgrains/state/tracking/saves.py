@@ -1,7 +1,5 @@
 """What a `save` or a `save_later` tells the tracking: it takes the unsaved changes, so their authors do not fail."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from dbgrains.state.tracking.change_authors import compare

@@ -7,11 +7,9 @@ It leaves a value alone if the application still holds a part, whose later mutat
 `unshare` is for those, and for a block whose method continues: it copies only what two values of one grain share.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from dbgrains.state.tracking.change_authors import compare
 from dbgrains.state.tracking.held_parts import find_held_by_grain, keep_parts_of_tasks, parts_of
@@ -26,9 +24,7 @@ from dbgrains.state.tracking.part_copies import replace_parts
 from dbgrains.state.tracking.tracked_value import watch_of
 from dbgrains.state.tracking.turn_uses import Uses
 from dbgrains.state.tracking.value_watch import NO_OBJECT, SUBMESSAGES, Other
-
-if TYPE_CHECKING:
-    from dbgrains.state.tracking.tracked_value import TrackedValue
+lazy from dbgrains.state.tracking.tracked_value import TrackedValue
 
 
 class SeparableDraft(Protocol):

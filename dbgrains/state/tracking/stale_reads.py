@@ -6,16 +6,10 @@ replaces it without a check. `map_reads` has the same rule for the entries of a 
 A save is checked when it starts, and again when it has the write lock. Only then have all earlier saves ended.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.errors import StateError
 from dbgrains.state.tracking.turn_uses import running_call
-
-if TYPE_CHECKING:
-    from dbgrains.state.tracking.tracked_value import TrackedValue
-    from dbgrains.state.tracking.value_watch import Use
+lazy from dbgrains.state.tracking.tracked_value import TrackedValue
+lazy from dbgrains.state.tracking.value_watch import Use
 
 
 def reader_of[T](memory: TrackedValue[T]) -> Use | None:

@@ -3,8 +3,6 @@
 `commit/value_in_memory` extends it with the effects of applied and failed writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from copy import copy
 from typing import Any, Final, Protocol, Self

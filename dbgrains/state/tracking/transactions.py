@@ -1,7 +1,5 @@
 """Hands a value to a transaction, which finds its own changes with a `Draft`, and takes it back afterwards."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from typing import Any, NamedTuple

@@ -1,11 +1,9 @@
 """Uses: the state values, map entries and list items that one turn has got, and how the running code finds them."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.core.activation.turns.task_marker import TaskMarker, mark_tasks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
@@ -15,9 +13,7 @@ from dbgrains.state.tracking.copies import Copies
 from dbgrains.state.tracking.map_reads import MapReader
 from dbgrains.state.tracking.tracked_value import TrackedValue
 from dbgrains.state.tracking.value_watch import Other, Use
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.core.activation.view import ActivationView
 
 
 class Uses(dict[TrackedValue[Any], Use]):

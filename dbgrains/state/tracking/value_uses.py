@@ -5,13 +5,11 @@ A mutation shows only in a *snapshot*, the value's encoded form. So the value is
 one encoding per call. A `@readonly` method only sets a flag, and leaves the comparison to the next code that can write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import Context
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.reentrancy import TurnMode
@@ -23,9 +21,7 @@ from dbgrains.state.tracking.stale_reads import check_may_replace
 from dbgrains.state.tracking.tracked_value import watch_of
 from dbgrains.state.tracking.turn_uses import running_call, running_turn, use_of, user_of, uses_of
 from dbgrains.state.tracking.value_watch import NO_IDS, UNKNOWN, Handed, Other, Use, Watch
-
-if TYPE_CHECKING:
-    from dbgrains.state.tracking.tracked_value import TrackedValue
+lazy from dbgrains.state.tracking.tracked_value import TrackedValue
 
 
 def read(memory: TrackedValue[Any]) -> Any:

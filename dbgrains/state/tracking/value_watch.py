@@ -3,8 +3,6 @@
 `value_uses` and `change_authors` update them, and `call_end` acts on them.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 

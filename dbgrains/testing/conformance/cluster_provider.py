@@ -7,8 +7,6 @@
 Each test uses its own cluster names. Tests of features that the factory does not declare are skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

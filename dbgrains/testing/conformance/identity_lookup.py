@@ -10,8 +10,6 @@ test uses its own cluster name. Override the `config` fixture for slower sites. 
 lookup controls placement itself, and `spreads` to False if it may place all grains on one member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -8,8 +8,6 @@ Each test uses its own cluster name, so all tests can share a database. Tests th
 database are skipped unless the factory supports that.
 """
 
-from __future__ import annotations
-
 from dbgrains.testing.conformance.storage_claims import ClaimRules
 from dbgrains.testing.conformance.storage_history import HistoryRules
 from dbgrains.testing.conformance.storage_leases import LeaseRules

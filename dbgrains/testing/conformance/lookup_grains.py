@@ -1,7 +1,5 @@
 """The grains and messages of the lookup suite, and the `Witness` that detects duplicate activations."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from typing import Any

@@ -3,8 +3,6 @@
 `make_store()` returns an unstarted `SubscriberStore` that has a `log`. Within a test, all stores share the same data.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

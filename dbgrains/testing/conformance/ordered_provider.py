@@ -8,8 +8,6 @@ Lookups without a database rely on three guarantees. A view number identifies on
 larger numbers, and a member's registration has expired before a view omits it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence

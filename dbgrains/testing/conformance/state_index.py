@@ -4,8 +4,6 @@
 Each test starts with an empty store.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 

@@ -4,8 +4,6 @@
 Each test uses a new identity.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 import pytest

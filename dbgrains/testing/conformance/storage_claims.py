@@ -1,7 +1,5 @@
 """Identity storage conformance: ownership records."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Identity storage conformance: quarantine after data loss, restarts, outages and clock steps."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.errors import StorageConfigError

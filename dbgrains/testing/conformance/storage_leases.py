@@ -1,7 +1,5 @@
 """Identity storage conformance: member leases."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.lookups.db.storage import (

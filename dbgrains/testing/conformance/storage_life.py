@@ -1,7 +1,5 @@
 """Identity storage conformance: lifecycle and isolation."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.errors import ConfigError, StorageConfigError, StorageUnavailableError

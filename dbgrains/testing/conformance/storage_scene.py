@@ -1,7 +1,5 @@
 """Shared fixtures of the identity storage suite: the database under test, fake members and a cluster per test."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import uuid
@@ -61,7 +59,7 @@ class Node:
     name: str
     nonce: str = "n"
     generation: int = 0
-    requests: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
+    requests: "itertools.count[int]" = field(default_factory=lambda: itertools.count(1))
 
     @property
     def address(self) -> str:

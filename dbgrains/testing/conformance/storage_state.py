@@ -1,7 +1,5 @@
 """Identity storage conformance: fencing of state writes. `state_store` tests the stored contents."""
 
-from __future__ import annotations
-
 import pytest
 
 from dbgrains.interfaces.capabilities import flag_of

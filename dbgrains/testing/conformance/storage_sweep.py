@@ -1,7 +1,5 @@
 """Identity storage conformance: garbage collection."""
 
-from __future__ import annotations
-
 from dbgrains.lookups.db.storage import (
     LeaseCode,
     Record,

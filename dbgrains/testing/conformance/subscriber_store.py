@@ -3,8 +3,6 @@
 `make_store()` returns an unstarted store. Within a test, all stores share the same data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Callable

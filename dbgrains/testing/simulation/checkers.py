@@ -11,8 +11,6 @@ Totals                       every acknowledged increment is applied exactly onc
 Linearizable                 the calls to each grain are linearizable
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from typing import Any, Final

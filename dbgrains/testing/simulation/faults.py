@@ -31,22 +31,18 @@ removing one does not change the others.
     lossy           the fraction `amount` of requests, replies and frames is lost, and some are delayed
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.backends.memory.database import MemorySnapshot
 from dbgrains.errors import DbgrainsError
 from dbgrains.testing.simulation.timeline import ProcessCrashedError
-
-if TYPE_CHECKING:
-    from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation
+lazy from dbgrains.testing.simulation.simulation import SimulatedMember, Simulation
 
 MEMBER_FAULTS: Final = (
     "crash", "power", "pause", "rate", "cut", "isolate", "one way", "reset", "leave", "kill", "lose reassert", "deaf",

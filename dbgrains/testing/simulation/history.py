@@ -7,21 +7,17 @@ closes or expires, or when the process stops.
 `checkers` evaluates the history after the run.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import Outcome, RequestError
 from dbgrains.testing.simulation.table import States
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
-
-if TYPE_CHECKING:
-    from dbgrains.api.cluster import Cluster
-    from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.core.activation.activation import GrainCell
 
 FOREVER = float("inf")
 

@@ -4,8 +4,6 @@ Members send heartbeats. The registry unlists silent members, alive or not, and 
 are therefore always slightly stale, a paused member drops out and returns, and a member that left stays listed briefly.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

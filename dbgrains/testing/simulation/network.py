@@ -6,8 +6,6 @@ the streams of a process, whereas a power loss is only detected by the keepalive
 a dead process does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

@@ -6,8 +6,6 @@ As with Redis, all members see one sequence of lists, and the request or respons
 whose lease expires is unlisted, and cannot return under the same id. A member that a majority has blocked cannot renew.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -15,13 +15,11 @@ transport, the registry and the database are replaced, through the same paramete
 `Stage.lookup` creates each member's identity lookup. The default is `DbIdentityLookup` on the simulated database.
 """
 
-from __future__ import annotations
-
 import asyncio
-import random
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from random import Random
 from typing import Any, Final
 
 from dbgrains.actor.system import ActorSystem
@@ -135,9 +133,9 @@ class Simulation:
     def now(self) -> float:
         return self.timeline.now
 
-    def random(self, purpose: str) -> random.Random:
+    def random(self, purpose: str) -> Random:
         """Return an independent random generator for `purpose`, derived from the seed."""
-        return random.Random(f"{self.seed}/{purpose}")
+        return Random(f"{self.seed}/{purpose}")
 
     def link(self, name: str) -> DatabaseLink:
         """Return the database connection of the named process."""
@@ -239,7 +237,7 @@ class _Participant:
     ) -> None:
         self.sim = sim
         self.name = name
-        draw = random.Random(f"{sim.seed}/process/{name}/{sim.now:.6f}")
+        draw = Random(f"{sim.seed}/process/{name}/{sim.now:.6f}")
         self.process = sim.timeline.process(
             name, rate=rate, offset_s=draw.uniform(0, 1000) if offset_s is None else offset_s
         )

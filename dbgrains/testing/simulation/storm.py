@@ -8,8 +8,6 @@ A report contains the seed and the fault schedule, which reproduce the run. `exp
 needed for the failure, and lists the events before the first violation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -4,8 +4,6 @@ A grain that stores data outside dbgrains writes `context.token` with it, and th
 `TokenTable` never loses rows, so an acknowledged write that is missing at the end is a bug in the cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import dataclass, field

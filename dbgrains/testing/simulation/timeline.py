@@ -10,8 +10,6 @@ process, so it happens even while the sender is paused.
 Execution order depends only on the code and its seeds, never on memory addresses, hashes or the wall clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

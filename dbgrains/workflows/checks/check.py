@@ -4,24 +4,20 @@ This follows `Driver.resume` up to its write. No attempt is taken from the execu
 `tests/simulation/workflows/check.py` compares the two.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import closing
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
 from dbgrains.workflows.checks.signal_check import SignalCheck
+from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Cancel, Entry, Record, Timer
 from dbgrains.workflows.replay.loop import call_outside_task
 from dbgrains.workflows.runs.hosting import Workflows
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.workflows.names import RunName
-    from dbgrains.workflows.replay.execution import Execution
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.workflows.replay.execution import Execution
 
 CheckOutcome = Literal[
     "blocks", "missing", "unreadable", "stays_blocked", "ends", "fires_timer", "resumes", "continues"

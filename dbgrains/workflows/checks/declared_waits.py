@@ -5,8 +5,6 @@ source tells which type that wait expects. The search follows the async function
 names. It finds no type that is a local variable or an argument.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

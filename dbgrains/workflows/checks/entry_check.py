@@ -1,10 +1,8 @@
 """Finds the stored reminders and jobs that a program could not call. This follows `sending.call_from_here`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Collection, Iterator, Sequence
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 import msgspec
 
@@ -14,11 +12,9 @@ from dbgrains.jobs.queue.store import PAGE_MAX
 from dbgrains.model.identity import ClusterIdentity, from_key_form
 from dbgrains.state.receipts.job_journal import JobRecords
 from dbgrains.workflows.names import RunName
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.jobs.queue.rules import Plan
-    from dbgrains.jobs.queue.store import StoredReminder
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.jobs.queue.rules import Plan
+lazy from dbgrains.jobs.queue.store import StoredReminder
 
 EntryOutcome = Literal["missing", "started", "has_steps", "unhosted"]
 Role = Literal["reminder", "job", "failure handler"]

@@ -1,9 +1,6 @@
 """Predicts which of a run's stored signals a program could not decode."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from dbgrains.errors import ConfigError
 from dbgrains.state.encoding.renamed_fields import renamed_fields
@@ -11,11 +8,9 @@ from dbgrains.workflows.checks.declared_waits import UNKNOWN, declared_waits
 from dbgrains.workflows.records import Entry, Signal
 from dbgrains.workflows.replay.findings import RENAMED_FIELD
 from dbgrains.workflows.signal_type import SignalType
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.workflows.replay.execution import Execution
-    from dbgrains.workflows.runs.host import WorkflowHost
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.workflows.replay.execution import Execution
+lazy from dbgrains.workflows.runs.host import WorkflowHost
 
 
 class SignalCheck:

@@ -1,7 +1,5 @@
 """LimitBlock: the context manager that `workflow.limit` returns. It runs in the method, and does no I/O."""
 
-from __future__ import annotations
-
 import asyncio
 
 from dbgrains.errors import ConfigError

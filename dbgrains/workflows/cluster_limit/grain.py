@@ -3,13 +3,11 @@
 Members of different releases call these methods, and stored jobs name them. Each may come twice, or out of order.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 from dbgrains.api.grain import Grain
 from dbgrains.core.activation.turns.queries import method_turns
@@ -29,11 +27,9 @@ from dbgrains.state.value import State
 from dbgrains.workflows.cluster_limit.updates import Action, Update, UpdateQueue, repeatable_job
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Ticket
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.model.topology import Topology
-    from dbgrains.workflows.runs.run_grain import RunGrain
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.model.topology import Topology
+lazy from dbgrains.workflows.runs.run_grain import RunGrain
 
 GRANTS_MAX: Final = 100
 """The grants that one transaction sends."""

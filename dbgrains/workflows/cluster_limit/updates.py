@@ -7,8 +7,6 @@ Releases are chosen first. The limit recognizes a duplicate by its ticket. If a 
 the run returns the second grant.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass

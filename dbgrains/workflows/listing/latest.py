@@ -8,14 +8,12 @@ Version 0.5.0 wrote entries without a time, and so does an index build. A listin
 entries. That changes no stored value, and activates no run.
 """
 
-from __future__ import annotations
-
 import asyncio
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 from urllib.parse import unquote
 
 import msgspec
@@ -34,9 +32,7 @@ from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import Record
 from dbgrains.workflows.runs.state_index import TIME_MARK, encode_state, encode_time, indexed_state
 from dbgrains.workflows.runs.store import StoredRun
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 CURSOR_MARK: Final = "."
 """Starts each cursor, and no cursor of a `Search`. Alone, it is the cursor of the first page."""

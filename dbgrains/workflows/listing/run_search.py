@@ -4,8 +4,6 @@ Entries that still lack their times sort before the others of their state. If a 
 listing adds the times, an entry that the loop has read moves ahead of its cursor.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import Final

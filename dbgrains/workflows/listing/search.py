@@ -1,10 +1,8 @@
 """Lists workflows and their runs. Only `runs_of` needs the application's classes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, get_args
+from typing import Any, Final, get_args
 
 from msgspec.structs import replace
 
@@ -24,10 +22,8 @@ from dbgrains.workflows.run import WorkflowRun, result_decoder
 from dbgrains.workflows.runs.run_grain import run_class
 from dbgrains.workflows.runs.state_index import CAUSE_MARK, indexed_state
 from dbgrains.workflows.runs.store import StoredRun, owner_prefix
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.method import ResultCodec
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.grains.method import ResultCodec
 
 STATES: Final[tuple[RunState, ...]] = get_args(RunState)
 CAUSES: Final[dict[Cause, tuple[RunState, ...]]] = {"failing": ("running", "waiting"), "declined": ("failed",)}

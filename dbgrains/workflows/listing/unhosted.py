@@ -3,17 +3,13 @@
 A store sorts the index entries of all kinds together. So the host of any workflow, `via`, can read those of another.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from urllib.parse import unquote
 
 from msgspec.structs import replace
 
 from dbgrains.workflows.listing.search import Counts, count_runs, query_for, workflow_names
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 
 UNHOSTED: Final = "no member hosts its workflow. If that was renamed or removed, restore it until its runs have ended"
 

@@ -1,13 +1,11 @@
 """The history of a run in users' terms, for the command line and the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Set
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from dbgrains.jobs.reminders.schedule import NEVER_US, from_us
 from dbgrains.workflows.records import (
@@ -27,9 +25,7 @@ from dbgrains.workflows.records import (
 from dbgrains.workflows.replay.loop import call_outside_task
 from dbgrains.workflows.run import Caller, WorkflowStatus, status_of
 from dbgrains.workflows.run_by_id import run_with_id
-
-if TYPE_CHECKING:
-    from dbgrains.workflows.operations.values import RunValues
+lazy from dbgrains.workflows.operations.values import RunValues
 
 
 @dataclass(slots=True)

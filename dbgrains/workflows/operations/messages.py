@@ -1,7 +1,5 @@
 """Operators' requests about runs, and their replies. In each request, `kind` is the name of the workflow."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import Final, Literal, get_args
 

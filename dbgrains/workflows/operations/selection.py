@@ -1,7 +1,5 @@
 """Selection: the runs that an operator lists or changes together."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import dataclass

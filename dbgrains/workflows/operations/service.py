@@ -1,11 +1,9 @@
 """RunService: serves operators' requests on a member that hosts workflows."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.config import Action
 from dbgrains.core.cluster.internals import internals
@@ -46,10 +44,8 @@ from dbgrains.workflows.operations.timeline import row_of, timeline_of
 from dbgrains.workflows.operations.values import RunValues
 from dbgrains.workflows.run import WorkflowRun, status_of
 from dbgrains.workflows.run_by_id import run_with_id
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.workflows.runs.host import WorkflowHost
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.workflows.runs.host import WorkflowHost
 
 log = get_logger(__name__)
 

@@ -1,7 +1,5 @@
 """Turns the history of a run into rows in the order of time, few and short enough for one reply."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import datetime
 from typing import Final, get_args

@@ -1,9 +1,7 @@
 """RunValues: decodes the values of a run by their annotations, because only those show what is secret."""
 
-from __future__ import annotations
-
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.core.grains.codec import TypedArguments, TypedValue
 from dbgrains.serialization.field_options import hidden_dict_keys
@@ -16,12 +14,10 @@ from dbgrains.workflows.records import AttemptEnded, Entry, Record, Signal, Star
 from dbgrains.workflows.signal_type import SignalType
 from dbgrains.workflows.steps.call_step import CallStep
 from dbgrains.workflows.steps.function_step import FunctionStep
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.workflows.names import RunName
-    from dbgrains.workflows.runs.host import WorkflowHost
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.workflows.names import RunName
+lazy from dbgrains.workflows.runs.host import WorkflowHost
 
 UNTYPED: Final = "(not shown: the current code has no matching type)"
 """Replaces a value whose secrets cannot be located."""

@@ -1,10 +1,8 @@
 """Attempt: one try of a step. The method requests it on its own loop, and the member's event loop runs it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from dbgrains.errors.bugs import is_bug, is_deliberate
 from dbgrains.errors.failure_text import headline_of, traceback_of
@@ -13,9 +11,7 @@ from dbgrains.jobs.queue.rules import PAUSE_MAX_S, PAUSE_MIN_S
 from dbgrains.serialization.exceptions.recorder import encode_failure
 from dbgrains.util.backoff import backoff_s
 from dbgrains.workflows.records import FAILING_ATTEMPTS, FAILING_BACKOFF_S, AttemptEnded, AttemptId
-
-if TYPE_CHECKING:
-    from dbgrains.workflows.replay.matching import Signature
+lazy from dbgrains.workflows.replay.matching import Signature
 
 TRACEBACK_LENGTH_MAX: Final = 2000
 

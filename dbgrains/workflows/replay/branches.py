@@ -6,8 +6,6 @@ is still charging a card. It also discards the results if every branch succeeds.
 asyncio has no hook for this, so `WorkflowLoop` intercepts the callback that reports each branch's end to its `gather`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import NamedTuple

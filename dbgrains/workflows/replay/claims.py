@@ -1,7 +1,5 @@
 """The blocks of `workflow.limit` that a method is in or waits for, and the tickets that its run needs for them."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import ContextVar

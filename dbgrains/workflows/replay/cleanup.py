@@ -4,8 +4,6 @@ A `finally` block that was entered without an exception leaves no trace at run t
 than the process. So the blocks are read from the bytecode.
 """
 
-from __future__ import annotations
-
 import dis
 from collections import Counter
 from functools import lru_cache

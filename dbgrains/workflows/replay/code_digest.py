@@ -5,8 +5,6 @@ classes and constants that it reaches by name, in any module. It omits comments,
 whose results come from the journal. Libraries count only with the names and constants that the application uses.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import sys

@@ -1,7 +1,5 @@
 """Reads from the bytecode of a function what it does, and which names it uses. `code_digest` looks those up."""
 
-from __future__ import annotations
-
 import dis
 from collections.abc import Iterator, Sequence
 from functools import lru_cache

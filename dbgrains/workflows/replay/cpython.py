@@ -4,8 +4,6 @@ Most of these functions recognize something, so after a change in Python they wo
 `probe` therefore tests their effects when a member starts. Give a function a probe there if correct workflows need it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dis
 import gc

@@ -5,8 +5,6 @@ are its decision. For a new input the decision is returned, to be stored before 
 compared with the stored one. Nothing here does I/O.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Coroutine, Iterator

@@ -7,8 +7,6 @@
 - A `gather` fails before its other branches end. The callback that ends it shows that.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal, NamedTuple
 
 FindingKind = Literal[

@@ -9,8 +9,6 @@ Two kinds of entries are *exempt*, so that neither an outage nor a full journal 
 Each replay counts anew, so these rules also apply to the journals of 0.4.0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

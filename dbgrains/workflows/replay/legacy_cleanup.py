@@ -6,8 +6,6 @@ Each entry replays under the rules that wrote it, so a journal may alternate bet
 without `is_scoped` too, while a member of 0.4.0 hosted the workflow.
 """
 
-from __future__ import annotations
-
 import dis
 from collections import defaultdict
 from functools import lru_cache

@@ -4,8 +4,6 @@ The same inputs give the same schedule. So `asyncio.sleep`, timeouts, locks and 
 a timer is recorded. A waiting run is a loop that nothing drives.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -8,8 +8,6 @@ name, such a change cannot be distinguished from a loop that runs in another ord
 items. Unchanged code may change no arguments, because the run would continue with other values than it has sent.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ Otherwise a change in asyncio or in the compiler would silently skip refunds. Ea
 Checks for a user's mistakes have no probe: a correct workflow does not need them, so they must not stop a member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import platform
 from collections.abc import Awaitable, Callable, Coroutine

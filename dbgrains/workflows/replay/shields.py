@@ -9,8 +9,6 @@ cleanup block, or in a task whose own shield is active. Only that cleanup can gi
 The number of cleanup blocks around a place, its *depth*, tells "inside the cleanup" from "outside".
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

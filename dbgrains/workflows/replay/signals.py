@@ -5,8 +5,6 @@ a faulty deployment, so the signal is set aside. A replay cannot change the past
 could decode it now, the signal is *restored* to its queue before the next new input. The decision records both events.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable

@@ -10,14 +10,12 @@ asyncio delivers a cancellation immediately. A workflow *defers* it in one of tw
 withheld, a cleanup cannot give its work up, and `legacy_cleanup` detects `finally`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import AbstractContextManager
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from dbgrains.errors import ConfigError
 from dbgrains.workflows.replay import cpython, legacy_cleanup
@@ -25,9 +23,7 @@ from dbgrains.workflows.replay.cleanup import cleanup_depth
 from dbgrains.workflows.replay.cpython import Future
 from dbgrains.workflows.replay.shields import CleanupTimeout, Shield, TaskShields
 from dbgrains.workflows.replay.timers import calling_function
-
-if TYPE_CHECKING:
-    from dbgrains.workflows.replay.loop import WorkflowLoop
+lazy from dbgrains.workflows.replay.loop import WorkflowLoop
 
 
 class GroupExit(Future):

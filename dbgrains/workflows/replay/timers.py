@@ -4,8 +4,6 @@ So a duration matters only while its timer is pending. Timers have no names, so 
 find it again in changed code.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import itertools

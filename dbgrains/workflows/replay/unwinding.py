@@ -4,8 +4,6 @@ The collector throws GeneratorExit into a suspended coroutine, in any thread and
 `await` fails there without suspending, so a `while True` with a bare `except` would freeze the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import inspect
@@ -13,13 +11,11 @@ import sys
 from contextvars import Context
 from threading import Lock
 from types import AsyncGeneratorType, CoroutineType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.workflows.replay.cpython import await_chain
-
-if TYPE_CHECKING:
-    from dbgrains.workflows.replay.execution import Execution
-    from dbgrains.workflows.replay.loop import WorkflowLoop
+lazy from dbgrains.workflows.replay.execution import Execution
+lazy from dbgrains.workflows.replay.loop import WorkflowLoop
 
 CANCELLATIONS_MAX: Final = 10
 """A task that has caught this many cancellations is discarded."""

@@ -4,8 +4,6 @@ A decision fails the run. A bug blocks it, so that fixed code can resume it. But
 for the bug, the fixed code would continue a refunded order. So that run fails too.
 """
 
-from __future__ import annotations
-
 from asyncio import CancelledError
 
 from dbgrains.errors import GrainError

@@ -5,8 +5,6 @@ its waits seem to end differently, the member warns but does not block. The diff
 have continued after an earlier edit, in which case no version of the code matches all its entries.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 
 from dbgrains.workflows.records import Decision, Taken

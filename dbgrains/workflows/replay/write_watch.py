@@ -4,8 +4,6 @@ Such a write bypasses the workflow's loop, so a profile function observes the ca
 never be removed, and would miss a request on an open connection. A driver that does its I/O in C is not seen.
 """
 
-from __future__ import annotations
-
 import inspect
 import io
 import os
@@ -15,10 +13,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from traceback import walk_stack
 from types import BuiltinFunctionType, FrameType
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from dbgrains.logs.log_summary import LogSummary
+lazy from dbgrains.logs.log_summary import LogSummary
 
 INPUTS_MAX: Final = 200
 """Outside development, a member watches only this many inputs of each workflow, so that it then runs at full speed."""

@@ -7,15 +7,13 @@ The execution is ahead of the journal until that write succeeds. After any error
 run's job makes the next one replay the journal. A blocked or paused run has no execution, and only stores its inputs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from contextvars import Context
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -49,9 +47,7 @@ from dbgrains.workflows.runs.rewind import Rewind
 from dbgrains.workflows.runs.run_log import log_mistakes, log_new_state
 from dbgrains.workflows.runs.running import NOTHING_FINISHED, Finished, RunningAttempts, is_active
 from dbgrains.workflows.runs.store import Change, RunStore
-
-if TYPE_CHECKING:
-    from dbgrains.api.grain import GrainCell
+lazy from dbgrains.api.grain import GrainCell
 
 TIMER_MIN_S: Final = 0.005
 

@@ -7,9 +7,7 @@ the queue then calls `RunGrain.advance`. A job without an `Expiry` always calls 
 PostgreSQL cannot tell whether the writing activation still exists. So that activation ends shortly before the expiry.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.interfaces.past_activation import PastActivation
 from dbgrains.interfaces.state_store import ReminderWrite, SaveCode, Write
@@ -18,12 +16,10 @@ from dbgrains.jobs.queue.rules import Expiry
 from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.jobs.reminders.schedule import SECOND_US
 from dbgrains.state.store_selection import declared_state_store
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.model.identity import ClusterIdentity
-    from dbgrains.state.commit.writer import StateWriter
-    from dbgrains.workflows.records import Record
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.model.identity import ClusterIdentity
+lazy from dbgrains.state.commit.writer import StateWriter
+lazy from dbgrains.workflows.records import Record
 
 LEAVE_EARLY_US: Final = SECOND_US // 2
 """The activation ends this long before the expiry, so that its last requests and its release precede the deletion."""

@@ -1,12 +1,12 @@
 """WorkflowHost: what the runs of one workflow share on a member: their code, their limits, and their memory."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final, NamedTuple, cast, get_args
+from typing import Final, NamedTuple, cast, get_args
 
+from dbgrains.actor.system import ActorSystem
+from dbgrains.core.cluster.cluster import CoreCluster
 from dbgrains.core.grains.contract import WorkflowDeclaration
 from dbgrains.core.grains.contract_reader import defining_class
 from dbgrains.core.grains.hooks import awaitable
@@ -24,17 +24,13 @@ from dbgrains.workflows.runs.restart import NOT_RETURNED, Restart
 from dbgrains.workflows.runs.running import RunningAttempts, is_active
 from dbgrains.workflows.steps.call_step import checked_result
 from dbgrains.workflows.steps.context import CONTEXT, WorkflowContext, WorkflowSelf
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.api.grain import GrainCell
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.kind import GrainKind
-    from dbgrains.core.grains.method import GrainMethod
-    from dbgrains.workflows.method import BoundWorkflow
-    from dbgrains.workflows.names import RunName
-    from dbgrains.workflows.records import Record, StartRequest
-    from dbgrains.workflows.replay.write_watch import WriteWatch
+lazy from dbgrains.api.grain import GrainCell
+lazy from dbgrains.core.grains.kind import GrainKind
+lazy from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.workflows.method import BoundWorkflow
+lazy from dbgrains.workflows.names import RunName
+lazy from dbgrains.workflows.records import Record, StartRequest
+lazy from dbgrains.workflows.replay.write_watch import WriteWatch
 
 RESIDENT_MAX: Final = 3000
 """With more runs of a workflow in memory, those of a backlog leave it as soon as they wait or end."""

@@ -1,12 +1,10 @@
 """Workflows: the extension that hosts runs. A cluster adds it if one of its classes has a `@workflow` method."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.internals import internals
@@ -33,14 +31,12 @@ from dbgrains.workflows.runs.host import IDLE_S, WorkflowHost
 from dbgrains.workflows.runs.member_limits import MemberLimits
 from dbgrains.workflows.runs.run_grain import run_class
 from dbgrains.workflows.starting import start_run
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.core.cluster.cluster import CoreCluster
-    from dbgrains.core.grains.method import CallMessage, GrainMethod
-    from dbgrains.jobs.queue.messages import CallReminded
-    from dbgrains.jobs.queue.rules import Expiry
-    from dbgrains.model.identity import ClusterIdentity
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.grains.method import CallMessage, GrainMethod
+lazy from dbgrains.jobs.queue.messages import CallReminded
+lazy from dbgrains.jobs.queue.rules import Expiry
+lazy from dbgrains.model.identity import ClusterIdentity
 
 CHECK_S: Final = IDLE_S / 3
 LEAVING_CHECK_S: Final = 0.05

@@ -20,8 +20,6 @@ A cancellation or a shutdown removes a queued step without using an attempt. A c
 step, and for a step that may have run before a crash.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import AsyncIterator

@@ -4,16 +4,11 @@ The headers are stored with the run, so it stays in one trace on any member. A r
 repeats no spans.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.api.grain import GrainCell
-    from dbgrains.workflows.records import AttemptEnded
-    from dbgrains.workflows.replay.attempt import Attempt
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.api.grain import GrainCell
+lazy from dbgrains.workflows.records import AttemptEnded
+lazy from dbgrains.workflows.replay.attempt import Attempt
 
 
 class AttemptError(Exception):

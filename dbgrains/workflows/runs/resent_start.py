@@ -5,8 +5,6 @@ time can: no run expires within `keep` of the first attempt. The host estimates 
 delay, and rejects the resend if in doubt. The caller has the exact time, and so makes the final decision.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

@@ -3,8 +3,6 @@
 The inputs that the old round has not consumed precede the new `Start`, so they are queued before the method runs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Final, NoReturn

@@ -9,8 +9,6 @@ An unreachable parent counts as running. If the same parent starts another child
 to the new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final

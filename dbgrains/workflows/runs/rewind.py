@@ -8,8 +8,6 @@ Further attempts of concurrent steps do not prevent a retry, if the new decision
 that fail in the same outage could not both be retried.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, aclosing
 from functools import partial

@@ -4,13 +4,11 @@ Members of different releases call these methods, and stored jobs name `start`, 
 `child_ended`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from msgspec.structs import replace
 
@@ -32,10 +30,7 @@ from dbgrains.workflows.runs.propagation import headers_for_run
 from dbgrains.workflows.runs.resent_start import check_cannot_have_expired
 from dbgrains.workflows.runs.retention import Retention
 from dbgrains.workflows.runs.store import Change, StoredRun
-
-if TYPE_CHECKING:
-    from dbgrains.api.grain import GrainCell
-
+lazy from dbgrains.api.grain import GrainCell
 
 WATCHERS_MAX: Final = 1000
 """The runs that one write notifies of an ending. Further ones back off and ask again."""

@@ -1,17 +1,11 @@
 """The log records that tell operators about a run's problems."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.errors.bugs import is_bug
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from dbgrains.logs.log_summary import LogSummary
-    from dbgrains.workflows.names import RunName
-    from dbgrains.workflows.records import Record
-    from dbgrains.workflows.replay.execution import Execution
+lazy from dbgrains.logs.log_summary import LogSummary
+lazy from dbgrains.workflows.names import RunName
+lazy from dbgrains.workflows.records import Record
+lazy from dbgrains.workflows.replay.execution import Execution
 
 log = get_logger(__name__)
 

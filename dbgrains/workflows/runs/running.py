@@ -1,13 +1,11 @@
 """RunningAttempts: the attempts of one run that are queued, in flight, or lack their outcome in the journal."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
 from dbgrains.actor.process import Headers
 from dbgrains.concurrency.tasks import TaskSet
@@ -19,11 +17,9 @@ from dbgrains.workflows.names import RunName
 from dbgrains.workflows.records import BATCH_BYTES_MAX, BATCH_ENTRIES_MAX, AttemptEnded, AttemptId
 from dbgrains.workflows.runs.member_limits import STEP_SLOT, StepSlot, WorkflowLimits
 from dbgrains.workflows.runs.propagation import run_in_context
-
-if TYPE_CHECKING:
-    from dbgrains.api.grain import GrainCell
-    from dbgrains.workflows.children import ChildStep
-    from dbgrains.workflows.replay.attempt import Attempt
+lazy from dbgrains.api.grain import GrainCell
+lazy from dbgrains.workflows.children import ChildStep
+lazy from dbgrains.workflows.replay.attempt import Attempt
 
 SLOW_STEP_S: Final = 2.0
 """While a deadlock is possible, each step that has taken this long may be waiting for a queued run."""

@@ -14,8 +14,6 @@ The time is `Record.listed_us`. It is only in the entry, not in the stored value
 missing. Later times sort first, so a loop that retries failed runs does not meet them again when they fail again.
 """
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Final
 

@@ -4,8 +4,6 @@ Every change is one fenced write: new entries, the record, and the run's job. Wh
 so that a queue resumes the run after a crash. Otherwise it is due at the next timer, or at the run's expiry.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@ record that, so `Record.losses` is incremented before the code runs, and reset w
 is thus an activation that ran the code and ended without progress, which is taken for a crash.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 from random import Random

@@ -1,18 +1,18 @@
 """CallStep: a grain call as a step. It is resent with one idempotency key until its outcome is known."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple, cast
+from typing import ClassVar, Final, NamedTuple, cast
 from zlib import crc32
 
+from dbgrains.api.grain import GrainCell
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.cluster.extensions import core_cluster
+from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import (
     AccessDeniedError,
     ActorFailedError,
@@ -33,15 +33,11 @@ from dbgrains.model.headers import IDEMPOTENCY_HEADER, KEEP_HEADER, RUN_HEADER
 from dbgrains.serialization.references import in_name_of
 from dbgrains.util.backoff import backoff_s
 from dbgrains.workflows.replay.attempt import NO_RETRIES, Attempt, RetryPolicy
+from dbgrains.workflows.replay.matching import Signature
 from dbgrains.workflows.steps.step_function import RESULT_BYTES_MAX
-
-if TYPE_CHECKING:
-    from dbgrains.api.grain import GrainCell
-    from dbgrains.core.cluster.timeline import Epochs
-    from dbgrains.core.grains.method import CallMessage
-    from dbgrains.workflows.records import AttemptEnded
-    from dbgrains.workflows.replay.matching import Signature
-    from dbgrains.workflows.runs.store import RunStore, StoredRun
+lazy from dbgrains.core.cluster.timeline import Epochs
+lazy from dbgrains.workflows.records import AttemptEnded
+lazy from dbgrains.workflows.runs.store import RunStore, StoredRun
 
 KEEP_KEY_S: Final = 7 * 86_400
 

@@ -1,7 +1,5 @@
 """`self` and `self.context` in a workflow, which runs outside its grain."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Mapping
 from contextvars import ContextVar
@@ -24,17 +22,15 @@ from dbgrains.workflows.replay.matching import Signature, digest_of
 from dbgrains.workflows.signal_value import without_zones_of_signal
 from dbgrains.workflows.steps.call_step import Call, CallStep
 from dbgrains.workflows.steps.step import check_renames, run_step
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.api.grain import Grain, GrainCell, GrainCluster
-    from dbgrains.core.grains.context import TypedGrain
-    from dbgrains.core.grains.contract import GrainContract
-    from dbgrains.core.grains.kind import GrainKind
-    from dbgrains.core.grains.method import CallMessage, GrainMethod
-    from dbgrains.core.grains.streams import StreamChannel
-    from dbgrains.interfaces.state_index import FindGrains, FoundGrains, ReadValues, ValuesRead
-    from dbgrains.workflows.records import AttemptEnded
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.api.grain import Grain, GrainCell, GrainCluster
+lazy from dbgrains.core.grains.context import TypedGrain
+lazy from dbgrains.core.grains.contract import GrainContract
+lazy from dbgrains.core.grains.kind import GrainKind
+lazy from dbgrains.core.grains.method import CallMessage, GrainMethod
+lazy from dbgrains.core.grains.streams import StreamChannel
+lazy from dbgrains.interfaces.state_index import FindGrains, FoundGrains, ReadValues, ValuesRead
+lazy from dbgrains.workflows.records import AttemptEnded
 
 CONTEXT: Final = ContextVar["WorkflowContext"]("dbgrains_workflow")
 """Set in a workflow's method and in its function steps."""

@@ -1,7 +1,5 @@
 """FunctionStep: a function as a step. It runs at least once."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import weakref
@@ -12,7 +10,7 @@ from enum import Enum
 from functools import partial
 from pathlib import PurePath
 from types import FunctionType, MethodType
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 from uuid import UUID
 
 import msgspec
@@ -35,11 +33,9 @@ from dbgrains.workflows.steps.call_step import checked_result
 from dbgrains.workflows.steps.context import CALL_ID, CONTEXT, OutsideGrainError, WorkflowContext, WorkflowSelf
 from dbgrains.workflows.steps.step import check_renames
 from dbgrains.workflows.steps.step_function import SCALARS, StepFunction
-
-if TYPE_CHECKING:
-    from dbgrains.core.grains.context import ActivationContext
-    from dbgrains.workflows.records import AttemptEnded
-    from dbgrains.workflows.replay.attempt import Attempt, RetryPolicy
+lazy from dbgrains.core.grains.context import ActivationContext
+lazy from dbgrains.workflows.records import AttemptEnded
+lazy from dbgrains.workflows.replay.attempt import Attempt, RetryPolicy
 
 TIMEOUT_S: Final = 600.0
 """The default time limit for an attempt of an async function."""

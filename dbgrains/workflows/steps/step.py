@@ -5,8 +5,6 @@ attempt succeeds, the result is returned, so that the method knows what to undo,
 the next `await`. While its shield is active, a step in a cleanup also defers cancellations between its attempts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Generator
 from contextlib import contextmanager

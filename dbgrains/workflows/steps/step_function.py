@@ -1,7 +1,5 @@
 """StepFunction: what the callable of a `workflow.step` returns, and where it must run."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import inspect

@@ -1,7 +1,5 @@
 """The permissions that a Redis user needs for one cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final

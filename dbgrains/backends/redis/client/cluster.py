@@ -10,8 +10,6 @@ A node's view may be stale, so the owner with the higher configuration epoch win
 covers clusters whose epochs are reset.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ do the I/O. A cancelled caller therefore cannot leave a partial reply in a conne
 its connection hangs.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """redis-py connections that resolve hostnames without asyncio's default executor, which may be saturated."""
 
-from __future__ import annotations
-
 import math
 import socket
 import ssl

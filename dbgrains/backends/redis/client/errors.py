@@ -7,8 +7,6 @@ Errors inside a script are worded differently: Redis 6.2 adds a prefix, and no v
 every reply with `as_outside_of_scripts`.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from typing import Final

@@ -1,7 +1,5 @@
 """Reads the reply to INFO, which a proxy or an ACL may hide."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Metrics for storage operations: successes, failures and total latency."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ state, reminders, jobs and the subscriptions of grains. A member whose code decl
 that already has such data passes, because refusing it would stop a running service and save nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping

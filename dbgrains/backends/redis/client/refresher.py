@@ -1,7 +1,5 @@
 """Refreshes the Sentinel or Cluster topology in the background, so that commands do not wait for it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Final

@@ -4,8 +4,6 @@ A SCAN cursor is valid only on the server that issued it, and keys can migrate t
 reports neither, so the servers and their slots are compared before and after the scan.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 

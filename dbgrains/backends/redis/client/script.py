@@ -1,7 +1,5 @@
 """Lua scripts: loads them from files, and derives the variants that the clients run. Start with `load_scripts`."""
 
-from __future__ import annotations
-
 import hashlib
 import posixpath
 import re

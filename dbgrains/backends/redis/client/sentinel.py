@@ -4,8 +4,6 @@ A background task queries all Sentinels every second and after each failure, and
 While no Sentinel responds, the primary is unchanged. docs/design/redis.md explains why redis-py's client is not used.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Mapping, Sequence

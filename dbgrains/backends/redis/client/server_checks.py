@@ -8,8 +8,6 @@ wrong, and the process exits with code 78. If it lost its primary less than five
 The process then exits with code 69, so that its supervisor restarts it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final, Literal

@@ -12,8 +12,6 @@ The spellings of Valkey and Celery are translated to these. `url_options` reads 
 Start reading with `parse_deployment`. Nothing here prints a password.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A TLS option is either applied or rejected, never ignored. Options that tune a c
 serve several libraries: dbgrains derives its timeouts from the lease, and manages its own connections.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from collections.abc import Mapping

@@ -16,8 +16,6 @@ the key is known to be absent, because a commit that failed may have been applie
 its reply is cached, but replayed only once the key is known to be stored (`outside_transaction.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass

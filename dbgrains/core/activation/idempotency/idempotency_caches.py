@@ -4,18 +4,14 @@ A cache is empty once its calls have ended and their replies have expired. That 
 `@transaction`, which stores its key. So a grain does not stay larger because it once had such a call.
 """
 
-from __future__ import annotations
-
 from functools import cached_property, partial
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.future import Future
 from dbgrains.core.activation.idempotency.deduplication import CacheSettings, IdempotencyCache
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.config import ClusterConfig
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.config import ClusterConfig
 
 DROP_DELAY_S: Final = 1.0
 """Empty caches are dropped together after this time, so that a busy grain does not get a new cache for each call."""

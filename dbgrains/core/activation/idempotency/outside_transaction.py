@@ -8,11 +8,8 @@ that reply. A duplicate gets it once the store has confirmed the key, because a 
 commit. Without a cached reply, as after a reactivation, the decorators run around the stored result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING
 
 from dbgrains.core.activation.idempotency.keyed_run import KeyedRun
 from dbgrains.core.activation.idempotency.queries import keyed_run_in
@@ -22,11 +19,9 @@ from dbgrains.core.grains.codec import PASSES_ARGUMENTS_ON
 from dbgrains.core.grains.method import IS_TRANSACTION
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.methods.method_handler import MethodHandler
-    from dbgrains.core.grains.context import GrainBase
-    from dbgrains.core.grains.method import CallMessage, GrainMethod
+lazy from dbgrains.core.activation.methods.method_handler import MethodHandler
+lazy from dbgrains.core.grains.context import GrainBase
+lazy from dbgrains.core.grains.method import CallMessage, GrainMethod
 
 
 def is_decorated_transaction(function: object) -> bool:

@@ -1,7 +1,5 @@
 """Finds the `KeyedRun` of a call in the cache of its activation."""
 
-from __future__ import annotations
-
 from dbgrains.core.activation.idempotency.keyed_run import KeyedRun, Stored
 from dbgrains.core.activation.view import ActivationView
 from dbgrains.model.headers import IDEMPOTENCY_HEADER

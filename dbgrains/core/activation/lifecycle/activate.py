@@ -16,11 +16,9 @@ a callback if the lookup batches claims (`BulkLookup`), and otherwise in a task.
 task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from dbgrains.actor.cells.queries import waits_for_worker
 from dbgrains.actor.process import ReplyTo, is_abandoned
@@ -46,12 +44,10 @@ from dbgrains.interfaces.plugins import BulkLookup, Elsewhere, Granted, Later
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
 from dbgrains.util.can_wait import Handling, handling_of
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activator import Activator
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.activation.pending_activation import PendingActivation
-    from dbgrains.interfaces.plugins import Admission, IdentityLookup
+lazy from dbgrains.core.activation.activator import Activator
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.activation.pending_activation import PendingActivation
+lazy from dbgrains.interfaces.plugins import Admission, IdentityLookup
 
 log = get_logger(__name__)
 

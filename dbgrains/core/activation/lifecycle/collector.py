@@ -5,18 +5,14 @@ a turn starts, and again after a turn that was suspended. That clock lags by at 
 between 1 and about 1.25 timeouts after its last turn. A grain's messages to itself do not reset its idle time.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.concurrency.time_slice import SCANS_PER_STEP, paced
 from dbgrains.core.activation.lifecycle.harmless import HarmlessStops
 from dbgrains.core.activation.lifecycle.pending_work import has_unsaved_state
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.activation.protocols import ActivationHost
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.activation.protocols import ActivationHost
 
 SCANS_PER_TIMEOUT: Final = 8
 

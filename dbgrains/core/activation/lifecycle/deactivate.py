@@ -9,14 +9,12 @@ A grain that has lost its lease is dropped instead (`drop`): its effects are blo
 skipped.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import POISON_PILL, PoisonPill, Stopping
@@ -46,13 +44,11 @@ from dbgrains.logs.log_summary import LogSummary
 from dbgrains.logs.logger import get_logger
 from dbgrains.util.backoff import backoff_s
 from dbgrains.util.can_wait import Handling, handling_of
-
-if TYPE_CHECKING:
-    from dbgrains.actor.mailbox import Queued
-    from dbgrains.core.activation.activator import Activator
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.core.grains.context import ActivationContext
-    from dbgrains.interfaces.plugins import Activation, IdentityLookup
+lazy from dbgrains.actor.mailbox import Queued
+lazy from dbgrains.core.activation.activator import Activator
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.grains.context import ActivationContext
+lazy from dbgrains.interfaces.plugins import Activation, IdentityLookup
 
 DRAIN_POLL_MIN_S: Final = 0.01
 

@@ -4,22 +4,17 @@ Releasing a grant costs more than stopping an idle grain, and the member gives u
 Until then, the lookup still directs callers here, so a grant is released early if its grain is called.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
 
 from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.activation.pending_activation import PendingActivation, Phase
 from dbgrains.interfaces.capabilities import release_on_leave_of
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
-
-if TYPE_CHECKING:
-    from dbgrains.actor.mailbox import Queued
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.hosted_kind import HostedKind
-    from dbgrains.interfaces.plugins import IdentityLookup
+lazy from dbgrains.actor.mailbox import Queued
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.interfaces.plugins import IdentityLookup
 
 log = get_logger(__name__)
 

@@ -1,7 +1,5 @@
 """DemandQueue: the order in which `pacing` activates the grains that wait."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 

@@ -8,12 +8,10 @@ On the last member of a cluster, a stopping grain may call a grain that has alre
 (`Activator.starts_during_drain`) and stopped again in a later round, after its caller.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, KeysView
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from dbgrains.actor.fence import Fence
 from dbgrains.actor.messages import Stopped, Stopping
@@ -22,11 +20,9 @@ from dbgrains.core.activation.lifecycle.drain_queue import DrainQueue, has_nothi
 from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, has_unsaved_state
 from dbgrains.errors import Outcome, RequestCancelledError
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.activator import Activator
-    from dbgrains.model.topology import Member
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.activator import Activator
+lazy from dbgrains.model.topology import Member
 
 STOPPING_MAX: Final = 256
 """Concurrent deactivations, to spread out their last writes and releases. After `FOLLOW_UPS_S`, busy grains are exempt.

@@ -1,18 +1,14 @@
 """Warns while a member holds more grains than a graceful shutdown could stop within `shutdown_timeout_s`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from itertools import islice
 from math import ceil
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, has_unsaved_state
 from dbgrains.logs.logger import get_logger
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
 
 INTERVAL_S: Final = 10.0
 

@@ -1,17 +1,12 @@
 """The order in which a leaving member stops its grains: those that have the most to lose go first."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from dbgrains.concurrency.time_slice import SCANS_PER_STEP, TURNS_PER_STEP
 from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, has_unsaved_state
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.activation import GrainCell
 
 
 class DrainQueue:

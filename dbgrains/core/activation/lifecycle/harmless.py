@@ -1,20 +1,16 @@
 """The idle grains that the default `idle_timeout_s` deactivates: those that have nothing but their declared state."""
 
-from __future__ import annotations
-
 import gc
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.cells.queries import has_dependents, has_timers
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.hosted_kind import ACTIVE_WARNED
 from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook
 from dbgrains.util.introspection import attribute_count
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.hosted_kind import HostedKind
 
 _ONLY_ACTOR: Final = 2
 """The reference count of a grain that only its actor holds, as an argument of `sys.getrefcount`."""

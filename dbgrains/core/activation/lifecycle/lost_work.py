@@ -3,18 +3,13 @@
 `dbgrains run` chooses its exit code by it, so only what is lost after the member has begun to leave counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.messages import Stopped
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.lifecycle.pending_work import has_stopping_hook, has_unsaved_state
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.protocols import ActivationHost
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.protocols import ActivationHost
 
 
 class LostWork:

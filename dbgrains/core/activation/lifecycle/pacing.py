@@ -1,19 +1,15 @@
 """Pacing: the rate limit on activations after a member has crashed. `activate.py` applies it before each claim."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.activation.lifecycle.demand_queue import DemandQueue
 from dbgrains.logs.logger import get_logger
 from dbgrains.util.token_bucket import TokenBucket
-
-if TYPE_CHECKING:
-    from dbgrains.actor.system import ActorSystem
-    from dbgrains.config import ActivationBudgetConfig
-    from dbgrains.core.activation.pending_activation import PendingActivation
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.config import ActivationBudgetConfig
+lazy from dbgrains.core.activation.pending_activation import PendingActivation
 
 INTERVAL_S: Final = 0.02
 """The interval at which `Pacing` checks whether delayed activations may start."""

@@ -1,17 +1,11 @@
 """The work that an activation still has to do, which decides when and how it may be deactivated."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.actor.process import FOLLOW_UP
 from dbgrains.core.activation.methods.invoker import GrainActor
 from dbgrains.core.activation.one_way import OnewaySender
 from dbgrains.core.activation.turns.queries import has_interleaved_methods
 from dbgrains.model.headers import OWN_MESSAGE_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.activation import GrainCell
 
 
 def has_follow_ups(cell: GrainCell) -> bool:

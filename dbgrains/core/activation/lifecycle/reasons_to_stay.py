@@ -1,16 +1,10 @@
 """Why a member must not deactivate a grain of its own accord, as for rebalancing or eviction."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
 
 from dbgrains.actor.cells.queries import has_dependents
 from dbgrains.core.activation.hosted_grain import grain_in
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.activation import GrainCell
 
 
 def reason_to_stay(cell: GrainCell, pinned: Iterable[Callable[[str], bool]]) -> str | None:

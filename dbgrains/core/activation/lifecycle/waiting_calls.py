@@ -1,15 +1,11 @@
 """WaitingCalls: how long a stopping grain may delay the calls that wait for its next activation."""
 
-from __future__ import annotations
-
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.process import ReplyTo, is_abandoned
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.pending_activation import PendingActivation
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.pending_activation import PendingActivation
 
 CALLERS_POLL_S: Final = 0.05
 """How often a stopping grain checks whether its remaining work delays a call."""

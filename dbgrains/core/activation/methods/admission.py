@@ -1,8 +1,6 @@
 """Decides whether the reentrancy rules and the lease let a call start, and waits at the mailbox until they do."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from dbgrains.actor.cells.queries import has_begun_to_stop
 from dbgrains.actor.process import Headers, ReplyTo
@@ -15,11 +13,9 @@ from dbgrains.core.grains.context import HoldGrain
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode, admit
 from dbgrains.errors import CallCycleError
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.grains.kind import GrainKind
-    from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.grains.kind import GrainKind
+lazy from dbgrains.core.grains.method import GrainMethod
 
 
 def decide(

@@ -4,8 +4,6 @@ A check encodes the grain's values twice. So a member checks only the first call
 show a forgotten decorator. In development, it checks every call.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Hashable
 from contextlib import AbstractContextManager, aclosing, nullcontext

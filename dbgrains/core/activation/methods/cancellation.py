@@ -5,21 +5,17 @@ Both cases use one `asyncio.timeout` around the method, which gets a CancelledEr
 transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Iterable, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.activation.methods.method_handler import Invoke
 from dbgrains.core.activation.turns.effects import has_effects
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.errors import CallAbandonedError, GrainError
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.methods.method_handler import MethodHandler
-    from dbgrains.core.grains.context import GrainBase
-    from dbgrains.core.grains.method import CallMessage
+lazy from dbgrains.core.activation.methods.method_handler import MethodHandler
+lazy from dbgrains.core.grains.context import GrainBase
+lazy from dbgrains.core.grains.method import CallMessage
 
 CHECK_INTERVAL_S: Final = 0.05
 """How often the caller is checked at first. The interval grows by this much per second, so long methods cost little."""

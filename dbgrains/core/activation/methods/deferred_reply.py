@@ -1,16 +1,10 @@
 """The reply of a generated grain's `_reenter` method, which responds through callbacks instead of returning."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.actor.process import Headers, ReplyTo, Sender
 from dbgrains.core.activation.methods.failures import method_error, warn_of_cancelled
 from dbgrains.core.grains.method import GrainMethod, InvalidValue
 from dbgrains.errors import ActorFailedError, DbgrainsError
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.activation import GrainCell
 
 
 class DeferredReply:

@@ -4,10 +4,8 @@ An exception in a method fails the call, not the grain. The exceptions are a can
 that ends the process: `check_failed` raises those again, so that the cell handles them.
 """
 
-from __future__ import annotations
-
 import asyncio
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from dbgrains.actor.cells.shared_requests import take_replaced_sender
 from dbgrains.actor.pid import PID
@@ -35,10 +33,8 @@ from dbgrains.errors.non_retryable import NON_RETRYABLE_GROUP, is_non_retryable
 from dbgrains.remote.failure import plain_error
 from dbgrains.serialization.exceptions.kept_class import class_record_of, hint_at_keep_class, with_kept_class
 from dbgrains.serialization.web import dump_shown
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.grains.kind import GrainKind
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.grains.kind import GrainKind
 
 
 def fail_call(cell: GrainCell, error: DbgrainsError) -> None:

@@ -1,8 +1,6 @@
 """The actor of a grain class in which no method or hook can wait. Its turns run inline, and never interleave."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
 from dbgrains.concurrency.awaitables import step_to_end
@@ -12,9 +10,7 @@ from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
 from dbgrains.core.grains.context import ForgetGrain, GrainForgotten, HoldGrain
 from dbgrains.core.grains.streams import StreamCancel, StreamNext
 from dbgrains.util.can_wait import Handling, cannot_wait
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.activation import GrainCell
 
 
 class InlineGrainActor(GrainActor):

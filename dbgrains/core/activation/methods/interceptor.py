@@ -4,22 +4,18 @@ An `Interceptor` wraps both sides of a call: the caller's request, and the metho
 wrapped in a cluster without interceptors, so it pays nothing.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, aclosing, nullcontext
 from functools import partial, reduce
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 from dbgrains.actor.mailbox import NO_HEADERS
 from dbgrains.actor.process import Headers
 from dbgrains.core.activation.methods.method_handler import Around, Invoke, MethodHandler
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.grains.context import ActivationContext, GrainBase
-    from dbgrains.core.grains.method import CallMessage, GrainMethod
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.grains.context import ActivationContext, GrainBase
+lazy from dbgrains.core.grains.method import CallMessage, GrainMethod
 
 
 class Request(Protocol):

@@ -12,9 +12,7 @@ arrival order, `@reentrant` calls that are still queued start first, and the mai
 (`RunningTurns.has_unstarted_method`).
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from dbgrains.actor.cells.status import BLOCKED, MAY_WAIT, RUNNING, STOPPED, SYSTEM_TURN
 from dbgrains.actor.mailbox import Queued
@@ -25,11 +23,9 @@ from dbgrains.core.activation.turns.queries import has_running_methods
 from dbgrains.core.grains.context import DataRequest
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnDecision, TurnMode
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
-    from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.methods.waiting_invoker import WaitingGrainActor
+lazy from dbgrains.core.activation.turns.turn import Turn
 
 
 def try_start_reentrant(cell: GrainCell, message: CallMessage, sender: Sender, headers: Headers | None) -> bool:

@@ -6,12 +6,9 @@ return value becomes the reply. An exception fails the call but not the grain (`
 `GrainActor` is the base class of the actors in `inline_invoker.py` and `waiting_invoker.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING
 
 from dbgrains.actor.cells.status import APPLIED
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
@@ -21,12 +18,10 @@ from dbgrains.core.activation.methods.saved_changes import checked_on_receive, r
 from dbgrains.core.grains.context import GrainBase
 from dbgrains.core.grains.method import CallMessage, InvalidValue
 from dbgrains.model.headers import IDEMPOTENCY_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.methods.method_handler import MethodHandler
-    from dbgrains.core.grains.kind import GrainKind
-    from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.methods.method_handler import MethodHandler
+lazy from dbgrains.core.grains.kind import GrainKind
+lazy from dbgrains.core.grains.method import GrainMethod
 
 
 class GrainActor:

@@ -4,22 +4,18 @@ That method waits for its grains without holding the mailbox, so the next job wo
 later jobs wait outside the mailbox, and delay nothing else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.process import ReplyTo
 from dbgrains.actor.reply import FencedReply
 from dbgrains.core.activation.turns.across import is_moving
 from dbgrains.model.headers import OUTBOX_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.actor.mailbox import Queued
-    from dbgrains.actor.process import Headers, Sender
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.methods.method_handler import MethodHandler
-    from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.actor.mailbox import Queued
+lazy from dbgrains.actor.process import Headers, Sender
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.methods.method_handler import MethodHandler
+lazy from dbgrains.core.activation.turns.turn import Turn
 
 _LATER_JOBS: Final = "later jobs"
 """Key in `Turn.extensions`: the jobs that wait for this one."""

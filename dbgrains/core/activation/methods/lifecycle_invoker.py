@@ -1,10 +1,8 @@
 """The life cycle of a grain that can suspend: its factory, its hooks, and requests to delete or edit its data."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from dbgrains.actor.messages import Restarting, Started, Stopped, Stopping
 from dbgrains.actor.process import Headers, ReplyTo
@@ -21,12 +19,10 @@ from dbgrains.errors import (
     RequestCancelledError,
 )
 from dbgrains.util.can_wait import Handling
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.methods.method_handler import MethodHandler
-    from dbgrains.core.grains.factory import MakeLater
-    from dbgrains.core.grains.kind import GrainKind
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.methods.method_handler import MethodHandler
+lazy from dbgrains.core.grains.factory import MakeLater
+lazy from dbgrains.core.grains.kind import GrainKind
 
 
 class LifecycleActor(GrainActor):

@@ -4,13 +4,11 @@ A test may replace a method at any time, as with `patch.object`. Only a metaclas
 conflict with those of applications. So each call first checks that the class still has the inspected function.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from dbgrains.actor.process import Headers
 from dbgrains.core.grains.context import GrainBase
@@ -19,9 +17,7 @@ from dbgrains.core.grains.implementation import later_form
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import ConfigError
 from dbgrains.util.can_wait import Handling, handling_of
-
-if TYPE_CHECKING:
-    from dbgrains.core.grains.method import CallMessage, GrainMethod
+lazy from dbgrains.core.grains.method import CallMessage, GrainMethod
 
 type Invoke = Callable[[GrainBase, "CallMessage"], Any]
 """Calls a method. Returns a coroutine, a stream's generator, or a function that takes the callbacks for the reply."""

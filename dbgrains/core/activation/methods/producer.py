@@ -4,14 +4,12 @@ A `GrainKind` only declares a grain class and its options. `prepare_kind` gives 
 around each grain. Several clusters may share a kind, so a cluster with interceptors works on a copy.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterable, Mapping, Sequence
 from copy import copy
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.middleware import restore_context
 from dbgrains.actor.propagation import Propagation, Propagator
@@ -33,9 +31,7 @@ from dbgrains.core.grains.ignored_decorators import check_implementation
 from dbgrains.core.grains.kind import ClusterKind, GrainKind
 from dbgrains.core.grains.method import GrainMethod
 from dbgrains.util.can_wait import Handling, handling_of
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.typed_cell import TypedCell
+lazy from dbgrains.core.activation.typed_cell import TypedCell
 
 _hooks_of: Final = attrgetter(*HOOKS)
 

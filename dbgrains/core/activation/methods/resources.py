@@ -7,19 +7,14 @@ If that were a turn's worker task, the cancellation would hit the turns of other
 not close a resource before `on_stopping`. So the task exits without closing it, and the grain's last turn closes it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from contextvars import copy_context
 from types import TracebackType
-from typing import TYPE_CHECKING
 
 from dbgrains.concurrency.tasks import ends_task, new_task
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.activation import GrainCell
 
 
 class Resources(AsyncExitStack):

@@ -1,24 +1,19 @@
 """Has the end of a method, stream or hook checked for unsaved state. `state/tracking/call_end` has the rules."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.activation.hosted_grain import grain_in
 from dbgrains.core.activation.idempotency.outside_transaction import is_whole_transaction
 from dbgrains.core.activation.turns.task_marker import mark_tasks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.reentrancy import TurnMode
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.methods.method_handler import Invoke, MethodHandler
-    from dbgrains.core.grains.context import GrainBase, StateLoader
-    from dbgrains.core.grains.method import CallMessage
-
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.methods.method_handler import Invoke, MethodHandler
+lazy from dbgrains.core.grains.context import GrainBase, StateLoader
+lazy from dbgrains.core.grains.method import CallMessage
 
 _DELAYS_S: Final = tuple(2**power / 1000 for power in range(10))
 """About a second in all. The other call may be a long poll, which never saves."""

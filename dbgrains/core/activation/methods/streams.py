@@ -4,13 +4,11 @@
 a `@reentrant` method, so the grain's attributes can change at each of its awaits and yields.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.process import ReplyTo, Sender
 from dbgrains.actor.reply import FencedReply
@@ -22,10 +20,8 @@ from dbgrains.core.activation.turns.task_marker import mark_tasks
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.streams import StreamCancel, StreamNext, StreamOpened
 from dbgrains.errors import DbgrainsError, Outcome, OverloadedError, SerializationError, StateError
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.grains.method import GrainMethod
 
 STREAMS_MAX: Final = 1_000
 

@@ -1,17 +1,13 @@
 """What the turn of a method with `across=True` records. `state/across` has its transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from dbgrains.core.grains.method import InvalidValue
 from dbgrains.errors import NotHereError
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.turns.turn import Turn
 
 HOLDS: Final = "holds"
 """Key in `Turn.extensions`: the `HoldsView` of the method's transaction, while that is open."""

@@ -15,13 +15,11 @@ instead.
 the latest deadline of the waiting calls. After the deadline, the turn gets one grace period: see `grace_deadline`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from datetime import timedelta
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 import msgspec
 
@@ -31,10 +29,8 @@ from dbgrains.config.durations import in_seconds
 from dbgrains.core.activation.turns.effects import record_failure
 from dbgrains.errors import ActorFailedError, Outcome, RequestTimeoutError
 from dbgrains.model.headers import CHAIN_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.turns.turn import Turn
 
 CALLS_MAX: Final = 32
 """Most entries in a call chain."""
@@ -57,7 +53,7 @@ class AwaitedCall(msgspec.Struct, eq=False):
     instead.
     """
 
-    turn: Turn
+    turn: "Turn"
     number: int
     headers: FencedHeaders
     timeout: float | None

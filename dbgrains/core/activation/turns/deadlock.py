@@ -1,16 +1,10 @@
 """Decides whether an activation is itself waiting for a call that it receives. `call_chain.py` has the evidence."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.actor.process import Headers
 from dbgrains.core.activation.turns.call_chain import call_name, calls_in
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.errors import CallCycleError
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.activation import GrainCell
 
 
 def any_turn_waits_for(cell: GrainCell, headers: Headers) -> bool:

@@ -1,7 +1,5 @@
 """One attempt of a job of the outbox: its timeout, and the error with which it leaves its entry to the queue."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import Final

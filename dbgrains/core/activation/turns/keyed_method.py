@@ -6,9 +6,7 @@ direct calls (`calling_transaction`): unless they are keyed or `@idempotent`, th
 Jobs, reminders and a workflow's calls also carry a key, but dbgrains has chosen it, and the rule does not apply.
 """
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.fence import with_header
 from dbgrains.core.activation.hosted_grain import grain_in, is_built_in
@@ -19,11 +17,9 @@ from dbgrains.core.grains.method import IS_TRANSACTION, CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import ConfigError
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, RUN_HEADER, TRANSACTION_HEADER
-
-if TYPE_CHECKING:
-    from dbgrains.actor.process import Headers
-    from dbgrains.core.activation.turns.turn import Turn
-    from dbgrains.core.activation.view import ActivationView
+lazy from dbgrains.actor.process import Headers
+lazy from dbgrains.core.activation.turns.turn import Turn
+lazy from dbgrains.core.activation.view import ActivationView
 
 KEYED: Final = " (a keyed call)"
 """Ends the caller's name in `TRANSACTION_HEADER` if the mark is for this rule. Release 0.11 only prints that name."""

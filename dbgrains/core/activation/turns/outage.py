@@ -4,8 +4,6 @@ The grain's code gets the driver's own exception, so its handlers work. If the e
 caller gets the outage instead, and so does not take it for the method's result.
 """
 
-from __future__ import annotations
-
 from typing import Final, Protocol, runtime_checkable
 
 from dbgrains.errors import StorageUnavailableError

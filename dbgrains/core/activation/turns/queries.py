@@ -1,16 +1,10 @@
 """Finds the running turns of an activation, for the capabilities that must not depend on where it keeps them."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
 from dbgrains.actor.cells.queries import is_in_turn
 from dbgrains.core.activation.turns.turn import Turn, method_turn
 from dbgrains.core.grains.method import CallMessage
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.turns.running_turns import RunningTurns
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.turns.running_turns import RunningTurns
 
 
 def recorded_mailbox_turn(cell: GrainCell) -> Turn | None:

@@ -1,28 +1,23 @@
 """RunningTurns: the interleaved turns, streams and deferred replies of an activation. `turn.py` has their records."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
 from dbgrains.actor.fence import FencedHeaders
 from dbgrains.actor.process import Headers, Sender
+from dbgrains.core.activation.one_way import OnewayLine
 from dbgrains.core.activation.turns.effects import SharedEffects
 from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.core.grains.method import CallMessage
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import Outcome, RequestCancelledError, RequestError
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.methods.deferred_reply import DeferredReply
-    from dbgrains.core.activation.one_way import OnewayLine
-    from dbgrains.core.activation.turns.stream_source import StreamSource
-
+lazy from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.methods.deferred_reply import DeferredReply
+lazy from dbgrains.core.activation.turns.stream_source import StreamSource
 
 _EMPTY: Final[Any] = frozenset()
 _NO_STREAMS: Final[Any] = MappingProxyType({})
@@ -40,7 +35,7 @@ class RunningTurns(msgspec.Struct, eq=False):
     Whatever ends a turn must `notify`, because calls and deactivation wait for that in `wait_for_change`.
     """
 
-    context: GrainCell
+    context: "GrainCell"
     interleaved: set[Turn] = _EMPTY
     """The methods and streams that run concurrently with the mailbox."""
     interleaved_methods: set[Turn] = _EMPTY
@@ -58,8 +53,8 @@ class RunningTurns(msgspec.Struct, eq=False):
     """If set, it is awaited before a method starts. State sets it while a write with outbox calls is in doubt."""
     replacement: asyncio.Event | None = None
     """If set, calls that may change state wait for it. State sets it while a write would overwrite their changes."""
-    streams: dict[int, StreamSource] = _NO_STREAMS
-    deferred: set[DeferredReply] = _EMPTY
+    streams: "dict[int, StreamSource]" = _NO_STREAMS
+    deferred: "set[DeferredReply]" = _EMPTY
     changed: asyncio.Future[None] | None = None
     """Completes when a turn ends. None unless a task is in `wait_for_change`."""
     is_finishing: bool = False

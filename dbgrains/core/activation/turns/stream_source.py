@@ -1,20 +1,16 @@
 """StreamSource: buffers the items of a stream until its reader fetches them. `methods/streams.py` produces them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.actor.process import ReplyTo
 from dbgrains.concurrency.tasks import new_task, settle
 from dbgrains.core.activation.turns.turn import Turn
 from dbgrains.core.grains.streams import READER_TIMEOUT_S, StreamItems
 from dbgrains.errors import DbgrainsError, StreamLostError
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
+lazy from dbgrains.core.activation.activation import GrainCell
 
 ITEMS_MAX: Final = 64
 """Buffered items at which the generator is suspended; also the size of a batch."""

@@ -4,8 +4,6 @@ They inherit the call's marker with its context. If the marker is freed when the
 nothing has to search the event loop for them.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Final
 

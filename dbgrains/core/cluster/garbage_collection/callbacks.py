@@ -5,8 +5,6 @@ of the collector, the handler's exception is ignored, so a synchronous host woul
 The callbacks here are therefore composed of built-in functions.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque

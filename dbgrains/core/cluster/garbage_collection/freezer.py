@@ -7,8 +7,6 @@ frees a frozen object, unless it is part of a cycle. To free such cycles, everyt
 For the same reason, nothing is frozen or thawed once the application has called `gc.freeze` itself.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import sysconfig

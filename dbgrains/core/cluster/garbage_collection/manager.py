@@ -1,13 +1,11 @@
 """GcManager: manages the garbage collector for one incarnation of a member."""
 
-from __future__ import annotations
-
 import gc
 import sys
 import time
 from collections import deque
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dbgrains.core.cluster.garbage_collection import rules
 from dbgrains.core.cluster.garbage_collection.sample import GrainSample
@@ -16,10 +14,8 @@ from dbgrains.core.cluster.phase import Phase
 from dbgrains.interfaces.capabilities import gauge_of, renew_leases_of
 from dbgrains.logs.logger import get_logger
 from dbgrains.logs.throttle import LogThrottle
-
-if TYPE_CHECKING:
-    from dbgrains.core.cluster.garbage_collection.freezer import Freezer
-    from dbgrains.core.cluster.node import Node
+lazy from dbgrains.core.cluster.garbage_collection.freezer import Freezer
+lazy from dbgrains.core.cluster.node import Node
 
 WARNING_INTERVAL_S: Final = 600.0
 

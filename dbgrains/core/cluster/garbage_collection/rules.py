@@ -1,13 +1,10 @@
 """When to postpone a garbage collection, when to thaw frozen objects, and when a pause threatens the lease."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from dbgrains.config import LeaseConfig
+lazy from dbgrains.config import LeaseConfig
 
 type Thresholds = tuple[int, int, int]
 

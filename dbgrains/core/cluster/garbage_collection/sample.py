@@ -1,19 +1,15 @@
 """GrainSample: estimates how many deactivated grains stay in memory, without a collection."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from weakref import ref
 
+from dbgrains.core.activation.hosted_kind import HostedKind
 from dbgrains.core.activation.methods.invoker import GrainActor
-
-if TYPE_CHECKING:
-    from dbgrains.core.activation.activation import GrainCell
-    from dbgrains.core.activation.hosted_kind import HostedKind
+lazy from dbgrains.core.activation.activation import GrainCell
 
 SAMPLES_PER_KIND: Final = 100
 

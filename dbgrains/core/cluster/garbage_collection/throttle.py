@@ -1,7 +1,5 @@
 """Throttle: postpones garbage collections that find nothing, and times all collections of the process."""
 
-from __future__ import annotations
-
 import gc
 import os
 import threading

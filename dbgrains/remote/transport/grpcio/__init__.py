@@ -8,8 +8,6 @@ health_service    grpc.health.v1.Health
 process           detects forks, after which grpcio does not work
 """
 
-from __future__ import annotations
-
 import os
 
 os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # gRPC reads this once, at import, and is verbose by default

@@ -1,7 +1,5 @@
 """The two ends of a bidirectional grpcio stream, adapted to the callback interface of `Connection`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The standard health service, grpc.health.v1.Health, for grpcio servers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import grpc
@@ -17,7 +15,7 @@ class HealthService:
     def __init__(self, health: Health) -> None:
         self._health = health
 
-    def handler(self) -> grpc.GenericRpcHandler[HealthQuery, HealthAnswer]:
+    def handler(self) -> "grpc.GenericRpcHandler[HealthQuery, HealthAnswer]":
         check = grpc.unary_unary_rpc_method_handler(
             self._check, HealthQuery.FromString, HealthAnswer.SerializeToString
         )  # fmt: skip

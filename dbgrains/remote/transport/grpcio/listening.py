@@ -1,7 +1,5 @@
 """Starts a grpcio server on a port, in plain text or with renewable TLS certificates."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

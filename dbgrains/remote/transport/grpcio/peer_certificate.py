@@ -7,8 +7,6 @@ accept the second itself. The gRPC channel is therefore pinned to the fetched ce
 The extra handshake also explains TLS failures, which grpcio reports without a cause.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from dataclasses import dataclass

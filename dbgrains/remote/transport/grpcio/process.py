@@ -1,7 +1,5 @@
 """Detects forks after which grpcio does not work."""
 
-from __future__ import annotations
-
 import gc
 import os
 import time

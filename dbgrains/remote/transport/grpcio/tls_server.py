@@ -11,8 +11,6 @@ over all listeners. `reserved` prevents both: it keeps other processes out, and 
 server.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

@@ -4,8 +4,6 @@ It has the wire format of the built-in transport, so one cluster can use both. E
 leaves reconnecting and backoff to the endpoints, and gives every new connection the current certificates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import traceback
 from dataclasses import dataclass
@@ -98,7 +96,7 @@ class _LinkService:
         self._accept = accept
         self.running = TaskSet(log, "connection failed")
 
-    def handler(self) -> grpc.GenericRpcHandler[Any, Any]:
+    def handler(self) -> "grpc.GenericRpcHandler[Any, Any]":
         return grpc.method_handlers_generic_handler(
             SERVICE, {METHOD: grpc.stream_stream_rpc_method_handler(self._open)}
         )

@@ -15,8 +15,6 @@ A peer that violates RFC 9113 or the limits below loses its connection, or only 
 sent the reason.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import deque
 from collections.abc import Callable, Sequence

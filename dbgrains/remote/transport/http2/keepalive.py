@@ -5,8 +5,6 @@ apart, because it acknowledges TCP segments whatever the process does. So a bloc
 host: until its lease has expired, if the lease time is known.
 """
 
-from __future__ import annotations
-
 import math
 import socket
 import struct

@@ -1,7 +1,5 @@
 """The asyncio protocol that passes bytes between a socket and an `Http2Connection`, and runs its `Keepalive`."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable
