@@ -6,6 +6,7 @@
 from collections.abc import Awaitable, Callable
 
 lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.api.dedicated_member import run_member
 
 
 def run(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | None = None) -> int:
@@ -18,6 +19,4 @@ def run(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | Non
     Uses uvloop where available, and excludes long-lived objects from garbage collection (`gc.freeze`). If a turn keeps
     ignoring cancellation, this function terminates the process instead of returning.
     """
-    from dbgrains.api.dedicated_member import run_member
-
     return run_member(cluster, until=until)

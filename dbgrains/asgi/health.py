@@ -18,6 +18,7 @@ from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.plugins import StoredLookup, StoredProvider
 from dbgrains.management.member.databases import DATABASES
+lazy from dbgrains.telemetry.worker_metrics import page_of_workers
 
 METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 """Content type of the Prometheus text format."""
@@ -61,8 +62,6 @@ class HealthApp:
         self._metrics: Callable[[Cluster, int | None], Awaitable[bytes]] | None = None
         if metrics:
             check_installed("health_app(metrics=True)", "prometheus_client", extra="prometheus")
-            from dbgrains.telemetry.worker_metrics import page_of_workers
-
             self._metrics = page_of_workers
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

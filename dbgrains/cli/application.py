@@ -13,6 +13,7 @@ from typer.core import TyperCommand, TyperGroup
 from dbgrains.cli.catalog import COMMANDS, GROUPS, import_command, is_overview
 from dbgrains.cli.streams import escape_unencodable_output
 from dbgrains.version import __version__
+lazy from dbgrains.cli.options import address_options, with_address_options
 
 _USAGE_ERROR: Final[Any] = typer.BadParameter.__base__
 """Base class of usage errors, which Typer does not export."""
@@ -110,8 +111,6 @@ def before_each_command(context: typer.Context, version: _Version = False, **giv
 
 def pass_on(context: typer.Context, name: str, given: Mapping[str, Any]) -> None:
     """Forward the options given before a command to that command, as its defaults."""
-    from dbgrains.cli.options import address_options
-
     command = cast(Any, context.command).commands[name]
     known = {one.name for one in command.params}
     defaults = {}
@@ -138,8 +137,6 @@ def application_for(arguments: Sequence[str]) -> typer.Typer:
     application = typer.Typer(cls=_Commands, no_args_is_help=True, pretty_exceptions_enable=False)
     only_lists = is_overview(arguments)
     if not only_lists:
-        from dbgrains.cli.options import with_address_options
-
         with_address_options(before_each_command, hidden=True)
     application.callback(help=_help_of(before_each_command))(_without_command if only_lists else before_each_command)
     for name in [arguments[0]] if arguments and arguments[0] in COMMANDS else COMMANDS:

@@ -19,7 +19,7 @@ from dbgrains.model.identity import ClusterIdentity
 from dbgrains.model.reach import Call
 lazy from dbgrains.core.cluster.cluster import CoreCluster
 lazy from dbgrains.core.grains.contract import GrainContract
-lazy from dbgrains.json_api.method import JsonMethod
+lazy from dbgrains.json_api.method import JsonMethod, json_method
 
 ITEMS_MAX: Final = 1_000
 
@@ -103,8 +103,6 @@ class JsonCalls:
         if method is None:
             names = ", ".join(sorted(methods)) or "none"
             raise ClusterStateError(f"kind {kind!r} has no method {name!r:.80}; it has {names}")
-        from dbgrains.json_api.method import json_method
-
         found = self._methods[kind, name] = json_method(method)
         return found
 

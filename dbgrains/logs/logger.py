@@ -16,6 +16,7 @@ from functools import partial
 from types import FunctionType
 from typing import Final, Protocol
 
+lazy import structlog
 lazy from structlog.typing import BindableLogger
 
 
@@ -105,8 +106,6 @@ class Logger:
         target.handle(record)
 
     def _structured(self) -> BindableLogger:
-        import structlog
-
         # Only this factory is known to accept a name. Without one, it would name the logger after this module.
         by_name = isinstance(structlog.get_config()["logger_factory"], structlog.stdlib.LoggerFactory)
         found: BindableLogger = structlog.get_logger(*([self._standard.name] if by_name else []), **self._fields)
@@ -139,8 +138,6 @@ def _template(event: str, names: Iterable[str]) -> str:
 def _is_structlog_configured() -> bool:
     if "structlog" not in sys.modules:  # an application that has configured it has imported it
         return False
-    import structlog
-
     return structlog.is_configured()
 
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
+lazy import fcntl
 
 import msgspec
 
@@ -128,8 +129,6 @@ class ProcessLock:
         raise ConfigError(f"process_lock_folder: all {PROCESSES_MAX} locks in {self._folder} are taken")
 
     def _dead_owner(self, path: Path) -> LockOwner | None:
-        import fcntl
-
         with suppress(OSError):
             descriptor = _open_locked(path, os.O_RDONLY, fcntl.LOCK_SH)
             try:
@@ -194,8 +193,6 @@ def default_folder() -> str | None:
 
 def _open_locked(path: Path, flags: int, operation: int) -> int:
     """Open and lock a file. Raises BlockingIOError if a conflicting lock is held, even by this process."""
-    import fcntl
-
     descriptor = os.open(path, flags | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
     try:
         fcntl.flock(descriptor, operation | fcntl.LOCK_NB)

@@ -8,6 +8,7 @@ import os
 import signal
 from types import FrameType
 from typing import NoReturn
+lazy import ctypes
 
 
 def exit_on_sigterm() -> None:
@@ -29,7 +30,5 @@ def exit_on_sigalrm() -> None:
     the exit code.
     """
     if os.getpid() == 1:
-        import ctypes
-
         libc = ctypes.CDLL(None)
         libc.signal(int(signal.SIGALRM), libc["_exit"])

@@ -6,6 +6,7 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 import msgspec
+lazy from pydantic_core import core_schema
 
 from dbgrains.model.identity import ClusterIdentity, check_name
 
@@ -73,7 +74,6 @@ def reference(cls: Any, plain: object) -> Any:
 
 def reference_in_model(cls: type) -> Any:
     """The schema with which pydantic reads a field that is annotated with the grain class `cls`."""
-    from pydantic_core import core_schema
 
     def read(value: object) -> Any:
         identity = getattr(value, "cluster_identity", None)  # the references of a `SyncCluster` are not instances

@@ -105,8 +105,6 @@ class ConsulRegistry:
         self._api: HttpApi | None = None
 
     async def open(self, cluster: str, timeout_s: float) -> None:
-        from dbgrains.backends.discovery.http import HttpApi
-
         self._prefix = f"dbgrains/{cluster}/members/"
         tls = _context(self._tls) if self._url.startswith("https:") else None
         self._api = HttpApi(

@@ -10,6 +10,9 @@ from typing import Any, Final
 from urllib.parse import urlsplit
 
 import msgspec
+lazy import botocore.session
+lazy from botocore import exceptions
+lazy from botocore.config import Config
 
 from dbgrains.errors import ConfigError, StorageAuthError, StorageConfigError, StorageUnavailableError
 
@@ -81,9 +84,6 @@ class Ecs:
 
     @classmethod
     def _open(cls, metadata: TaskMetadata, thread: ThreadPoolExecutor) -> Ecs:
-        import botocore.session
-        from botocore.config import Config
-
         about = metadata.read("/task")
         cluster, arn = str(about.get("Cluster", "")), str(about.get("TaskARN", ""))
         if not cluster or arn.count(":") < 5:
@@ -140,8 +140,6 @@ class Ecs:
 
 def _translated[T](call: Callable[[], T], cluster: str) -> T:
     """Run a call, translating botocore errors to StorageErrors."""
-    from botocore import exceptions
-
     try:
         return call()
     except exceptions.ClientError as error:

@@ -90,8 +90,6 @@ class LeaseRegistry:
         self._api: HttpApi | None = None
 
     async def open(self, cluster: str, timeout_s: float) -> None:
-        from dbgrains.backends.discovery.http import HttpApi
-
         if not re.fullmatch(r"[a-z0-9]([a-z0-9.-]{0,61}[a-z0-9])?", cluster) or re.search(r"\.[.-]|-\.", cluster):
             raise ConfigError(
                 f"cluster name {cluster!r}: KubernetesProvider names objects after it; expected at most 63 of a-z 0-9 "

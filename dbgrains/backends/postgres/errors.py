@@ -4,6 +4,13 @@ from socket import gaierror
 from ssl import SSLCertVerificationError
 from typing import Final
 
+lazy from asyncpg.exceptions import (
+    FeatureNotSupportedError,
+    ProgramLimitExceededError,
+    ProtocolViolationError,
+    TargetServerAttributeNotMatched,
+)
+
 from dbgrains.backends.postgres.search_path import PATH_ADVICE
 from dbgrains.errors import (
     DbgrainsError,
@@ -70,8 +77,6 @@ def is_read_only(error: BaseException) -> bool:
 
 def is_refused_parameter(error: BaseException) -> bool:
     """True for the errors with which RDS Proxy and PgBouncer reject a startup parameter."""
-    from asyncpg.exceptions import FeatureNotSupportedError, ProtocolViolationError
-
     return isinstance(error, FeatureNotSupportedError) or (
         isinstance(error, ProtocolViolationError) and "startup parameter" in str(error)
     )
@@ -94,8 +99,6 @@ def is_disk_full(error: BaseException) -> bool:
 
 def _hint_for(error: BaseException) -> str:
     """Return a hint to prefix to the error message, or '' if there is none."""
-    from asyncpg.exceptions import ProgramLimitExceededError, TargetServerAttributeNotMatched
-
     if is_disk_full(error):
         return f"{DISK_IS_FULL}; {KEYS_HINT}: "
     if isinstance(error, ProgramLimitExceededError) and "dbgrains_" in str(error):  # it names one of our indexes

@@ -5,7 +5,7 @@ from typing import Any, Final
 from weakref import WeakValueDictionary
 
 lazy import asyncpg
-lazy from asyncpg import Record
+lazy from asyncpg import FeatureNotSupportedError, ObjectNotInPrerequisiteStateError, Record, SyntaxOrAccessError
 
 from dbgrains.backends.postgres.url import PostgresUrl
 from dbgrains.core.cluster.timeline import Timeline
@@ -38,8 +38,6 @@ class Primary:
 
     async def read_timeline(self, connection: Connection) -> None:
         """If a managed server hides its WAL, every restart counts as a failover."""
-        from asyncpg import FeatureNotSupportedError, ObjectNotInPrerequisiteStateError, SyntaxOrAccessError
-
         try:
             found = await connection.fetchval(self._timeline_query)
         except FeatureNotSupportedError, ObjectNotInPrerequisiteStateError, SyntaxOrAccessError:
@@ -56,8 +54,6 @@ class Primary:
         The current host is tried first, so that a silent one does not delay every connection, and an old primary that
         comes back is not used again.
         """
-        import asyncpg
-
         errors: list[Exception] = []
         for dsn in dict.fromkeys([self._current, *self._host_dsns]):
             try:

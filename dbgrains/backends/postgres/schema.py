@@ -14,6 +14,8 @@ from collections.abc import Iterable, Mapping
 from textwrap import indent
 from typing import Final
 
+lazy import asyncpg
+
 from dbgrains.backends.postgres.search_path import PATH_ADVICE, unintended_schema
 from dbgrains.backends.postgres.tables import ALL_TABLES
 from dbgrains.errors import StorageConfigError
@@ -147,8 +149,6 @@ class Schema:
             )
 
     async def _create(self, connection: Connection, tables: Mapping[str, str]) -> None:
-        import asyncpg
-
         try:
             async with connection.transaction(isolation="read_committed"):
                 await connection.execute(_script(_create_sql(tables), _revoke_sql(_table_names(tables))))
@@ -172,8 +172,6 @@ class Schema:
 
     async def _add_guard(self, connection: Connection) -> None:
         """Only warn if the server refuses, because the tables work without a guard."""
-        import asyncpg
-
         try:
             async with connection.transaction(isolation="read_committed"):
                 await connection.execute("SET LOCAL lock_timeout = '2s'")

@@ -4,6 +4,7 @@ import socket
 from typing import Annotated, Final
 
 import typer
+lazy import uvicorn
 
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import inspects_cluster
@@ -37,8 +38,6 @@ def dashboard(
 
 async def _serve(address: Address, port: int, *, actions: bool, states: bool) -> None:
     check_installed("dbgrains dashboard", "uvicorn", extra="cli")
-    import uvicorn
-
     from dbgrains.asgi.dashboard_app import dashboard
 
     with socket.socket() as listener:

@@ -17,6 +17,7 @@ from dbgrains.state.declaration import indexes_of
 from dbgrains.state.loader import DECLARED
 from dbgrains.state.search.find import AddToIndexes, FindTyped, find_entries, find_identities
 from dbgrains.state.value import State
+lazy from dbgrains.repair.json_state.states import states_of
 
 SHOWN: int = 100
 
@@ -107,7 +108,6 @@ async def _find_values(
 ) -> tuple[list[str], list[object], str]:
     """Like `_find`, with the JSON of one state of each grain. Its secrets are masked."""
     from dbgrains.cli.state.get import class_of  # other searches start faster without these
-    from dbgrains.repair.json_state.states import states_of
 
     assert address.program is not None
     cls: Any = class_of(address.program, asked.kind)

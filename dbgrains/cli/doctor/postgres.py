@@ -2,6 +2,8 @@
 
 from typing import Any, Final
 
+lazy from asyncpg import PostgresError
+
 from dbgrains.api.cluster import Cluster
 from dbgrains.backends.postgres.errors import is_disk_full
 from dbgrains.backends.postgres.pool import PostgresPool
@@ -91,8 +93,6 @@ async def _examine_server(connection: Any) -> list[Finding]:
 
 
 async def _examine_disk(connection: Any) -> Finding:
-    from asyncpg import PostgresError
-
     check = "PostgreSQL disk"
     try:
         await connection.execute(_WRITE_TEMPORARY_FILE)

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 from starlette.types import Receive, Scope, Send
+lazy import uvicorn
 
 from dbgrains.api.cluster import Cluster
 from dbgrains.asgi.health import PROBES, ProbeResult, metrics_response, probe_response, run_probe
@@ -21,6 +22,7 @@ from dbgrains.cli.workers.worker_processes import LOOPBACK
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError
 from dbgrains.remote.transport.dialing import open_socket
+lazy from dbgrains.telemetry.worker_metrics import RESPONSE_S, merge_pages
 
 PROBE_TIMEOUT_S: Final = 0.8
 """Below the default timeout of a Kubernetes probe, so that one frozen worker cannot fail liveness."""
@@ -62,8 +64,6 @@ class WorkersHealthApp:
         return ProbeResult(passed, checks, notes)
 
     async def _metrics(self) -> bytes:
-        from dbgrains.telemetry.worker_metrics import RESPONSE_S, merge_pages
-
         pages = await self._query_all("metrics", RESPONSE_S)
         silent = "".join(f"# {worker} did not respond\n" for worker, page in pages.items() if page is None)
         return merge_pages(page for page in pages.values() if page is not None) + silent.encode()
@@ -91,7 +91,6 @@ async def _query(port: int | None, query: str, timeout_s: float) -> bytes | None
 async def serving_health(app: WorkersHealthApp, host: str, port: int) -> AsyncIterator[None]:
     """Serve the supervisor's port. Raises ConfigError if it cannot be bound."""
     check_installed("--health-port", "uvicorn", extra="cli")
-    import uvicorn
 
     class Server(uvicorn.Server):
         @contextmanager

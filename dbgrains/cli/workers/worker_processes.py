@@ -20,6 +20,8 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
 
+lazy from watchfiles import PythonFilter, awatch
+
 from dbgrains.api.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, EXIT_WORK_LOST
 from dbgrains.concurrency.periodic import wait_for_event
 from dbgrains.process.signals import StopRequest
@@ -226,8 +228,6 @@ class WorkerProcesses:
             task.cancel()
 
     async def _watch(self, folder: Path) -> None:
-        from watchfiles import PythonFilter, awatch
-
         async for changes in awatch(folder, watch_filter=PythonFilter()):
             names = sorted({str(Path(path).relative_to(folder)) for _, path in changes})
             print(f"{', '.join(names[:3])} changed: restarting.", file=sys.stderr)

@@ -10,6 +10,7 @@ from typing import Final
 from dbgrains.actor.process import Headers
 from dbgrains.core.cluster.cluster import CoreCluster
 from dbgrains.logs.logger import get_logger
+lazy from dbgrains.extensions.django import routing, turns
 
 STEP_TASK: Final = ContextVar[weakref.ref[asyncio.Task[object]] | None]("dbgrains_step_task", default=None)
 """The task of an async step, whose tasks share its session. A strong reference would be a cycle."""
@@ -22,16 +23,12 @@ def turn_context(cluster: CoreCluster, pool_size: int, single_thread: bool) -> C
     """A copy of the current context, in which `sync_to_async` uses the thread of its turn."""
     if not is_configured():
         return copy_context()
-    from dbgrains.extensions.django import routing
-
     return routing.turn_context(cluster, pool_size, single_thread)
 
 
 def headers_of_blocking_call() -> Headers | None:
     if not is_configured():
         return None
-    from dbgrains.extensions.django import turns
-
     return turns.headers_of_blocking_call()
 
 

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import lru_cache
 from typing import Final, Protocol
+lazy from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from dbgrains.errors import ConfigError
 from dbgrains.util.spelling import did_you_mean
@@ -143,8 +144,6 @@ def zone_of(name: str) -> tzinfo:
         return UTC
     if len(str(name)) > _ZONE_NAME_MAX:
         raise ConfigError(f"zone: got {name!r:.80}, which is too long; expected a name such as 'Europe/Berlin'")
-    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
-
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError, TypeError) as error:
@@ -164,8 +163,6 @@ def name_of_zone(zone: tzinfo) -> str:
 
 @lru_cache(maxsize=1)
 def _zones() -> frozenset[str]:
-    from zoneinfo import available_timezones
-
     return frozenset(available_timezones())
 
 

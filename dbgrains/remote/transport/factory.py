@@ -8,6 +8,7 @@ from dbgrains.config import RemoteConfig
 from dbgrains.errors import ConfigError
 from dbgrains.remote.transport import Transport
 from dbgrains.remote.transport.health import Health
+lazy from dbgrains.remote.transport.http2.transport import Http2Transport
 
 TRANSPORT_VARIABLE: Final = "DBGRAINS_TRANSPORT"
 """Environment variable that selects the transport if `RemoteConfig.transport` is None."""
@@ -24,8 +25,6 @@ def select_transport(name: str | None, source: str = "remote.transport") -> str:
 
 def create_transport(config: RemoteConfig, health: Health) -> Transport:
     """Create the selected transport. A cluster without connections imports none."""
-    from dbgrains.remote.transport.http2.transport import Http2Transport
-
     if select_transport(config.transport) == "native":
         return Http2Transport(config, health)
     if find_spec("grpc") is None:

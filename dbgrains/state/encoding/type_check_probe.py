@@ -8,6 +8,8 @@ from contextlib import suppress
 from functools import cache
 from typing import Annotated, Any, Literal
 
+lazy from pydantic import AfterValidator, ConfigDict, Field, create_model, model_validator
+
 from dbgrains.logs.logger import get_logger
 from dbgrains.serialization.codec import AnnotationCodec
 from dbgrains.serialization.type_check import type_check
@@ -34,8 +36,6 @@ def _agrees_with_trial(value: Any, is_valid: bool) -> bool:
 
 def _cases() -> Iterator[tuple[object, bool]]:
     """A value that must pass, and then values that break one kind of rule each."""
-    from pydantic import AfterValidator, ConfigDict, Field, create_model, model_validator
-
     valid: dict[str, tuple[Any, object]] = {
         "count": (Annotated[int, Field(gt=0)], 2**70),
         "code": (Annotated[str, AfterValidator(str.upper)], "A"),

@@ -12,6 +12,7 @@ from contextvars import Context
 from threading import Lock
 from types import AsyncGeneratorType, CoroutineType
 from typing import Final
+lazy import ctypes
 
 from dbgrains.workflows.replay.cpython import await_chain
 lazy from dbgrains.workflows.replay.execution import Execution
@@ -61,8 +62,6 @@ def _finalize(awaitable: object) -> None:
     Python runs an object's finalizer only once (PEP 442). `close()` does not count as that, so this calls the finalizer
     through the C API.
     """
-    import ctypes
-
     with _HOOK_LOCK:
         # A coroutine that awaits again is expected here, so silence "coroutine ignored GeneratorExit". The hook is
         # global: without the lock, two threads could restore it in the wrong order.
