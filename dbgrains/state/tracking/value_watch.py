@@ -80,7 +80,7 @@ class Use(msgspec.Struct, eq=False):
 
 
 class TrackedSave(msgspec.Struct, eq=False, kw_only=True):
-    """Whose changes a save stores. `ValueSave` adds its progress."""
+    """The authors of the changes that a save stores. `ValueSave` adds its progress."""
 
     snapshot: bytes | None = None
     """The snapshot of a mutable value."""
