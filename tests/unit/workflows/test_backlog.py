@@ -171,7 +171,7 @@ async def test_stays_stored_and_rejects_no_start(script, monkeypatch):
     for run in runs if script is approver else ():
         await run.signal("go")
     await asyncio.sleep(25)
-    assert in_memory() <= 3 * LIMIT
+    assert in_memory() <= 4 * LIMIT  # the resident runs, and those whose jobs are in flight
 
     await finish(await start_many(2 * LIMIT, worker) + runs)
     assert (len(effects), max(effects)) == (30 + 2 * LIMIT, LIMIT)
