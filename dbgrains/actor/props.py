@@ -147,26 +147,28 @@ class Props:
 
         Each is a function `(context, next)`, which must return or await `next(context)`.
         """
-        for one in middleware:
-            check_function("Props.with_receive_middleware", one, "(context, next)")
+        for layer in middleware:
+            check_function("Props.with_receive_middleware", layer, "(context, next)")
         return replace(self, receive_middleware=self.receive_middleware + middleware)
 
     def with_sender_middleware(self, *middleware: SenderMiddleware) -> Props:
         """Add middleware around outgoing messages. The first one is outermost."""
-        for one in middleware:
-            check_function("Props.with_sender_middleware", one, "(context, target, envelope, next)", may_wait=False)
+        for layer in middleware:
+            check_function("Props.with_sender_middleware", layer, "(context, target, envelope, next)", may_wait=False)
         return replace(self, sender_middleware=self.sender_middleware + middleware)
 
     def with_spawn_middleware(self, *middleware: SpawnMiddleware) -> Props:
         """Add middleware around spawning actors with these props. The first one is outermost."""
-        for one in middleware:
-            check_function("Props.with_spawn_middleware", one, "(spawn_call, next)", may_wait=False)
+        for layer in middleware:
+            check_function("Props.with_spawn_middleware", layer, "(spawn_call, next)", may_wait=False)
         return replace(self, spawn_middleware=self.spawn_middleware + middleware)
 
     def with_context_decorator(self, *decorators: ContextDecorator) -> Props:
         """Add context decorators. The first is outermost: the actor gets its result."""
-        for one in decorators:
-            check_function("Props.with_context_decorator", one, "the context and returns another one", may_wait=False)
+        for decorator in decorators:
+            check_function(
+                "Props.with_context_decorator", decorator, "the context and returns another one", may_wait=False
+            )
         return replace(self, context_decorators=self.context_decorators + decorators)
 
     def with_spawner(self, spawner: Spawner) -> Props:

@@ -26,7 +26,9 @@ lazy from dbgrains.core.cluster.cluster import CoreCluster
 async def check_values_are_moved(cluster: CoreCluster, redis: RedisIdentityStorage) -> None:
     """Raise StorageConfigError if a hosted kind has such values."""
     if findings := await find_unmoved_values(cluster, redis):
-        reasons = (f"Kind {one.name!r}: {one.consequence}. To fix this, {one.remedy}" for one in findings)
+        reasons = (
+            f"Kind {finding.name!r}: {finding.consequence}. To fix this, {finding.remedy}" for finding in findings
+        )
         raise StorageConfigError("\n".join((f"cannot join cluster {cluster.name!r}.", *reasons)))
 
 

@@ -46,7 +46,7 @@ async def search(inspector: Inspector, text: str) -> dict[str, object]:
         return {"matches": await _matches(inspector, kinds, text)}
     page = "run" if kind in workflows else "grain"
     with suppress(InvalidIdentityError):  # too long for an identity
-        if others := [one for one in await _matches(inspector, kinds, text) if one.presence != "absent"]:
+        if others := [match for match in await _matches(inspector, kinds, text) if match.presence != "absent"]:
             return {"matches": [await _match(inspector, kind, identity), *others], "first_page": page}
     return {"redirect": page}
 

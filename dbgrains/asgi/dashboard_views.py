@@ -78,7 +78,7 @@ class ClusterViews:
         listed = [
             kind.name
             for kind in view.kinds
-            if any(not lacks(one.labels.get(INDEX_LABEL + kind.name, ""), _LISTED) for one in view.members)
+            if any(not lacks(member.labels.get(INDEX_LABEL + kind.name, ""), _LISTED) for member in view.members)
         ]
         return {**msgspec.structs.asdict(view), "run_problems": self.workflows.problems.current, "listed": listed}
 

@@ -23,7 +23,7 @@ class EntriesInDatabase:
         """Entries are read by grain, because the pages of a queue shift while members work on it."""
         store, seen = self._backend.reminders, set[str]()
         async for grains in store.grains(""):
-            new = sorted(one for one in set(grains) - seen if from_key_form(one).kind not in self._skipped_kinds)
+            new = sorted(grain for grain in set(grains) - seen if from_key_form(grain).kind not in self._skipped_kinds)
             seen.update(new)
             for first in range(0, len(new), BATCH_SIZE):
                 found = await throttled(asyncio.gather(*map(store.of_grain, new[first : first + BATCH_SIZE])))
@@ -44,9 +44,14 @@ class EntriesInExport:
 
     async def __aiter__(self) -> AsyncIterator[StoredReminder]:
         for grain in read_export(self._path):
-            for one in grain.reminders:
+            for reminder in grain.reminders:
                 yield StoredReminder(
-                    key_form(grain.kind, grain.identity), one.name, 0, one.due_us, one.plan, one.progress
+                    key_form(grain.kind, grain.identity),
+                    reminder.name,
+                    0,
+                    reminder.due_us,
+                    reminder.plan,
+                    reminder.progress,
                 )
 
     async def records_of(self, receiver: ClusterIdentity) -> JobRecords:

@@ -119,7 +119,7 @@ async def _write_parts(
     maps: dict[str, MapWrite] = {}
     if parts_written:
         await _finish_reminders(
-            backend, [_reminder_of(backend, name, one) for one in parts[parts_written - 1].reminders]
+            backend, [_reminder_of(backend, name, reminder) for reminder in parts[parts_written - 1].reminders]
         )
     elif version:
         values = dict.fromkeys(stored.values)
@@ -127,9 +127,9 @@ async def _write_parts(
     # `_finish_reminders` runs after a part's write. If it has work to do, an empty last part keeps the grain marked as
     # incomplete until then, so that a rerun after an interruption does not skip that work.
     has_reminders_to_finish = any(
-        not one_database or _at_us(_reminder_of(backend, name, one)) == NEVER_US
+        not one_database or _at_us(_reminder_of(backend, name, reminder)) == NEVER_US
         for part in parts
-        for one in part.reminders
+        for reminder in part.reminders
     )
     if has_reminders_to_finish:
         parts = [*parts, ExportedGrain(parts[0].kind, parts[0].identity)]
@@ -141,8 +141,11 @@ async def _write_parts(
         elif number > 1:
             values[IMPORTED] = None
         maps |= {of: MapWrite(dict(entries), clears=of in maps) for of, entries in part.maps.items()}
-        reminders = [_reminder_of(backend, name, one) for one in part.reminders]
-        changes = {one.name: ReminderWrite(one.due_us, _at_us(one), one.plan, one.progress) for one in reminders}
+        reminders = [_reminder_of(backend, name, reminder) for reminder in part.reminders]
+        changes = {
+            reminder.name: ReminderWrite(reminder.due_us, _at_us(reminder), reminder.plan, reminder.progress)
+            for reminder in reminders
+        }
         write = Write(values, maps, changes if one_database else {}, id=write_id if is_last else f"{part_id}-{number}")
         reply = await backend.write(name, token, version, write)
         if reply.code is not SaveCode.OK:
@@ -156,9 +159,15 @@ async def _write_parts(
 async def _finish_reminders(backend: ExportBackend, reminders: Sequence[StoredReminder]) -> None:
     """After a part is written, store its reminders if they are in another database, and mark the finished ones."""
     if not backend.states.keeps(backend.reminders):
-        for one in reminders:
+        for reminder in reminders:
             await backend.reminders.set(
-                one.grain, one.name, one.plan, one.progress, due_us=_at_us(one), delay_us=0, keep=False
+                reminder.grain,
+                reminder.name,
+                reminder.plan,
+                reminder.progress,
+                due_us=_at_us(reminder),
+                delay_us=0,
+                keep=False,
             )
     await _restore_finished(backend, reminders)
 
@@ -193,12 +202,12 @@ def _at_us(reminder: StoredReminder) -> int:
 
 async def _restore_finished(backend: ExportBackend, reminders: Iterable[StoredReminder]) -> None:
     """Restore the due time of finished reminders, and move failed ones to the failed set."""
-    for one in reminders:
-        if _at_us(one) != NEVER_US:
+    for reminder in reminders:
+        if _at_us(reminder) != NEVER_US:
             continue
-        stored = await backend.reminders.get(one.grain, one.name)
+        stored = await backend.reminders.get(reminder.grain, reminder.name)
         if stored is not None:
-            _, progress = one.read()
+            _, progress = reminder.read()
             at_us = None if progress.failed else NEVER_US
-            change = ReminderChange(stored, msgspec.structs.replace(stored, due_us=one.due_us), at_us)
-            await backend.reminders.change(shard_of(one.grain, backend.reminders.queues), [change])
+            change = ReminderChange(stored, msgspec.structs.replace(stored, due_us=reminder.due_us), at_us)
+            await backend.reminders.change(shard_of(reminder.grain, backend.reminders.queues), [change])

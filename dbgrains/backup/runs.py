@@ -82,7 +82,7 @@ async def read_run(states: FullStateStore, name: RunName) -> RunCopy | Unreadabl
 def _possible_runs(grains: Iterable[str]) -> dict[str, RunName]:
     """The grains, in `key_form`, that are named like runs."""
     identities = {grain: from_key_form(grain) for grain in grains}
-    names = {grain: RunName(one.kind, one.identity) for grain, one in identities.items()}
+    names = {grain: RunName(run.kind, run.identity) for grain, run in identities.items()}
     return {grain: name for grain, name in names.items() if name.owner_kind and name.owner_identity}
 
 

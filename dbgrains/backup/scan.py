@@ -79,8 +79,13 @@ async def read_grains(backend: ExportBackend, wanted: Mapping[str, Collection[st
         small = await backend.small_grains(list(wanted))
     readers = {name: StateReader(from_key_form(name), None, backend.states) for name in wanted}
     found = [
-        ScannedGrain(readers[name], StoredValues(one.version, one.values, maps=list(one.maps)), one.maps, is_whole=True)
-        for name, one in small.items()
+        ScannedGrain(
+            readers[name],
+            StoredValues(record.version, record.values, maps=list(record.maps)),
+            record.maps,
+            is_whole=True,
+        )
+        for name, record in small.items()
     ]
     found += await asyncio.gather(*(_read(readers[name], wanted[name]) for name in wanted if name not in small))
     return [grain for grain in found if grain.stored.has_data]

@@ -69,7 +69,7 @@ async def retained_pages(log: MessageLog, name: str, summary: LogSummary) -> Asy
     """Yield a log until the end in `summary`, so that publishers cannot prolong the export."""
     after = Position(0, 0)
     while after < summary.last and (batches := await throttled(log.read(name, after, MB))):
-        yield [ExportedBatch(one.last, one.count, one.at_ms, one.data) for one in batches]
+        yield [ExportedBatch(batch.last, batch.count, batch.at_ms, batch.data) for batch in batches]
         after = batches[-1].last
     if after == Position(0, 0):  # expired: its end shows what each subscriber has missed
         yield [ExportedBatch(summary.last, count=0, at_ms=summary.at_ms, data=b"")]
@@ -113,9 +113,11 @@ async def _try_import(database: TopicDatabase, parts: Iterator[ExportedTopic]) -
 
 async def _try_append(log: MessageLog, part: ExportedTopic) -> bool:
     keys_since_ms = part.epoch - KEY_KEEP_S * 1000  # the epoch is the time of the export
-    for one in part.batches:
-        keys = read_stored_keys(one.data) if one.at_ms > keys_since_ms else ()
-        batch = StoredBatch(one.last, one.count, one.at_ms, one.data, (), keys_to_index(key.digest for key in keys))
+    for exported in part.batches:
+        keys = read_stored_keys(exported.data) if exported.at_ms > keys_since_ms else ()
+        batch = StoredBatch(
+            exported.last, exported.count, exported.at_ms, exported.data, (), keys_to_index(key.digest for key in keys)
+        )
         if await log.append(part.topic, part.epoch, batch, keep_s=inf) is not Changed.DONE:
             return False
     return True

@@ -27,7 +27,7 @@ class _Command(TyperCommand):
     """A command that shows flags without a metavar, and redacts credentials in usage errors."""
 
     def get_params(self, ctx: Any) -> list[Any]:
-        return [_as_flag(one) for one in super().get_params(ctx)]
+        return [_as_flag(param) for param in super().get_params(ctx)]
 
     def make_context(self, info_name: str | None, args: list[str], *rest: Any, **options: Any) -> Any:
         given = list(args)  # parsing consumes the list
@@ -36,7 +36,7 @@ class _Command(TyperCommand):
         except _USAGE_ERROR as error:
             name = getattr(error, "option_name", None)
             if name and "requires an argument" in error.message:
-                option: Any = next(one for one in self.params if name in one.opts)
+                option: Any = next(param for param in self.params if name in param.opts)
                 error.message = f"{error.message} {option.help}"
             error.message = _without_credentials(error.message, given)
             raise
@@ -61,7 +61,7 @@ class _Commands(TyperGroup):
     """A command group that prints usage errors as JSON under `--json`, like all other errors."""
 
     def get_params(self, ctx: Any) -> list[Any]:
-        return [_as_flag(one) for one in super().get_params(ctx)]
+        return [_as_flag(param) for param in super().get_params(ctx)]
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         try:
@@ -112,7 +112,7 @@ def before_each_command(context: typer.Context, version: _Version = False, **giv
 def pass_on(context: typer.Context, name: str, given: Mapping[str, Any]) -> None:
     """Forward the options given before a command to that command, as its defaults."""
     command = cast(Any, context.command).commands[name]
-    known = {one.name for one in command.params}
+    known = {param.name for param in command.params}
     defaults = {}
     for option in address_options():
         source = context.get_parameter_source(option.name)

@@ -86,7 +86,7 @@ def _imported(path: str) -> ModuleType:
     except ModuleNotFoundError as error:
         if error.name is None or not f"{name}.".startswith(f"{error.name}."):
             raise  # one of the application's own imports is missing
-        near = get_close_matches(name, [one.stem for one in folder.glob("*.py")], 1)
+        near = get_close_matches(name, [file.stem for file in folder.glob("*.py")], 1)
         raise ConfigError(
             f"there is no module {error.name!r} in {folder}" + (f"; did you mean {near[0]}?" if near else "")
         ) from None

@@ -115,7 +115,9 @@ class _FileReader:
         self._check_services(services)
         # Drop a service whose methods were all left out, but keep one that declares none.
         usable = [
-            one for one, declared in zip(services, proto.service, strict=True) if one.methods or not declared.method
+            service
+            for service, declared in zip(services, proto.service, strict=True)
+            if service.methods or not declared.method
         ]
         if self._has_unreadable_comments:
             self._left_out.append(f"{proto.name}: its comments are left out, because they are not UTF-8")

@@ -46,7 +46,9 @@ class ServedService:
 
 def services_of(given: Iterable[object]) -> tuple[ServedService, ...]:
     """Resolve the classes passed to `GrpcServer`. Raises ConfigError if one does not belong to a service."""
-    services = tuple(ServedService(_actor_of(one)) for one in check_list("GrpcServer: services", given, "Orders"))
+    services = tuple(
+        ServedService(_actor_of(service)) for service in check_list("GrpcServer: services", given, "Orders")
+    )
     if not services:
         raise ConfigError("GrpcServer: got no services; expected the classes of grains to serve, such as [Orders]")
     names = [service.name for service in services]

@@ -6,8 +6,8 @@ from dbgrains.interfaces.state_store import Write
 def count_changes(write: Write) -> int:
     """The number of values, reminders and entries that a write names. An empty write counts as one."""
     count = len(write.values) + len(write.reminders)
-    for one in write.maps.values():
-        count += len(one.entries)
+    for change in write.maps.values():
+        count += len(change.entries)
     if write.index is not None:
         count += len(write.index.values)
     return count or 1

@@ -80,11 +80,11 @@ class TypedJson:
         assert isinstance(method.arguments, TypedArguments)
         self.method = method
         self.parameters: Sequence[Parameter] = method.arguments.parameters
-        self._readers = {one.name: json_reader(one.annotation) for one in self.parameters}
+        self._readers = {parameter.name: json_reader(parameter.annotation) for parameter in self.parameters}
         result = method.result
         self._result = node_of(result.annotation if isinstance(result, TypedValue) else Any, is_web=True)
         self._transcode = json_transcoder(node_of(result.annotation)) if isinstance(result, TypedValue) else None
-        self.arguments = self._struct(lambda one: describable(one.annotation))
+        self.arguments = self._struct(lambda parameter: describable(parameter.annotation))
         """A Struct with a field for each parameter, from which the JSON schema is generated."""
         self._decoder = msgspec.json.Decoder(self._struct(lambda _: msgspec.Raw))
 
@@ -92,16 +92,16 @@ class TypedJson:
         """Define a Struct with a field for each parameter. An omitted argument decodes to its `Parameter`."""
         required: list[Any] = []
         optional: list[Any] = []
-        for one in self.parameters:
-            if one.required:
-                required.append((one.name, type_of(one)))
+        for parameter in self.parameters:
+            if parameter.required:
+                required.append((parameter.name, type_of(parameter)))
             else:
-                optional.append((one.name, type_of(one), _omitted(one)))
+                optional.append((parameter.name, type_of(parameter), _omitted(parameter)))
         fields = required + optional  # msgspec rejects a required field after an optional one
         return msgspec.defstruct(self.method.attribute, fields, forbid_unknown_fields=True, module=self.method.kind)
 
     def _form(self) -> str:
-        return "{" + ", ".join(f'"{one.name}": ...' for one in self.parameters) + "}"
+        return "{" + ", ".join(f'"{parameter.name}": ...' for parameter in self.parameters) + "}"
 
     def call(self, arguments: bytes, caller: GrainCalls) -> CallMessage:
         name = self.method.full_name
@@ -127,15 +127,15 @@ class TypedJson:
         raw_arguments = self._decoder.decode(arguments)
         is_deep = is_json_deeper(arguments, DEPTH_MAX + 1)  # one level is the object of the arguments
         values = []
-        for one in self.parameters:
-            raw = getattr(raw_arguments, one.name)
-            is_omitted = raw is one
+        for parameter in self.parameters:
+            raw = getattr(raw_arguments, parameter.name)
+            is_omitted = raw is parameter
             try:
-                values.append(one if is_omitted else self._readers[one.name](raw))
+                values.append(parameter if is_omitted else self._readers[parameter.name](raw))
             except ValueError as error:
-                raise MismatchError(error, f".{one.name}") from None
-            if is_deep and not is_omitted and is_past_the_limit(node_of(one.annotation), values[-1]):
-                raise MismatchError(PAST_THE_LIMIT, f".{one.name}")
+                raise MismatchError(error, f".{parameter.name}") from None
+            if is_deep and not is_omitted and is_past_the_limit(node_of(parameter.annotation), values[-1]):
+                raise MismatchError(PAST_THE_LIMIT, f".{parameter.name}")
         return values
 
     def encode_response(self, value: object) -> bytes:

@@ -36,7 +36,7 @@ def without_quoted_values(
 ) -> list[str]:
     """Mask the parts of `plain` in each message, and shorten it to one line. Walks `plain` only once."""
     words = {word for message in messages for word in _WORD.findall(message.lower())}
-    secrets = [one for one in set(_texts_in(plain, field_keys)) if words.issuperset(_WORD.findall(one.lower()))]
+    secrets = [text for text in set(_texts_in(plain, field_keys)) if words.issuperset(_WORD.findall(text.lower()))]
     masked = {message: " ".join(_masked(message, secrets).split())[:ERROR_LENGTH_MAX] for message in set(messages)}
     return [masked[message] for message in messages]
 
@@ -51,9 +51,9 @@ def innermost(error: BaseException) -> BaseException:
 def _masked(text: str, secrets: Collection[str]) -> str:
     """Replace each secret that `text` has as a whole word. A validator may have changed its case."""
     lowered = text.lower()
-    quoted = [one for one in secrets if len(one) >= _QUOTED_LENGTH_MIN and one.lower() in lowered]
-    for one in sorted(quoted, key=len, reverse=True):
-        text = re.sub(rf"(?<![^\W_]){re.escape(one)}(?![^\W_])", "***", text, flags=re.IGNORECASE)
+    quoted = [text for text in secrets if len(text) >= _QUOTED_LENGTH_MIN and text.lower() in lowered]
+    for secret in sorted(quoted, key=len, reverse=True):
+        text = re.sub(rf"(?<![^\W_]){re.escape(secret)}(?![^\W_])", "***", text, flags=re.IGNORECASE)
     return text
 
 
@@ -63,13 +63,13 @@ def _texts_in(plain: object, field_keys: Collection[str] | None) -> Iterator[str
     The keys of a dict count as data too, if `field_keys` is given and does not have them.
     """
     pending = [plain]
-    for one in pending:  # grows during the loop
-        if isinstance(one, dict):
-            pending += () if field_keys is None else one.keys() - field_keys
-            pending += [value for key, value in one.items() if key != NOT_SET]  # a model's list of unset fields
-        elif isinstance(one, list):
-            pending += one
-        elif one is not None:
+    for item in pending:  # grows during the loop
+        if isinstance(item, dict):
+            pending += () if field_keys is None else item.keys() - field_keys
+            pending += [value for key, value in item.items() if key != NOT_SET]  # a model's list of unset fields
+        elif isinstance(item, list):
+            pending += item
+        elif item is not None:
             with suppress(ValueError):  # an int with too many digits, which no message can quote either
-                yield repr(one)
-                yield one.decode(errors="replace") if isinstance(one, bytes) else str(one)
+                yield repr(item)
+                yield item.decode(errors="replace") if isinstance(item, bytes) else str(item)

@@ -124,7 +124,7 @@ def _removed_keys(record: Record, own: Schema) -> set[str]:
     history = record.histories[own.kind]
     entry = history.find(own)
     assert entry is not None  # the member's review has added it
-    earlier = _fields_lacking(own, (one for one in history.before(entry) if not one.is_rolled_back))
+    earlier = _fields_lacking(own, (earlier for earlier in history.before(entry) if not earlier.is_rolled_back))
     return earlier.keys() - _fields_lacking(own, history.after(entry)).keys()
 
 

@@ -107,8 +107,10 @@ class RunningSchemas:
         """Delete the entries of crashed members, and record what the live ones run."""
         entries = dict(await self._store.read())
         youngest = ulid(int((self._node.clock.wall() - JOIN_S_MAX) * 1000), 0)
-        absent = (one for one in with_prefix(entries, MEMBER) if one not in self._node.members.topology)
-        changes: dict[str, bytes | None] = {MEMBER + one: None for one in absent if by_age(one) < youngest}
+        absent = (member for member in with_prefix(entries, MEMBER) if member not in self._node.members.topology)
+        changes: dict[str, bytes | None] = {
+            MEMBER + member_id: None for member_id in absent if by_age(member_id) < youngest
+        }
         changes.pop(self._name, None)
         if self._name not in entries:
             changes[self._name] = entries[self._name] = msgspec.json.encode(self._digests)
@@ -119,7 +121,9 @@ class RunningSchemas:
     async def _record(self, entries: Mapping[str, bytes]) -> None:
         """Decode the record only if it must change."""
         recorded = {kind: set(digests.decode().split()) for kind, digests in with_prefix(entries, RUNNING).items()}
-        members = {self._node.member.id: self._node.member} | {one.id: one for one in self._node.members.members}
+        members = {self._node.member.id: self._node.member} | {
+            member.id: member for member in self._node.members.members
+        }
         running = _running_schemas(self._digests, members.values(), entries)
         if not (changed := {kind: digests for kind, digests in running.items() if digests != recorded.get(kind)}):
             return
@@ -143,7 +147,9 @@ def _running_schemas(kinds: Iterable[str], members: Iterable[Member], entries: M
     """What the `members` run for each of these `kinds` that has a host. A member without an entry has left."""
     members = list(members)
     stored = with_prefix(entries, MEMBER)
-    programs = [msgspec.json.decode(stored[one.id], type=dict[str, str]) for one in members if one.id in stored]
+    programs = [
+        msgspec.json.decode(stored[member.id], type=dict[str, str]) for member in members if member.id in stored
+    ]
 
     def of_kind(kind: str) -> set[str] | None:
         if not all_run((member for member in members if kind in member.kinds), (0, 12)):

@@ -98,23 +98,23 @@ def _at(path: str, text: str) -> str:
     return f"at {path.replace(ITEM, '[...]')} {text}" if path else text
 
 
-def _in_words(one: Type) -> str:
-    match one:
+def _in_words(type_: Type) -> str:
+    match type_:
         case Scalar():
-            return _JSON_NAMES.get(one, one.value)
+            return _JSON_NAMES.get(type_, type_.value)
         case Reference():
-            return one.name
+            return type_.name
         case Choice():
-            return f"one of {', '.join(map(repr, one.values.values()))}"
+            return f"one of {', '.join(map(repr, type_.values.values()))}"
         case Union():
-            return " or ".join(map(_in_words, one.members))
+            return " or ".join(map(_in_words, type_.members))
         case Items():
-            return f"{'set' if one.is_set else 'array'} of {_in_words(one.item)}"
+            return f"{'set' if type_.is_set else 'array'} of {_in_words(type_.item)}"
         case Entries():
-            return f"map from {_in_words(one.key)} to {_in_words(one.value)}"
+            return f"map from {_in_words(type_.key)} to {_in_words(type_.value)}"
         case Object():
-            return "array" if one.is_positional else "object"
+            return "array" if type_.is_positional else "object"
         case Limited():
-            bare = one.limits.get(NAME_LIMIT) or _in_words(one.type)
-            limits = ", ".join(f"{name} {limit}" for name, limit in one.limits.items() if name != NAME_LIMIT)
+            bare = type_.limits.get(NAME_LIMIT) or _in_words(type_.type)
+            limits = ", ".join(f"{name} {limit}" for name, limit in type_.limits.items() if name != NAME_LIMIT)
             return f"{bare} ({limits})" if limits else bare

@@ -35,7 +35,9 @@ JSON_TYPES: Final[Mapping[str, Scalar]] = {
 def graph_of_schema(schema: _Schema) -> TypeGraph:
     definitions = dict(_definitions_in(schema))
     converter = _Converter(definitions)
-    classes = {name: converter.object_of(one) for name, one in definitions.items() if _has_fields(one)}
+    classes = {
+        name: converter.object_of(definition) for name, definition in definitions.items() if _has_fields(definition)
+    }
     return TypeGraph(converter.type_of(schema), classes)
 
 
@@ -63,7 +65,7 @@ class _Converter:
             case {"enum": values}:
                 return Choice({json.dumps(value): value for value in values})
             case {"anyOf": several, **others}:
-                members = tuple(member for one in several for member in members_of(self.type_of(one)))
+                members = tuple(member for alternative in several for member in members_of(self.type_of(alternative)))
                 return with_limits(Union(members), _limits(others))
             case {"type": "array", "items": dict(item), **others}:
                 return with_limits(Items(self.type_of(item)), _limits(others))

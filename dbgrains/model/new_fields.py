@@ -14,7 +14,7 @@ type _Step = str | int
 
 def parameters_of(contract: ContractShape, method: str) -> list[tuple[Shape, TypeGraph]]:
     """The shape and the type of each parameter of a method. Empty if the contract lacks the method."""
-    shapes = [one.shape for found in contract.methods if found.name == method for one in found.parameters]
+    shapes = [parameter.shape for found in contract.methods if found.name == method for parameter in found.parameters]
     graphs = [] if contract.types is None else contract.types.graphs_of(method)
     return list(zip(shapes, graphs or (graph_of_schema(json.loads(shape)) for shape in shapes), strict=False))
 
@@ -38,14 +38,14 @@ def new_field_in(value: object, ours: TypeGraph, theirs: TypeGraph | None) -> st
 
 def _readers_of(value: dict[Any, Any] | list[Any], types: Sequence[Type], graph: TypeGraph) -> list[Type]:
     """The types that may decode `value`. Empty if one of them keeps everything, or none can."""
-    members = [graph.resolve(member) for one in types for member in members_of(graph.resolve(one))]
+    members = [graph.resolve(member) for type_ in types for member in members_of(graph.resolve(type_))]
     if Scalar.ANY in members or Scalar.UNKNOWN in members:
         return []
     is_list = isinstance(value, list)
-    collections: list[Type] = [one for one in members if isinstance(one, Items if is_list else Entries)]
-    classes = [one for one in members if isinstance(one, Object) and one.is_positional is is_list]
+    collections: list[Type] = [member for member in members if isinstance(member, Items if is_list else Entries)]
+    classes = [member for member in members if isinstance(member, Object) and member.is_positional is is_list]
     if len(classes) > 1:
-        classes = [one for one in classes if _may_be(one, value)] or classes
+        classes = [cls for cls in classes if _may_be(cls, value)] or classes
     return [*collections, *classes]
 
 

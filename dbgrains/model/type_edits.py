@@ -141,9 +141,9 @@ def edits_between(old: TypeGraph, new: TypeGraph) -> list[Edit]:
     return _Comparison(old, new).edits()
 
 
-def sort_of(one: Type) -> str:
+def sort_of(type_: Type) -> str:
     """The word for a type without its details, such as `int`, `list` or `object`."""
-    match bare := without_limits(one):
+    match bare := without_limits(type_):
         case Scalar():
             return bare.value
         case Items():
@@ -203,7 +203,7 @@ class _Comparison:
         """Ranks the members of a union that have one sort. For classes, a shared tag outweighs the shared keys."""
         match self._old.resolve(old), self._new.resolve(new):
             case Object() as before, Object() as after:
-                old_keys, new_keys = ({field.key for field in one.fields} for one in (before, after))
+                old_keys, new_keys = ({field.key for field in side.fields} for side in (before, after))
                 shares_tag = any(tag in _tags_of(after) for tag in _tags_of(before))
                 return 2 * shares_tag + len(old_keys & new_keys) / max(len(old_keys | new_keys), 1)
             case Choice() as before, Choice() as after:
@@ -255,7 +255,7 @@ class _Comparison:
             yield from self._by_key(old, new, path)
 
     def _by_position(self, old: Object, new: Object, path: str) -> Iterator[Edit]:
-        old_names, new_names = (tuple(field.name for field in one.fields) for one in (old, new))
+        old_names, new_names = (tuple(field.name for field in side.fields) for side in (old, new))
         if any(name in new_names and new_names.index(name) != position for position, name in enumerate(old_names)):
             yield FieldsReordered(path, old_names)
             return
@@ -291,9 +291,9 @@ class _Comparison:
             yield DefaultChanged(path, parent, new.default, is_omitted=old_class.omits_defaults)
 
 
-def _tags_of(one: Object) -> list[tuple[str, object]]:
+def _tags_of(object_type: Object) -> list[tuple[str, object]]:
     """The key and the value of each field that has only one possible value."""
-    choices = {field.key: field.type.values for field in one.fields if isinstance(field.type, Choice)}
+    choices = {field.key: field.type.values for field in object_type.fields if isinstance(field.type, Choice)}
     return [(key, next(iter(values.values()))) for key, values in choices.items() if len(values) == 1]
 
 
@@ -310,7 +310,7 @@ def _of_choice(old: Choice, new: Type, path: str) -> Iterator[Edit]:
 
 
 def _of_limits(old: Type, new: Type, path: str) -> Iterator[Edit]:
-    old_limits, new_limits = (one.limits if isinstance(one, Limited) else {} for one in (old, new))
+    old_limits, new_limits = (side.limits if isinstance(side, Limited) else {} for side in (old, new))
     for name, limit in new_limits.items():
         if _is_stricter(name, old_limits.get(name), limit):
             yield LimitTightened(path, name, limit)

@@ -145,58 +145,58 @@ class Field(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.keys[0]
 
 
-def members_of(one: Type) -> tuple[Type, ...]:
-    return one.members if isinstance(one, Union) else (one,)
+def members_of(type_: Type) -> tuple[Type, ...]:
+    return type_.members if isinstance(type_, Union) else (type_,)
 
 
-def without_limits(one: Type) -> Type:
-    return one.type if isinstance(one, Limited) else one
+def without_limits(type_: Type) -> Type:
+    return type_.type if isinstance(type_, Limited) else type_
 
 
-def with_limits(one: Type, limits: dict[str, str]) -> Type:
-    if not limits or one is Scalar.NONE:
-        return one
-    if isinstance(one, Union):
-        return Union(tuple(with_limits(member, limits) for member in one.members))
-    return Limited(one.type, one.limits | limits) if isinstance(one, Limited) else Limited(one, limits)
+def with_limits(type_: Type, limits: dict[str, str]) -> Type:
+    if not limits or type_ is Scalar.NONE:
+        return type_
+    if isinstance(type_, Union):
+        return Union(tuple(with_limits(member, limits) for member in type_.members))
+    return Limited(type_.type, type_.limits | limits) if isinstance(type_, Limited) else Limited(type_, limits)
 
 
-def references_in(one: Type, path: str = "") -> list[tuple[str, str]]:
+def references_in(type_: Type, path: str = "") -> list[tuple[str, str]]:
     """The path and the class name of each reference in a type, without those in the classes themselves."""
-    match one:
+    match type_:
         case Scalar() | Choice():
             return []
         case Reference():
-            return [(path, one.name)]
+            return [(path, type_.name)]
         case Object():
-            return [(path + inner, name) for inner, name in one.references]
+            return [(path + inner, name) for inner, name in type_.references]
         case Union():
-            return [found for member in one.members for found in references_in(member, path)]
+            return [found for member in type_.members for found in references_in(member, path)]
         case Limited():
-            return references_in(one.type, path)
+            return references_in(type_.type, path)
         case Items():
-            return references_in(one.item, path + ITEM)
+            return references_in(type_.item, path + ITEM)
         case Entries():
-            return references_in(one.key, path + ITEM) + references_in(one.value, path + ITEM)
+            return references_in(type_.key, path + ITEM) + references_in(type_.value, path + ITEM)
 
 
-def with_references(one: Type, change: Callable[[Reference], Type]) -> Type:
+def with_references(type_: Type, change: Callable[[Reference], Type]) -> Type:
     """A copy of a type in which each reference is replaced by the result of `change`."""
     inner = partial(with_references, change=change)
-    match one:
+    match type_:
         case Reference():
-            return change(one)
+            return change(type_)
         case Object():
-            return replace(one, fields=tuple(replace(field, type=inner(field.type)) for field in one.fields))
+            return replace(type_, fields=tuple(replace(field, type=inner(field.type)) for field in type_.fields))
         case Union():
-            return Union(tuple(map(inner, one.members)))
+            return Union(tuple(map(inner, type_.members)))
         case Limited():
-            return Limited(inner(one.type), one.limits)
+            return Limited(inner(type_.type), type_.limits)
         case Items():
-            return Items(inner(one.item), one.is_set)
+            return Items(inner(type_.item), type_.is_set)
         case Entries():
-            return Entries(inner(one.key), inner(one.value))
-    return one
+            return Entries(inner(type_.key), inner(type_.value))
+    return type_
 
 
 def classes_used_by(types: Iterable[Type], classes: Classes) -> dict[str, Object]:
@@ -223,15 +223,15 @@ class TypeGraph:
     def __init__(self, root: Type, classes: Classes, path: str = "") -> None:
         self.root, self.classes, self.path = root, classes, path
 
-    def resolve(self, one: Type) -> Type:
+    def resolve(self, type_: Type) -> Type:
         """Remove the constraints of a type, and replace a reference by its class."""
-        one = without_limits(one)
-        return self.classes[one.name] if isinstance(one, Reference) else one
+        type_ = without_limits(type_)
+        return self.classes[type_.name] if isinstance(type_, Reference) else type_
 
-    def path_of(self, one: Type, position: str) -> str:
+    def path_of(self, type_: Type, position: str) -> str:
         """The path that stands for a value at `position`. See `path_of_class`."""
-        one = without_limits(one)
-        return self.path_of_class(one.name, position) if isinstance(one, Reference) else position
+        type_ = without_limits(type_)
+        return self.path_of_class(type_.name, position) if isinstance(type_, Reference) else position
 
     def path_of_class(self, name: str, position: str) -> str:
         """The path that stands for an object of this class at `position`.

@@ -180,7 +180,7 @@ async def _describe_due_calls(store: ReminderStore) -> list[str]:
     pages = [await store.page(queue, 0, failed=False) for queue in await store.used(range(store.queues))]
     entries = sorted((entry for page in pages for entry in page.reminders), key=lambda entry: entry.due_us)
     described = []
-    for entry in ([one for one in entries if one.due_us <= store.now_us] or entries)[:REPORTED_MAX]:
+    for entry in ([entry for entry in entries if entry.due_us <= store.now_us] or entries)[:REPORTED_MAX]:
         plan, _ = entry.read()
         described.append(f"{receiver_of(entry, plan)}: {plan.method if plan.call is None else plan.call.method}")
     return described

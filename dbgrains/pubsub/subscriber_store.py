@@ -147,7 +147,9 @@ class MemorySubscriberStore:
 
     async def find_missing(self, topic: str, subscriptions: Sequence[TopicSubscription]) -> Sequence[int]:
         stored = self._lists.get(topic, _List()).subscriptions
-        return [index for index, one in enumerate(subscriptions) if stored.get(one.key) != one]
+        return [
+            index for index, subscription in enumerate(subscriptions) if stored.get(subscription.key) != subscription
+        ]
 
     async def restore(self, topic: str, epoch: int, subscriptions: Sequence[TopicSubscription]) -> Changed:
         found = self._lists.get(topic)

@@ -126,7 +126,7 @@ class Upkeep:
         """The newest host looks after inactive topics, because it runs the newest version."""
         cluster = self._runtime.cluster
         hosts = cluster.member_list.select(TOPIC_KIND)
-        return self._subscriptions.store is not None and not any(is_older(cluster.member_id, one.id) for one in hosts)
+        return self._subscriptions.store is not None and not any(is_older(cluster.member_id, host.id) for host in hosts)
 
     def _check_for_loss(self) -> None:
         for topic in self._runtime.topics.values():

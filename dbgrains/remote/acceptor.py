@@ -68,16 +68,16 @@ class Acceptor:
             await endpoint.serve(link)
             return
         earlier = [
-            one
-            for one in parts.links
-            if one.send_queue is None and one.peer.member_id == peer.member_id and one.peer.lane is peer.lane
+            link
+            for link in parts.links
+            if link.send_queue is None and link.peer.member_id == peer.member_id and link.peer.lane is peer.lane
         ]
         parts.links[link] = None
         try:
             await self._wait_for_backlog(earlier)
-            for one in earlier:
-                if peer.replaces(one.peer):  # anything still arriving there would be out of order
-                    one.close("the peer has opened a new stream")
+            for previous in earlier:
+                if peer.replaces(previous.peer):  # anything still arriving there would be out of order
+                    previous.close("the peer has opened a new stream")
             await link.run()
         finally:
             parts.links.pop(link, None)

@@ -142,7 +142,7 @@ class EndpointManager:
         address, member_id = key
         peers = [peer for known, peer in self.peers.items() if known[0] == address and member_id in ("", known[1])]
         on_this_lane = [peer.on(lane) for peer in peers]
-        on_any_lane = [one for peer in peers for one in peer.endpoints]
+        on_any_lane = [endpoint for peer in peers for endpoint in peer.endpoints]
         for endpoint in on_this_lane + on_any_lane:
             if endpoint is not None and endpoint.link is not None:
                 return endpoint

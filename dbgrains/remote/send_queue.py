@@ -375,7 +375,7 @@ class SendQueue:
 
     def expire_due(self, now: float) -> None:
         """Time out the requests whose deadline has passed, and set the timer for the next one."""
-        deadlines = {id: one.deadline for id, one in self.calls.items() if one.deadline is not None}
+        deadlines = {id: call.deadline for id, call in self.calls.items() if call.deadline is not None}
         self._earliest_deadline = min((deadline for deadline in deadlines.values() if deadline > now), default=math.inf)
         if self._earliest_deadline < math.inf:
             self._set_timer(self._earliest_deadline)
@@ -389,7 +389,7 @@ class SendQueue:
         side retries both in their order.
         """
         self._requeue_system_messages()
-        lost = [one for id, one in self.calls.items() if id <= self.taken_id and not one.is_system]  # already sent
+        lost = [call for id, call in self.calls.items() if id <= self.taken_id and not call.is_system]  # already sent
         for delivery in lost:
             del self.calls[delivery.request_id]
         overtaking = self._requests_that_would_overtake(lost)  # the calls like B
@@ -399,7 +399,7 @@ class SendQueue:
     def _requeue_system_messages(self) -> None:
         """Return the system messages that were sent, but not acknowledged, to the front of the queue."""
         queued = {delivery.request_id for delivery in self.queue}
-        unacknowledged = [one for id, one in self.calls.items() if one.is_system and id not in queued]
+        unacknowledged = [call for id, call in self.calls.items() if call.is_system and id not in queued]
         self._set_queue(unacknowledged + self.queue)
 
     def _remove_unsent(self, requests: list[Delivery]) -> None:
@@ -428,7 +428,7 @@ class SendQueue:
                 lose(delivery)
         for delivery in unsent:
             delivery.fail(UnreachableError(f"{broken}: {reason}. The request to {delivery.target} never left."))
-        self._fail_each([one for one in sent if _grain_of(one) not in ordered_grains], lose)
+        self._fail_each([call for call in sent if _grain_of(call) not in ordered_grains], lose)
 
     def _requests_that_would_overtake(self, lost: list[Delivery]) -> list[Delivery]:
         """The unsent requests to grains for which one of the `lost` requests will be retried.
@@ -436,17 +436,19 @@ class SendQueue:
         Keeping their order means failing them all in one event-loop iteration. Above `RETURNED_MAX` that would block
         the loop until the lease expires, so none is returned, and they may overtake the retries.
         """
-        retried_grains = {_grain_of(one) for one in lost if one.call is not None and one.call.repeatable} - {None}
+        retried_grains = {
+            _grain_of(pending) for pending in lost if pending.call is not None and pending.call.repeatable
+        } - {None}
         if not retried_grains:
             return []
-        unsent = [one for one in self.calls.values() if _grain_of(one) in retried_grains]
+        unsent = [pending for pending in self.calls.values() if _grain_of(pending) in retried_grains]
         grains = set(map(_grain_of, unsent))
-        failure_count = len(unsent) + sum(_grain_of(one) in grains for one in lost)
+        failure_count = len(unsent) + sum(_grain_of(pending) in grains for pending in lost)
         return unsent if failure_count <= RETURNED_MAX else []
 
     def fail_waiting(self, error_of: Callable[[str], DbgrainsError]) -> None:
         """Fail the requests that have not been sent, each with `error_of(target)`. Other messages stay queued."""
-        waiting = [one for id, one in self.calls.items() if id > self.taken_id and not one.is_system]
+        waiting = [call for id, call in self.calls.items() if id > self.taken_id and not call.is_system]
         for delivery in waiting:
             self.cancel(delivery.request_id)
         self._clear_line()

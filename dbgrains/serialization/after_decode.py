@@ -51,7 +51,9 @@ class _Pass:
         """The cached step for `node` and its descendants. None if the pass applies to none of them."""
         if node in self._compiled:
             return self._compiled[node]
-        if node.in_model or not any(not one.in_model and self.applies_to(one) for one in node.walk(into_models=False)):
+        if node.in_model or not any(
+            not part.in_model and self.applies_to(part) for part in node.walk(into_models=False)
+        ):
             return None
         # A class that contains itself reaches this node again before its step exists. It gets this placeholder, which
         # looks up `step` only when it is called.
@@ -167,7 +169,7 @@ class _Constraints(_Pass):
         return isinstance(node, AnnotatedNode) and any(map(_is_constraint, node.metadata))
 
     def step_for(self, node: Any) -> Step:
-        validate = _validator(node.inner.annotation, [one for one in node.metadata if _is_constraint(one)])
+        validate = _validator(node.inner.annotation, [marker for marker in node.metadata if _is_constraint(marker)])
 
         def check(value: object) -> Any:
             try:
@@ -175,7 +177,7 @@ class _Constraints(_Pass):
             except (ValueError, TypeError) as error:  # TypeError if the value cannot be compared with a limit
                 errors: Any = getattr(error, "errors", None)
                 found = errors(include_input=False) if errors else [{"msg": str(error)}]
-                raise BrokenConstraintError("; ".join(one["msg"] for one in found)) from None
+                raise BrokenConstraintError("; ".join(part["msg"] for part in found)) from None
 
         return check
 
@@ -221,7 +223,7 @@ def is_lax_if_stored(tree: Node) -> bool:
     """True if `WAS_STORED` makes a difference for the values of this type."""
     nodes = [node for node in tree.walk(into_models=False) if not node.in_model]
     is_constrained = (
-        any(map(_Constraints().applies_to, one.walk(into_models=False))) for one in nodes if _was_exempt(one)
+        any(map(_Constraints().applies_to, node.walk(into_models=False))) for node in nodes if _was_exempt(node)
     )
     return any(is_constrained) or any(isinstance(node, Record) and node.extra_items for node in nodes)
 

@@ -78,15 +78,15 @@ class NameSearch:
         nested_keys, follows_any_key = self._nested_keys, self._follows_any_key
         level: list[Any] = [plain]
         while level:
-            objects = [one for one in level if type(one) is dict]
+            objects = [item for item in level if type(item) is dict]
             keys = set[object]().union(*objects)
             if not self._names.isdisjoint(keys):
                 return True
-            level = [item for one in level if type(one) is list for item in one]
+            level = [item for container in level if type(container) is list for item in container]
             if follows_any_key:  # `DEFAULTS` always has names
-                level += [one[key] for one in objects for key in one if key != DEFAULTS]
+                level += [item[key] for item in objects for key in item if key != DEFAULTS]
             else:
-                level += [one[key] for key in nested_keys & keys for one in objects if key in one]
+                level += [item[key] for key in nested_keys & keys for item in objects if key in item]
         return False
 
 

@@ -72,7 +72,7 @@ def field_types(annotation: Any, names: Mapping[str, Any] | None = None) -> dict
 def _bindings_of(annotation: object, outer: Mapping[Any, Any]) -> dict[Any, Any]:
     """`{T: int}` for `Box[int]`. The `outer` bindings apply to its arguments."""
     parameters = getattr(typing.get_origin(annotation), "__parameters__", ())
-    return dict(zip(parameters, (filled(one, outer) for one in typing.get_args(annotation)), strict=False))
+    return dict(zip(parameters, (filled(argument, outer) for argument in typing.get_args(annotation)), strict=False))
 
 
 def resolve_in_class(annotation: object, cls: type, fallbacks: Mapping[str, Any] | None = None) -> Any:
@@ -82,7 +82,7 @@ def resolve_in_class(annotation: object, cls: type, fallbacks: Mapping[str, Any]
     """
     module = getattr(sys.modules.get(cls.__module__), "__dict__", {})
     fields = field_names(cls) or ()
-    body = {name: one for name, one in class_scope(vars(cls)).items() if name not in module and name not in fields}
+    body = {name: value for name, value in class_scope(vars(cls)).items() if name not in module and name not in fields}
     try:
         return resolve(annotation, cls, body)
     except NameError:
@@ -115,7 +115,7 @@ def extra_items_of(annotation: Any) -> Any:
     # The bases of a TypedDict are not in its MRO, so it inherits no attributes.
     bases = (base for base in getattr(cls, "__orig_bases__", ()) if is_typed_dict(typing.get_origin(base) or base))
     inherited = (extra_items_of(filled(base, bindings)) for base in bases)
-    return next((one for one in inherited if one is not typing.NoExtraItems), typing.NoExtraItems)
+    return next((base for base in inherited if base is not typing.NoExtraItems), typing.NoExtraItems)
 
 
 def without_qualifiers(annotation: Any) -> Any:
@@ -137,7 +137,9 @@ def without_member(annotation: Any, member: object) -> Any:
     """`int` for `int | MISSING` without `MISSING`. The union may be inside an alias or an `Annotated`."""
     meant = meaning(annotation)
     if typing.get_origin(meant) is typing.Union:
-        others = tuple(without_member(one, member) for one in typing.get_args(meant) if one is not member)
+        others = tuple(
+            without_member(argument, member) for argument in typing.get_args(meant) if argument is not member
+        )
         return typing.Union[others]  # noqa: UP007 - the members are not known here
     is_annotated = typing.get_origin(meant) is typing.Annotated
     return with_parts(meant, lambda inner: without_member(inner, member)) if is_annotated else annotation
@@ -148,8 +150,8 @@ def filled(annotation: Any, given: Mapping[Any, Any]) -> Any:
     if isinstance(annotation, typing.TypeVar) or annotation is typing.Self:
         return given.get(annotation, annotation)
     variables = generic_parameters(annotation)
-    if any(one in given for one in variables):
-        return annotation[tuple(given.get(one, one) for one in variables)]
+    if any(variable in given for variable in variables):
+        return annotation[tuple(given.get(variable, variable) for variable in variables)]
     return with_parts(annotation, lambda part: filled(part, given))
 
 
@@ -177,7 +179,7 @@ def named_by(annotation: Any) -> Any:
     if (origin.__module__, origin.__name__) == ("pydantic.types", "JsonValue"):
         return Any  # a recursive alias for all JSON data, which needs no conversion
     # Substitute the alias's parameters: with `type Pair[T] = tuple[T, T]`, `Pair[int]` gives `tuple[int, int]`.
-    if all(isinstance(one, typing.TypeVar) for one in origin.__type_params__):
+    if all(isinstance(variable, typing.TypeVar) for variable in origin.__type_params__):
         return filled(origin.__value__, dict(zip(origin.__type_params__, arguments, strict=False)))
     return origin.__value__[arguments]  # `*Ts` and `**P` do not pair up with single arguments, so `typing` does it
 

@@ -54,7 +54,7 @@ def classes_below_validators(tree: Node) -> frozenset[type]:
         elif isinstance(node, Model | Record):
             validated = api.decorated(node.cls).validated
             seen_raw += [node] * (api.WHOLE in validated) + [f.node for f in node.fields if f.name in validated]
-    return frozenset(one.cls for node in seen_raw for one in node.walk() if fields_read_by_name(one))
+    return frozenset(part.cls for node in seen_raw for part in node.walk() if fields_read_by_name(part))
 
 
 def _has_custom_constructor(cls: Any) -> bool:
@@ -83,13 +83,13 @@ class Trial:
         """The validator may also discard the key, or recognize the old format by it and then convert other keys."""
         cls, name = field
         stored: list[tuple[dict[Any, Any], Field]] = []
-        self._objects_after(lambda data, _, one: stored.append((without_metadata(data), one)), {field})
-        old_keys = {one for owner, one in self._fields if owner is cls}
+        self._objects_after(lambda data, _, item: stored.append((without_metadata(data), item)), {field})
+        old_keys = {field for owner, field in self._fields if owner is cls}
 
         def outputs_after(edit: _Edit) -> _Values:
             found = defaultdict[object, list[object]](list)
-            for original, one in stored:
-                edit(data := without_metadata(original), cls, one)
+            for original, item in stored:
+                edit(data := without_metadata(original), cls, item)
                 output = api.raw_validator_output(cls, data)
                 for key, value in output.items() if isinstance(output, dict) else [(api.WHOLE, output)]:
                     found[key].append(value)
@@ -109,7 +109,7 @@ class Trial:
 
         def attributes_after(edit: _Edit) -> _Values:
             objects = self._objects_after(edit, {field}) or []
-            return {field: [getattr(one, field[1], None) for one in objects if field[0] in type(one).__mro__]}
+            return {field: [getattr(item, field[1], None) for item in objects if field[0] in type(item).__mro__]}
 
         with suppress(Exception):  # `!=` may raise, as for an array
             if self._followed and not _changed_keys(attributes_after, _move):
@@ -184,7 +184,7 @@ def _changed_keys(read: Callable[[_Edit], _Values], edit: _Edit) -> set[object]:
 
     def is_changed(key: object) -> bool:
         old, new = ([reading.get(key) for reading in side] for side in (before, after))
-        return not any(one in old for one in new) and any(side.count(side[0]) == len(side) for side in (old, new))
+        return not any(item in old for item in new) and any(side.count(side[0]) == len(side) for side in (old, new))
 
     while (changed := set(filter(is_changed, {*before[0], *after[0]}))) and len(before) < _READINGS:
         before.append(read(_keep))
@@ -218,7 +218,7 @@ def _double(data: dict[Any, Any], _: type, field: Field) -> None:
 def _values_of(field: FieldId, objects: list[Any]) -> list[object]:
     """The values that the field has been given. A default is none of them, because a factory may generate it."""
     cls, name = field
-    return [getattr(one, name, None) for one in objects if cls in type(one).__mro__ and _is_given(one, name)]
+    return [getattr(item, name, None) for item in objects if cls in type(item).__mro__ and _is_given(item, name)]
 
 
 def _is_given(owner: Any, name: str) -> bool:
@@ -239,15 +239,15 @@ def _objects_in(value: object) -> Iterator[object]:
     """Each model and dataclass in `value`, once: a validator may link a child to its parent."""
     todo: list[Any] = [value]
     seen: set[int] = set()
-    for one in todo:  # grows during the loop
-        if type(one) in SCALAR_TYPES or id(one) in seen:
+    for item in todo:  # grows during the loop
+        if type(item) in SCALAR_TYPES or id(item) in seen:
             continue
-        seen.add(id(one))
-        if isinstance(one, CONTAINERS):
-            todo += one.values() if isinstance(one, MAPPINGS) else one
-        elif api.is_model(type(one)):
-            yield one
-            todo += vars(one).values()
-        elif names := getattr(type(one), "__dataclass_fields__", None):
-            yield one
-            todo += [getattr(one, name, None) for name in names]
+        seen.add(id(item))
+        if isinstance(item, CONTAINERS):
+            todo += item.values() if isinstance(item, MAPPINGS) else item
+        elif api.is_model(type(item)):
+            yield item
+            todo += vars(item).values()
+        elif names := getattr(type(item), "__dataclass_fields__", None):
+            yield item
+            todo += [getattr(item, name, None) for name in names]

@@ -67,7 +67,7 @@ class Defaults:
             return GENERATED_DEFAULT
         if code.co_freevars or code.co_argcount:
             return GENERATED_DEFAULT
-        if uses_only_literals(factory) and not any(isinstance(one, CodeType) for one in code.co_consts):
+        if uses_only_literals(factory) and not any(isinstance(constant, CodeType) for constant in code.co_consts):
             with suppress(Exception):  # the like of `lambda: ["read"]` cannot have a side effect
                 return self.of_value(factory())
         is_constant = all(_names_a_constant(name, factory.__globals__) for name in code.co_names)

@@ -74,7 +74,7 @@ def json_of(value: object) -> Any:
 
 def stored_limits_of(node: AnnotatedNode) -> dict[str, str]:
     """Outside models, stored data loads even if it violates pydantic's constraints."""
-    return dict(_limits_in(one for one in node.metadata if node.in_model or isinstance(one, msgspec.Meta)))
+    return dict(_limits_in(marker for marker in node.metadata if node.in_model or isinstance(marker, msgspec.Meta)))
 
 
 class Describer:
@@ -170,7 +170,7 @@ class Describer:
 
     def _unused_name(self, name: str) -> str:
         numbered = (f"{name} {number}" for number in count(2))
-        return next(one for one in numbered if one not in self.classes) if name in self.classes else name
+        return next(member for member in numbered if member not in self.classes) if name in self.classes else name
 
     def _of_class(self, node: Model | records.Record) -> Object:
         fields = tuple(self._of_field(node, field) for field in node.fields)
@@ -242,17 +242,17 @@ def _keys_of(owner: nodes.Node, field: records.Field) -> tuple[str, ...]:
 
 
 def _unless_secret(node: nodes.Node, default: Default) -> Default:
-    is_secret = any(api.is_secret(one.cls) for one in node.alternatives)
+    is_secret = any(api.is_secret(alternative.cls) for alternative in node.alternatives)
     return UNKNOWN_DEFAULT if is_secret and not default.is_generated else default
 
 
 def _has_sentinel(union: nodes.Union) -> bool:
-    return any(type(one) is sentinel for one in typing.get_args(union.annotation))
+    return any(type(argument) is sentinel for argument in typing.get_args(union.annotation))
 
 
 def _union_of(types: Iterable[Type], *, is_optional: bool) -> Union:
     """The members are sorted, because `typing` may return a cached union with another order."""
-    members = sorted((member for one in types for member in members_of(one)), key=sort_of)
+    members = sorted((member for type_ in types for member in members_of(type_)), key=sort_of)
     return Union((*members, Scalar.NONE) if is_optional else tuple(members))
 
 
@@ -261,12 +261,12 @@ def _of_literal(values: Iterable[object]) -> Choice:
 
 
 def _limits_in(metadata: Iterable[Any], names: Sequence[str] = _LIMITS) -> Iterator[tuple[str, str]]:
-    for one in metadata:
-        if api.is_field_info(one):
-            yield from _limits_in(one.metadata, names)
+    for marker in metadata:
+        if api.is_field_info(marker):
+            yield from _limits_in(marker.metadata, names)
             continue
         for name in names:
-            if (limit := getattr(one, name, None)) is not None:
+            if (limit := getattr(marker, name, None)) is not None:
                 yield name, str(getattr(limit, "pattern", limit))  # a pattern may be compiled
 
 

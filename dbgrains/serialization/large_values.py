@@ -153,7 +153,9 @@ def _collections_of(cls: type) -> Mapping[str, tuple[str, Any]]:
     if issubclass(cls, msgspec.Struct) and not cls.__struct_config__.array_like:
         keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
     elif dataclasses.is_dataclass(cls):
-        keys = {one.name: stored_names(cls).get(one.name, one.name) for one in dataclasses.fields(cls) if one.init}
+        keys = {
+            field.name: stored_names(cls).get(field.name, field.name) for field in dataclasses.fields(cls) if field.init
+        }
     else:
         return {}
     try:
@@ -179,6 +181,6 @@ def _has_setter(cls: type, attribute: str) -> bool:
 
 def _without_none(annotation: object) -> object:
     if typing.get_origin(annotation) is typing.Union:
-        others = [one for one in typing.get_args(annotation) if one is not types.NoneType]
+        others = [argument for argument in typing.get_args(annotation) if argument is not types.NoneType]
         return others[0] if len(others) == 1 else annotation
     return annotation

@@ -49,7 +49,7 @@ def known_nodes(tree: Node) -> Iterator[Node]:
 
 def has_untyped(node: Node) -> bool:
     """True if the tree has an untyped position, or may get one when its forward references are resolved."""
-    return any(isinstance(one, Untyped | Timestamp) for one in known_nodes(node))
+    return any(isinstance(part, Untyped | Timestamp) for part in known_nodes(node))
 
 
 def check_untyped(plain: object) -> list[Any]:
@@ -65,7 +65,7 @@ def check_objects(found: Iterable[tuple[Any, list[Any]]]) -> list[Any]:
     times: list[Any] = []
     for cls, objects in found:
         if issubclass(cls, datetime.datetime | datetime.time):
-            times += [one for one in objects if one.tzinfo is not datetime.UTC and needs_text(one)]
+            times += [item for item in objects if item.tzinfo is not datetime.UTC and needs_text(item)]
         elif is_secret(cls):
             raise TypeError(
                 f"a {cls.__name__} in an untyped position would arrive as clear text; annotate it, or the class that "
@@ -74,8 +74,8 @@ def check_objects(found: Iterable[tuple[Any, list[Any]]]) -> list[Any]:
         elif excludable_fields(cls):
             _check_exclusions(cls, objects)
         elif form_of(cls) in (Form.ITEMS, Form.MAPPING):
-            for one in objects:
-                check_attributes(one)
+            for moment in objects:
+                check_attributes(moment)
         else:
             known(objects[0])
     return times
@@ -114,7 +114,7 @@ def trial_check(node: Node, decode: Callable[[bytes], Any], *, is_result: bool =
     No type shows whether a validator or `__post_init__` is idempotent. So the first value of such a class is tried too.
     """
     nodes = list(known_nodes(node))
-    named = {one.cls for one in nodes if isinstance(one.cls, type) and field_names(one.cls) is not None}
+    named = {part.cls for part in nodes if isinstance(part.cls, type) and field_names(part.cls) is not None}
     is_untried = any(map(runs_own_code, nodes))
     reported: set[type] = set()
 
@@ -132,10 +132,10 @@ def trial_check(node: Node, decode: Callable[[bytes], Any], *, is_result: bool =
         ):
             return
         try:
-            found = [one for one in changes(node, value, decode(payload)) if one.cause is not Cause.UNTYPED]
+            found = [change for change in changes(node, value, decode(payload)) if change.cause is not Cause.UNTYPED]
         except Exception:  # noqa: BLE001 - the receiver rejects an invalid value
             return
-        for lost in (one for one in found if one.cause is Cause.MISSING_FIELD):
+        for lost in (change for change in found if change.cause is Cause.MISSING_FIELD):
             if not is_result:
                 raise TypeError(
                     f"a {lost.owner.__name__} would lose its field {lost.field!r}, because the annotation names its "

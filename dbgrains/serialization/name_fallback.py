@@ -40,7 +40,7 @@ def read_with_fallback(
     tree: Node, plain: object, named: Mapping[FieldId, Field], validate: Validate, validate_in_python: Validate
 ) -> Reading:
     """Validate `plain`, which has the `named` fields only by name. The trials use `validate_in_python`."""
-    rekeyed = [one for one, field in named.items() if _has_new_key(field)]
+    rekeyed = [key for key, field in named.items() if _has_new_key(field)]
     converted: set[FieldId] = set()
     followed: set[FieldId] = set()
 
@@ -48,7 +48,7 @@ def read_with_fallback(
         data = _copied(with_aliases(tree, plain, names, followed) if names else plain)
         return Reading(validate(data), data, frozenset(names))
 
-    undecided = {one for one in named if one[0] in classes_below_validators(tree)}
+    undecided = {key for key in named if key[0] in classes_below_validators(tree)}
     moved = named.keys() - undecided
 
     def read_edited(edit: Callable[[object], object]) -> object:

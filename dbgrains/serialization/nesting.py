@@ -29,7 +29,7 @@ def depth_of(plain: object, most: int) -> int:
     depth = 0
     level: list[Any] = [plain] if type(plain) in _CONTAINERS else []
     while level and depth < most:
-        parts = chain.from_iterable(one.values() if type(one) in MAPPINGS else one for one in level)
+        parts = chain.from_iterable(item.values() if type(item) in MAPPINGS else item for item in level)
         depth, level = depth + 1, [part for part in parts if type(part) in _CONTAINERS]
     return depth
 
@@ -49,13 +49,13 @@ def is_json_deeper(text: bytes, levels: int) -> bool:
 
 def is_past_the_limit(node: Node, value: object) -> bool:
     """True if an untyped position of `value` has more than `DEPTH_MAX` levels. A `dict[str, Any]` is the first one."""
-    pending = [(node, value)] if any(isinstance(one, Untyped) for one in node.walk()) else []
+    pending = [(node, value)] if any(isinstance(part, Untyped) for part in node.walk()) else []
     seen = {id(value)}  # a validator may link children to their parents
     for declared, part in pending:  # grows during the loop
         with suppress(RecursionError):  # a union of a recursive alias, which is typed
-            one = declared.resolved(part)
-            if not _is_plain(one):
-                inner = {id(item): (child, item) for _, child, item in one.parts(part) if id(item) not in seen}
+            resolved = declared.resolved(part)
+            if not _is_plain(resolved):
+                inner = {id(item): (child, item) for _, child, item in resolved.parts(part) if id(item) not in seen}
                 seen.update(inner)
                 pending += inner.values()
             elif depth_of(part, DEPTH_MAX + 1) > DEPTH_MAX:

@@ -42,7 +42,7 @@ def objects_in(values: list[Any], skipped: frozenset[type] = PLAIN) -> Iterator[
             continue
         parts = items_in(_containers_in(level, classes))
         for cls in classes - skipped:
-            objects = [one for one in level if type(one) is cls] if len(classes) > 1 else level
+            objects = [item for item in level if type(item) is cls] if len(classes) > 1 else level
             yield cls, objects
             if (parts_of := _plain_forms if cls is TwoForms else reader_of_parts(cls)) is not None:
                 parts += parts_of(objects if depth > _UNCHECKED_LEVELS else _unseen(objects, seen))

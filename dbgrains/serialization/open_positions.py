@@ -19,13 +19,13 @@ from dbgrains.serialization.records import Record
 @lru_cache(maxsize=NODES_MAX)
 def is_open(node: Node) -> bool:
     """True if a value of this type can have a part that `losses` must check."""
-    return has_untyped(node) or (node.mode.is_stored and any(type(one) is Entries for one in known_nodes(node)))
+    return has_untyped(node) or (node.mode.is_stored and any(type(part) is Entries for part in known_nodes(node)))
 
 
 @lru_cache(maxsize=NODES_MAX)
 def has_closed_part(node: Node) -> bool:
     """True if `open_parts` can skip more than scalars."""
-    return any(isinstance(one, Container | Record) and not has_untyped(one) for one in node.walk(into_models=False))
+    return any(isinstance(part, Container | Record) and not has_untyped(part) for part in node.walk(into_models=False))
 
 
 def open_parts(tree: Node, plain: object) -> list[object]:
@@ -38,7 +38,7 @@ def open_parts(tree: Node, plain: object) -> list[object]:
             if steps is None:
                 found += column
             elif steps:
-                objects = [one for one in column if one is not None]
+                objects = [item for item in column if item is not None]
                 todo += [(inner, list(parts_of(objects))) for inner, parts_of in steps]
     return found
 
@@ -64,4 +64,4 @@ def _steps_from(position: Node, cls: type) -> Sequence[tuple[Node, PartsOf]] | N
 
 
 def _items_at(index: int, tuples: list[Any]) -> list[object]:
-    return [one[index] for one in tuples if index < len(one)]
+    return [item[index] for item in tuples if index < len(item)]

@@ -154,7 +154,9 @@ class _RecordClass:
         self._reports_generated = self._is_model and not is_row(cls)  # a loaded row's ID is unset too
         declared = {field.name: _with_constant_default(field) for field in _declared_fields(cls)}
         by_key = {stored_names(cls).get(name, name): declared.get(name, _Field(name)) for name in names}
-        self._fields = [(key, one.name, type(one.default), one.factory, one) for key, one in sorted(by_key.items())]
+        self._fields = [
+            (key, field.name, type(field.default), field.factory, field) for key, field in sorted(by_key.items())
+        ]
 
     def content_of(self, form: _CanonicalForm, record: object) -> list[tuple[str, bytes]]:
         """The sorted stored names and values of the fields that the caller has chosen.

@@ -63,8 +63,8 @@ def _parts_of(values: list[object], classes: set[type]) -> list[object]:
     chosen = list(compress(values, map(classes.__contains__, map(type, values))))
     chosen = list(dict(zip(map(id, chosen), chosen, strict=True)).values())
     names = {cls: field_names(cls) or [] for cls in classes if not issubclass(cls, CONTAINERS)}
-    fields = [getattr(one, name, None) for one in chosen if type(one) in names for name in names[type(one)]]
-    return fields + items_in([one for one in chosen if type(one) not in names])
+    fields = [getattr(item, name, None) for item in chosen if type(item) in names for name in names[type(item)]]
+    return fields + items_in([item for item in chosen if type(item) not in names])
 
 
 def _replaced(value: Any) -> Any:

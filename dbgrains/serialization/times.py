@@ -114,7 +114,7 @@ def _name_of_zone(value: datetime.datetime | datetime.time) -> str:
 
 @lru_cache(maxsize=1024)
 def _digits_of(name: str) -> str:
-    return "".join(f"{ord(one) - _FIRST_CHARACTER:02}" for one in name)
+    return "".join(f"{ord(character) - _FIRST_CHARACTER:02}" for character in name)
 
 
 @lru_cache(maxsize=1024)

@@ -38,9 +38,9 @@ def json_transcoder(node: Node) -> Transcoder | None:
     """The transcoder for the results of type `node`. None if it has no model, or one without a twin."""
     with suppress(Exception):  # an unresolved name, or a schema that has no twin
         nodes = list(node.walk())
-        if any(isinstance(one, Model) for one in nodes) and all(map(is_written_as_it_is, nodes)):
+        if any(isinstance(node, Model) for node in nodes) and all(map(is_written_as_it_is, nodes)):
             decode = msgspec.msgpack.Decoder(_Twins().type_of(api.adapter(node.annotation).core_schema)).decode
-            has_times = any(one.cls is datetime.datetime for one in nodes)
+            has_times = any(node.cls is datetime.datetime for node in nodes)
 
             def transcode(payload: bytes) -> bytes | None:
                 if has_times and has_suffix(payload):  # the zone's current rules decide the offset
@@ -65,7 +65,7 @@ class _Twins:
         _require(is_understood(schema) and schema.keys().isdisjoint(("min_length", "max_length")))
         match schema["type"]:
             case "definitions":
-                self._definitions |= {one["ref"]: one for one in schema["definitions"]}
+                self._definitions |= {definition["ref"]: definition for definition in schema["definitions"]}
                 return self.type_of(schema["schema"])
             case "definition-ref":
                 return self.type_of(self._definitions[schema["schema_ref"]])

@@ -93,8 +93,8 @@ def type_check(node: Node) -> TypeCheck | None:
     """The check for the values of `node`. None if it has no model, or if no value can pass."""
     with suppress(Exception):  # an unresolved name, or a schema of an unknown form
         nodes = list(node.walk())
-        if any(isinstance(one, Model) for one in nodes) and all(map(is_written_as_it_is, nodes)):
-            source = _Source(has_distinct_unions=all(_is_distinct(one) for one in nodes if isinstance(one, Union)))
+        if any(isinstance(node, Model) for node in nodes) and all(map(is_written_as_it_is, nodes)):
+            source = _Source(has_distinct_unions=all(_is_distinct(node) for node in nodes if isinstance(node, Union)))
             return source.check(api.adapter(node.annotation).core_schema)
     return None
 
@@ -194,7 +194,7 @@ class _Source:
             return self._scalar_with_rules(schema, name)
         match schema["type"]:
             case "definitions":
-                self._definitions |= {one["ref"]: one for one in schema["definitions"]}
+                self._definitions |= {definition["ref"]: definition for definition in schema["definitions"]}
                 return self.lines(schema["schema"], name)
             case "definition-ref":
                 return self.lines(self._definitions[schema["schema_ref"]], name)
@@ -261,9 +261,11 @@ class _Source:
     def _choice(self, schema: _Schema, name: str) -> list[str]:
         is_enum = schema["type"] == "enum"
         choices = schema["members" if is_enum else "expected"]
-        values = [one.value for one in choices] if is_enum else choices
-        has_large_int = any(type(one) is int and one.bit_length() > 63 for one in values)
-        overrides_value = is_enum and any(one.value is not one._value_ for one in choices)  # msgspec writes `_value_`
+        values = [choice.value for choice in choices] if is_enum else choices
+        has_large_int = any(type(number) is int and number.bit_length() > 63 for number in values)
+        overrides_value = is_enum and any(
+            choice.value is not choice._value_ for choice in choices
+        )  # msgspec writes `_value_`
         if set(map(type, values)) not in ({str}, {int}) or has_large_int or overrides_value:
             return _FAIL
         cls, allowed = self._constant(type(choices[0])), self._constant(set(choices))

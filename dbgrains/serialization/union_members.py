@@ -33,7 +33,7 @@ def is_object_class(node: Node) -> bool:
 def tags_of(node: Model | Record) -> Mapping[str | int, tuple[object, ...]]:
     """The values that each `Literal` field, and the tag of a Struct, may have in the plain form, by their keys."""
     tags = {
-        field.keys[0]: tuple(getattr(one, "value", one) for one in field.literals)
+        field.keys[0]: tuple(getattr(literal, "value", literal) for literal in field.literals)
         for field in node.fields
         if field.literals
     }

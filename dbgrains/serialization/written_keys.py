@@ -41,7 +41,7 @@ def _change(position: Node, node: Node, plain: Any) -> Any:
 @lru_cache(maxsize=NODES_MAX)
 def _root_of(position: Node, node: Node) -> PydanticRoot | None:
     """The node at `position` that passes the data of `node` to pydantic."""
-    roots = (one for one in position.walk(into_models=False) if isinstance(one, PydanticRoot))
+    roots = (part for part in position.walk(into_models=False) if isinstance(part, PydanticRoot))
     return next((root for root in roots if node in root.alternatives), None)
 
 
@@ -60,7 +60,7 @@ def _with_one_key_per_field(node: Model | Record, plain: dict[Any, Any]) -> dict
     for field in node.fields if node.in_model else ():
         if field.info is not None and len(field.keys) == 1:
             key = field.keys[0]
-            aliases = [one for one in api.plain_aliases(field.info) if one == key or one not in written]
-            if values := [result.pop(one) for one in (*aliases, key) if one in result]:
+            aliases = [alias for alias in api.plain_aliases(field.info) if alias == key or alias not in written]
+            if values := [result.pop(alias) for alias in (*aliases, key) if alias in result]:
                 result[key] = values[0]  # the one that pydantic reads
     return result

@@ -101,7 +101,7 @@ class DatabaseStateStore(FullStateStore):
         self, grains: Sequence[ClusterIdentity], names: Sequence[str]
     ) -> Sequence[Mapping[str, bytes] | None]:
         shards = cast("IdentityStorage", self._storage).shards
-        locations = [(shard_of(key := key_form(one.kind, one.identity), shards), key) for one in grains]
+        locations = [(shard_of(key := key_form(grain.kind, grain.identity), shards), key) for grain in grains]
         if self._batching is None:
             return await look_at_each([self._storage.open(*location) for location in locations], names)
         by_shard = defaultdict[int, list[str]](list)

@@ -96,7 +96,7 @@ class DeclaredStateLoader:
                 pass  # checked at the first activation, or when a subclass binds the type
             except (ValueError, TypeError) as error:
                 reject(cls, attribute, None, str(error).removeprefix(f"{declaration._what}: "))
-        for index in (one for declaration in taken.values() for one in declaration._field_indexes):
+        for index in (index for declaration in taken.values() for index in declaration._field_indexes):
             if index._attribute in taken:
                 reject(cls, index._attribute, None, f"it has the stored name of {taken[index._attribute]._what}")
             try:
@@ -217,7 +217,14 @@ class DeclaredStateLoader:
     ) -> PageValues:
         """The reader of `state` for the pages of a search. Raises TypeError unless that is a `State` of the class."""
         given = state._what if isinstance(state, Declaration) else f"a {type(state).__name__}"
-        found: Any = next((one for one in declarations_of(cls) if one._is_value and one._what == given), None)
+        found: Any = next(
+            (
+                declaration
+                for declaration in declarations_of(cls)
+                if declaration._is_value and declaration._what == given
+            ),
+            None,
+        )
         if found is None:
             raise TypeError(f"page: values is {given}; expected a State of the class, as in {cls.__qualname__}.data")
         return PageValues(indexes_of(cls), search, found, caller, read)
@@ -324,7 +331,9 @@ class DeclaredStateLoader:
     ) -> StatesSeen:
         """Read a grain's state for an operator, without changing it. `grain` is None if it is not active."""
         declarations = declarations_of(cls)
-        is_loaded = session_of(grain) is not None and all(hasattr(grain, one._attribute) for one in declarations)
+        is_loaded = session_of(grain) is not None and all(
+            hasattr(grain, declaration._attribute) for declaration in declarations
+        )
         reader = StateReader(
             identity,
             system,

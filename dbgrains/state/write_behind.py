@@ -189,7 +189,9 @@ class WriteBehind:
                 break
             session = self._sweep.popleft() if self._sweep else self._schedule.first()
             if session in self._schedule:
-                size += sum(len(one.last_valid.payload or b"") for one in session.values if one.last_valid is not None)
+                size += sum(
+                    len(value.last_valid.payload or b"") for value in session.values if value.last_valid is not None
+                )
                 self._start(session)
         await asyncio.sleep(0 if count > 0 else SLOT_POLL_S)
 

@@ -117,12 +117,12 @@ def read_failed_writes(cluster: Cluster) -> Iterable[Sample]:
 
 
 def read_databases(cluster: Cluster) -> Iterable[Sample]:
-    return [({"database": one.database}, float(not one.error)) for one in DATABASES.require(cluster).latest()]
+    return [({"database": status.database}, float(not status.error)) for status in DATABASES.require(cluster).latest()]
 
 
 def read_database_memory(cluster: Cluster) -> Iterable[Sample]:
     statuses = DATABASES.require(cluster).latest()
-    return [({"database": one.database}, one.memory_ratio) for one in statuses if one.memory_ratio]
+    return [({"database": status.database}, status.memory_ratio) for status in statuses if status.memory_ratio]
 
 
 def _hosted(cluster: Cluster) -> Iterable[HostedKind]:
@@ -210,7 +210,9 @@ def read_remote(*fields: str, label: str = "direction") -> Callable[[Cluster], I
         if cluster.remote is None:
             return []
         counts = cluster.remote.statistics
-        return [({label: one.rpartition("_")[2]} if len(fields) > 1 else {}, getattr(counts, one)) for one in fields]
+        return [
+            ({label: field.rpartition("_")[2]} if len(fields) > 1 else {}, getattr(counts, field)) for field in fields
+        ]
 
     return read
 
@@ -230,7 +232,9 @@ def _job_reports(cluster: Cluster) -> list[JobProblems]:
     """The cached health report of this member's reminder queues, if there is one."""
     if cluster.is_client or cluster.state is not ClusterState.RUNNING:
         return []
-    reports = (one._attached.health.latest() for one in cluster.extensions if isinstance(one, Reminders))
+    reports = (
+        extension._attached.health.latest() for extension in cluster.extensions if isinstance(extension, Reminders)
+    )
     return [report for report in reports if report is not None]
 
 
@@ -244,9 +248,9 @@ def read_backlog(value_of: Callable[[BacklogReport], float]) -> Callable[[Cluste
 
 def read_groups(value_of: Callable[[GroupBacklog], float]) -> Callable[[Cluster], Iterable[Sample]]:
     def read(cluster: Cluster) -> Iterable[Sample]:
-        groups = (one for report in _job_reports(cluster) if report.backlog for one in report.backlog.groups)
-        late = oldest_and_largest((one for one in groups if one.age_s >= GROUP_AGE_MIN_S), GROUP_LABELS_MAX)
-        return [({"group": one.group}, value_of(one)) for one in late]
+        groups = (backlog for report in _job_reports(cluster) if report.backlog for backlog in report.backlog.groups)
+        late = oldest_and_largest((backlog for backlog in groups if backlog.age_s >= GROUP_AGE_MIN_S), GROUP_LABELS_MAX)
+        return [({"group": backlog.group}, value_of(backlog)) for backlog in late]
 
     return read
 

@@ -36,7 +36,9 @@ async def page_of_workers(cluster: Cluster, port: int | None) -> bytes:
     _scraped_ports.setdefault(cluster, set()).add(port)
     query = ReportMetrics(port, server_id())
     address = cluster.member.address
-    others = [one for one in cluster.members if _host(one.address) == _host(address) and one.address != address]
+    others = [
+        member for member in cluster.members if _host(member.address) == _host(address) and member.address != address
+    ]
     pages = {address: own}
     silent = []
     for member, response in await Inspector(cluster, RESPONSE_S).ask_all(others, query, MetricsReport):

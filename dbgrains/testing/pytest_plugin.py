@@ -54,7 +54,9 @@ class SeededSimulation:
             *(found for check in (*PROTOCOL, *checks) for found in check(sim.history)),
         ]
         if violations:
-            pytest.fail(_failure_report(self.seed, sim, min(violations, key=lambda one: one.at)), pytrace=False)
+            pytest.fail(
+                _failure_report(self.seed, sim, min(violations, key=lambda violation: violation.at)), pytrace=False
+            )
         return result
 
 

@@ -328,7 +328,7 @@ class RedisServer(ServerContext):
         lines = []
         for name, value in settings.items():
             values = [value] if isinstance(value, str | int) else value
-            lines += [f"{name} {one}" for one in values]
+            lines += [f"{name} {value}" for value in values]
         return lines
 
     def _folder(self) -> Path:

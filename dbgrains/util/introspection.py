@@ -62,7 +62,7 @@ def type_hints(owner: Any, names: Mapping[str, object] | None = None, *, include
 def resolve(annotation: Any, owner: Any, names: Mapping[str, object] | None = None) -> Any:
     """Resolve the forward references in one annotation of `owner`. Raises NameError for an undefined name."""
     holder = type("holder", (), {"__annotations__": {"it": annotation}, "__module__": owner.__module__})
-    scope = {one.__name__: one for one in getattr(owner, "__type_params__", ())} | dict(names or {})
+    scope = {variable.__name__: variable for variable in getattr(owner, "__type_params__", ())} | dict(names or {})
     return typing.get_type_hints(holder, getattr(owner, "__globals__", None), scope, include_extras=True)["it"]
 
 
@@ -93,7 +93,7 @@ def objects_named_by(function: Callable[..., object]) -> list[object]:
     except ValueError:  # a closure variable is not assigned yet
         return []
     found = [*names.nonlocals.values(), *names.globals.values()]
-    modules = [one for one in found if isinstance(one, ModuleType)]
+    modules = [item for item in found if isinstance(item, ModuleType)]
     return found + [vars(module)[name] for module in modules for name in names.unbound if name in vars(module)]
 
 
@@ -140,5 +140,5 @@ def attribute_count(instance: object, known: str) -> int:
 
     `vars` would give the object a `__dict__`, which takes 250 bytes for good.
     """
-    values = [one for one in gc.get_referents(instance) if one is not type(instance)]
-    return sum(len(one) if type(one) is dict and known in one else 1 for one in values)
+    values = [referent for referent in gc.get_referents(instance) if referent is not type(instance)]
+    return sum(len(value) if type(value) is dict and known in value else 1 for value in values)

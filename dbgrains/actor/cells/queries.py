@@ -35,7 +35,7 @@ def waiting_callbacks(cell: Cell) -> list[object]:
     if (rare := cell._rare) is None:
         return []
     waiting = (*(rare.reentering or ()), *(rare.urgent or ()))
-    return [one.callback for one in waiting if isinstance(one, Continuation)]
+    return [waiter.callback for waiter in waiting if isinstance(waiter, Continuation)]
 
 
 def has_kept_sender(cell: Cell) -> bool:

@@ -451,7 +451,7 @@ class TurnCell(Cell):
         sender.respond = self._send_response
         if self.fence is None or not isinstance(message, MessageBatch):
             return message
-        return MessageBatch(tuple(one._replace(sender=self._fenced_sender(one.sender)) for one in message.envelopes))
+        return MessageBatch(tuple(part._replace(sender=self._fenced_sender(part.sender)) for part in message.envelopes))
 
     def _may_shed(self, message: object) -> bool:
         """True if `message` may be shed or held, so that its turn must not start inline."""

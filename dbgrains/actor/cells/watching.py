@@ -43,26 +43,26 @@ class Watching:
 
     def add(self, pid: PID) -> None:
         """Watch an actor. This replaces an earlier watch of it, unless that watch has already fired."""
-        for one in self._of(pid):
-            if one.why is None:
-                self.take(one)
+        for watch in self._of(pid):
+            if watch.why is None:
+                self.take(watch)
         key = key_of(self._registry, pid)
         self._by_key.setdefault(key, []).append(Watched(key, pid))
 
     def remove(self, pid: PID) -> bool:
         """Remove all watches of an actor, including those that have fired. Returns False if there were none."""
         watches = self._of(pid)
-        for one in watches:
-            self.take(one)
+        for watch in watches:
+            self.take(watch)
         return bool(watches)
 
     def ended(self, pid: PID, why: TerminatedWhy) -> Watched | None:
         """Record that an actor has terminated. Returns its watch, or None if the watcher needs no notification."""
         watches = self._of(pid)
-        watched = next((one for one in watches if one.why is None), None)
+        watched = next((watch for watch in watches if watch.why is None), None)
         if watched is None:
             return None
-        if why is TerminatedWhy.NOT_FOUND and any(one.why is not None for one in watches):
+        if why is TerminatedWhy.NOT_FOUND and any(watch.why is not None for watch in watches):
             self.take(watched)  # watched again while its `Terminated` was still queued
             return None
         watched.why = why
@@ -80,12 +80,14 @@ class Watching:
 
     @property
     def pids(self) -> list[PID]:
-        return [one.pid for watches in self._by_key.values() for one in watches]
+        return [watch.pid for watches in self._by_key.values() for watch in watches]
 
     def _of(self, pid: PID) -> list[Watched]:
         key = key_of(self._registry, pid)
         remote_address, _ = key  # empty for a local actor
-        return [one for one in self._by_key.get(key, ()) if not remote_address or may_be_of_one_process(one.pid, pid)]
+        return [
+            watch for watch in self._by_key.get(key, ()) if not remote_address or may_be_of_one_process(watch.pid, pid)
+        ]
 
     def __len__(self) -> int:
         return len(self._by_key)

@@ -171,7 +171,7 @@ def _common_headers(envelopes: Sequence[Envelope]) -> Headers | None:
     """Identify the sender if one actor has sent the whole batch, so that an actor's own timers do not reset its idle
     time.
     """
-    cells = {one.headers.cell if type(one.headers) is FencedHeaders else None for one in envelopes}
+    cells = {envelope.headers.cell if type(envelope.headers) is FencedHeaders else None for envelope in envelopes}
     cell = cells.pop()
     if cells or cell is None:  # there are several senders, or the only one is unknown
         return None

@@ -259,8 +259,8 @@ class RouterCell(ActorCell):
         """The routees that name the same actor as `pid`, although their address or member ID may differ."""
         key = key_of(self._system.registry, pid)
         remote_address, _ = key  # empty for a local actor
-        same_name = (one for one in self.routees.pids if key_of(self._system.registry, one) == key)
-        return tuple(one for one in same_name if not remote_address or may_be_of_one_process(one, pid))
+        same_name = (routee for routee in self.routees.pids if key_of(self._system.registry, routee) == key)
+        return tuple(routee for routee in same_name if not remote_address or may_be_of_one_process(routee, pid))
 
 
 class _SharedRequest:

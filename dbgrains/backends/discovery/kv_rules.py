@@ -215,8 +215,8 @@ def is_older(snapshot: Snapshot, before: Snapshot) -> bool:
     if now is not None and then is not None and now.generation == then.generation and now.number < then.number:
         return True
     return any(
-        id in before.registrations and one.beats < before.registrations[id].beats
-        for id, one in snapshot.registrations.items()
+        id in before.registrations and registration.beats < before.registrations[id].beats
+        for id, registration in snapshot.registrations.items()
     )
 
 

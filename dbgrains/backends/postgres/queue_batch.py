@@ -126,7 +126,7 @@ class ChangeBatches:
     async def apply(self, queue: int, changes: Sequence[ReminderChange]) -> None:
         if self._pool.reads_committed:
             request = _QueueChanges(queue, changes, pinned_epoch())
-            size = sum(len(one.after.plan) for one in changes if one.after is not None)
+            size = sum(len(change.after.plan) for change in changes if change.after is not None)
             with pinned(None):  # the batch's task must not inherit the pin
                 if await self._group.write(request, values=len(changes), size=size):
                     return
@@ -137,24 +137,36 @@ class ChangeBatches:
         async with self._pool.connection() as connection:
             requests = batch.seal()
             # A statement can change a row only once, so it takes only the first request of each queue.
-            first = {one.queue: one for one in reversed(requests)}
-            if len(first) < 2 or not await self._pool.is_in_epochs(connection, [one.epoch for one in requests]):
+            first = {request.queue: request for request in reversed(requests)}
+            if len(first) < 2 or not await self._pool.is_in_epochs(connection, [request.epoch for request in requests]):
                 return [False] * len(requests)
-            changes = [change for one in first.values() for change in one.changes]
+            changes = [change for request in first.values() for change in request.changes]
             sql, arguments = _statement_for(changes, EXCLUSIVE_IF_FREE)
             locked = _locked_queues(await self._statements.try_batch(connection, sql, list(first), arguments))
-        return [one.queue in locked and first[one.queue] is one for one in requests]
+        return [request.queue in locked and first[request.queue] is request for request in requests]
 
 
 def _statement_for(changes: Sequence[ReminderChange], lock: str) -> tuple[str, Sequence[object]]:
     """The SQL that applies the changes, and its arguments."""
     ended = [change.before for change in changes if change.after is None]
     kept = [
-        (one.before.grain, one.before.name, one.before.version, after.due_us, one.at_us, after.plan, after.progress)
-        for one in changes
-        if (after := one.after) is not None
+        (
+            change.before.grain,
+            change.before.name,
+            change.before.version,
+            after.due_us,
+            change.at_us,
+            after.plan,
+            after.progress,
+        )
+        for change in changes
+        if (after := change.after) is not None
     ]
-    of_ended = [one.grain for one in ended], [one.name for one in ended], [one.version for one in ended]
+    of_ended = (
+        [change.grain for change in ended],
+        [change.name for change in ended],
+        [change.version for change in ended],
+    )
     steps = f"{_DELETE_ENDED}, {_UPDATE_KEPT}" if kept else _DELETE_ENDED
     return locking(lock, steps), (*of_ended, *zip(*kept, strict=True))
 

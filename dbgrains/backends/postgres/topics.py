@@ -295,13 +295,13 @@ class PostgresSubscriberStore:
             found = await connection.fetchval(f"WITH {_LOCKED} SELECT epoch FROM known", *row_key)
             if found == epoch:
                 if removed:
-                    await connection.execute(_REMOVE, *row_key, [one.key for one in removed])
+                    await connection.execute(_REMOVE, *row_key, [subscription.key for subscription in removed])
                 await self._add(connection, row_key, added)
         return changed(found, epoch)
 
     @staticmethod
     async def _add(connection: Connection, row_key: tuple[str, str], added: Sequence[TopicSubscription]) -> None:
-        last = {one.key: one.guarantee for one in added}
+        last = {subscription.key: subscription.guarantee for subscription in added}
         if last:
             await connection.execute(_ADD, *row_key, list(last), list(last.values()))
 
@@ -309,10 +309,14 @@ class PostgresSubscriberStore:
         rows = await self.pool.fetch(
             f"SELECT subscriber, guarantee FROM dbgrains_subscribers WHERE {_OF_TOPIC} AND subscriber = ANY($3)",
             *self.row_key(topic),
-            [one.key for one in subscriptions],
+            [subscription.key for subscription in subscriptions],
         )
         known = {row[0]: row[1] for row in rows}
-        return [index for index, one in enumerate(subscriptions) if known.get(one.key) != one.guarantee]
+        return [
+            index
+            for index, subscription in enumerate(subscriptions)
+            if known.get(subscription.key) != subscription.guarantee
+        ]
 
     async def restore(self, topic: str, epoch: int, subscriptions: Sequence[TopicSubscription]) -> Changed:
         row_key = self.row_key(topic)

@@ -105,7 +105,7 @@ def _parse(text: object) -> PostgresUrl:
     return PostgresUrl(
         location="address not shown; write any @ in the URL's password as %40" if is_ambiguous else address_for_logs,
         dsn=dsn(hosts, parameters),
-        host_dsns=tuple(dsn(*one) for one in _split_hosts(hosts, parameters)),
+        host_dsns=tuple(dsn(*host) for host in _split_hosts(hosts, parameters)),
         options=options,
         files={key: parameters[key] for key in _FILES if key in parameters},
         sslmode=parameters.get("sslmode"),

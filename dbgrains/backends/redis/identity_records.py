@@ -154,7 +154,7 @@ class RedisActivationRecords(RedisStorageBase):
 
     async def keys_of(self, shard: int, member: str, cursor: int) -> tuple[int, list[str]]:
         next_cursor, listed = await self._command("SSCAN", self._keys[shard].index(member), cursor, "COUNT", PAGE)
-        return int(next_cursor), [as_text(one) for one in listed]
+        return int(next_cursor), [as_text(item) for item in listed]
 
     async def leave(self, shard: int, member: str, nonce: str) -> bool:
         keys = self._keys[shard]
@@ -197,7 +197,7 @@ class RedisActivationRecords(RedisStorageBase):
         reply = sweep_reply(
             await self._run(
                 "sweep",
-                [*keys.head, keys.index(owner), *(keys.record(as_text(one)) for one in batch)],
+                [*keys.head, keys.index(owner), *(keys.record(as_text(item)) for item in batch)],
                 (owner, microseconds(grace_s), self._quarantine_us, self._gap_us),
                 weight=len(batch) + 1,
             )

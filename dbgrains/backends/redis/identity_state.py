@@ -275,8 +275,10 @@ class RedisStateRecords(RedisStorageBase):
 
 def _stores_data(write: Write) -> bool:
     """False if the write only removes."""
-    payloads = [*write.values.values(), *(value for one in write.maps.values() for value in one.entries.values())]
-    return any(one is not None for one in payloads) or any(one.at_us is not None for one in write.reminders.values())
+    payloads = [*write.values.values(), *(value for change in write.maps.values() for value in change.entries.values())]
+    return any(payload is not None for payload in payloads) or any(
+        reminder.at_us is not None for reminder in write.reminders.values()
+    )
 
 
 def _may_outdate_itself(write: Write) -> bool:
@@ -284,4 +286,4 @@ def _may_outdate_itself(write: Write) -> bool:
 
     A write that fails in a batch is resent alone to get its error. This one would then look like a harmless duplicate.
     """
-    return bool(write.maps or write.index) and any(one.before is not None for one in write.reminders.values())
+    return bool(write.maps or write.index) and any(reminder.before is not None for reminder in write.reminders.values())

@@ -92,31 +92,31 @@ def members(address: Address, as_json: AsJson = False) -> None:
                 say(f"Give --redis (or {REDIS_VARIABLE}) if the members use Redis, and omit it if not.", stderr=True)
         for line in _differences(found):
             say(line)
-    sys.exit(EXIT_GOOD if found and all(one["error"] is None for one in found) else EXIT_PROBLEM_FOUND)
+    sys.exit(EXIT_GOOD if found and all(member["error"] is None for member in found) else EXIT_PROBLEM_FOUND)
 
 
 def _member_table(cluster: str, found: list[_MemberRow]) -> FittingTable:
     shown = table(
         f"{counted(len(found), 'member')} of {cluster}", "member", "?address", "state", "?>uptime", ">grains", "kinds"
     )
-    for one in found:
-        hosted = {kind: count for kind, count in sorted(one["activations"].items()) if not is_system_kind(kind)}
+    for member in found:
+        hosted = {kind: count for kind, count in sorted(member["activations"].items()) if not is_system_kind(kind)}
         kinds = ", ".join(f"{kind} {count:,}" if count else kind for kind, count in hosted.items())
-        up = "" if one["up_s"] is None else duration(one["up_s"])
-        state = str(one["state"]) if one["error"] is None else f"no response: {one['error']}"
-        grains = f"{sum(hosted.values()):,}" if one["error"] is None else ""
-        registered = ", ".join(kind for kind in one["kinds"] if not is_system_kind(kind))
-        shown.add_row(short_id(one["id"]), one["address"], state, up, grains, kinds or registered)
+        up = "" if member["up_s"] is None else duration(member["up_s"])
+        state = str(member["state"]) if member["error"] is None else f"no response: {member['error']}"
+        grains = f"{sum(hosted.values()):,}" if member["error"] is None else ""
+        registered = ", ".join(kind for kind in member["kinds"] if not is_system_kind(kind))
+        shown.add_row(short_id(member["id"]), member["address"], state, up, grains, kinds or registered)
     return shown
 
 
 def _differences(members: list[_MemberRow]) -> list[str]:
     """List each version difference once. During an upgrade, every pair of an old and a new member reports it."""
     pairs: dict[str, list[str]] = {}
-    for one in members:
-        for told in one["differences"]:
+    for member in members:
+        for told in member["differences"]:
             peer, _, text = told.partition(": ")
-            pairs.setdefault(text, []).append(f"{one['id']} differs from {peer}: {text}")
+            pairs.setdefault(text, []).append(f"{member['id']} differs from {peer}: {text}")
     return [told[0] if len(told) == 1 else f"{told[0]} ({len(told)} pairs of members)" for told in pairs.values()]
 
 
@@ -251,9 +251,9 @@ async def _activations(address: Address, kind: str, name: str, limit: int) -> _L
         for member in chosen:
             try:
                 told = await observer.ask(member, DescribeMember(), MemberDescription)
-                for one, count in told.activations.items():
-                    if kind in ("", one):
-                        counts[one] = counts.get(one, 0) + count
+                for kind_name, count in told.activations.items():
+                    if kind in ("", kind_name):
+                        counts[kind_name] = counts.get(kind_name, 0) + count
                 rows += await _listed(observer, member, kind, limit)
             except DbgrainsError as error:
                 errors[member.id] = str(error)

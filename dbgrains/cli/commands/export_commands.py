@@ -258,7 +258,7 @@ def _reminders_of(program: Cluster) -> ListedReminders | None:
 
 
 def _topics_extension(program: Cluster) -> Topics:
-    return next((one for one in program.extensions if isinstance(one, Topics)), Topics())
+    return next((extension for extension in program.extensions if isinstance(extension, Topics)), Topics())
 
 
 def _topics_of(program: Cluster) -> TopicDatabase | None:

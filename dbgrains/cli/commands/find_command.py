@@ -111,7 +111,7 @@ async def _find_values(
 
     assert address.program is not None
     cls: Any = class_of(address.program, asked.kind)
-    states = {name: one for name, one in states_of(cls, address.program).items() if not one.is_collection}
+    states = {name: state for name, state in states_of(cls, address.program).items() if not state.is_collection}
     if attribute not in states:
         raise ConfigError(f"--values: got {attribute!r:.80}; expected one of the States {', '.join(states)}")
     try:

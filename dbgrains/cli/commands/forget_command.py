@@ -115,7 +115,7 @@ async def _forget(address: Address, kind: str, identities: Sequence[str]) -> int
     async with observing(address) as observer:
         observer.check_hosted(kind)
         for done in range(0, len(identities), CONCURRENCY):
-            deletions = (_forget_one(observer, kind, one) for one in identities[done : done + CONCURRENCY])
+            deletions = (_forget_one(observer, kind, identity) for identity in identities[done : done + CONCURRENCY])
             for result in await asyncio.gather(*deletions, return_exceptions=True):
                 if isinstance(result, DbgrainsError) and done:
                     raise ClusterStateError(f"stopped after {done:,} grains: {result}. Repeat the command") from result

@@ -180,11 +180,11 @@ def _show_backlog(backlog: BacklogReport) -> None:
         at_least = "at least " if backlog.is_partial else ""
         groups = oldest_and_largest(backlog.groups, GROUPS_SHOWN)
         shown = table(f"Backlog: {at_least}{backlog.count:,}", "group", ">waiting", ">longest wait")
-        for one in groups:
-            name = one.group or Text("(no group)", style="italic")
-            shown.add_row(name, f"{at_least}{one.count:,}", str(timedelta(seconds=one.age_s)))
+        for group_backlog in groups:
+            name = group_backlog.group or Text("(no group)", style="italic")
+            shown.add_row(name, f"{at_least}{group_backlog.count:,}", str(timedelta(seconds=group_backlog.age_s)))
         console().print(shown)
-        if others := backlog.count - sum(one.count for one in groups):
+        if others := backlog.count - sum(shown.count for shown in groups):
             say(f"Other groups have {others:,}.")
     if backlog.is_partial:
         say("Not all of the backlog was counted: it is very long, or a member has not reported its part.")

@@ -132,10 +132,16 @@ def _lost(member: LostMember) -> str:
     return f"{short_id(member.id)} failed at {when}: {member.reason}"
 
 
-def _bottleneck(one: Bottleneck) -> str:
-    does = "" if one.runs_for_s is None else f" has been running {one.method} for {duration(one.runs_for_s)}"
-    victim = "" if one.victim is None else f", {one.victim.kind}/{one.victim.identity:.60} among them"
-    return f"{one.kind}/{one.identity:.60}{does}; waiting for it: {one.waiting:,}{victim}"
+def _bottleneck(bottleneck: Bottleneck) -> str:
+    does = (
+        ""
+        if bottleneck.runs_for_s is None
+        else f" has been running {bottleneck.method} for {duration(bottleneck.runs_for_s)}"
+    )
+    victim = (
+        "" if bottleneck.victim is None else f", {bottleneck.victim.kind}/{bottleneck.victim.identity:.60} among them"
+    )
+    return f"{bottleneck.kind}/{bottleneck.identity:.60}{does}; waiting for it: {bottleneck.waiting:,}{victim}"
 
 
 def _members(view: ClusterView, rows: int | None) -> FittingTable:
@@ -221,9 +227,13 @@ def _workflows(view: ClusterView, run_counts: Mapping[str, Counts]) -> FittingTa
         return ", ".join(f"{counts[state]:,} {state}" for state in ALARMS if counts.get(state))
 
     found = table("workflows", "workflow", ">starts/s", ">declined runs", "problem")
-    for one in sorted(view.application.workflows, key=lambda one: (not problems(one.name), -one.starts_per_s))[:ROWS]:
-        declined = f"{run_counts[one.name]['declined']:,}" if one.name in run_counts else "…"
-        found.add_row(one.name, rate(one.starts_per_s) if view.measured_s else "…", declined, problems(one.name))
+    for workflow in sorted(view.application.workflows, key=lambda row: (not problems(row.name), -row.starts_per_s))[
+        :ROWS
+    ]:
+        declined = f"{run_counts[workflow.name]['declined']:,}" if workflow.name in run_counts else "…"
+        found.add_row(
+            workflow.name, rate(workflow.starts_per_s) if view.measured_s else "…", declined, problems(workflow.name)
+        )
     return found
 
 

@@ -92,20 +92,20 @@ def topics(
         found = carry_out(lambda: _topics(address), as_json=as_json, if_denied=EXIT_PROBLEM_FOUND)
         rows = found.topics
         if as_json:
-            show_json([msgspec.to_builtins(one.row) | {"member_id": one.member_id} for one in rows])
+            show_json([msgspec.to_builtins(hosted.row) | {"member_id": hosted.member_id} for hosted in rows])
         else:
             shown = table(
                 f"{counted(len(rows), 'active topic')} of {address.cluster}",
                 "topic", ">subscribers", ">lag", ">retained", "?member",
             )  # fmt: skip
-            for one in rows:
-                row = msgspec.to_builtins(one.row)
+            for hosted_topic in rows:
+                row = msgspec.to_builtins(hosted_topic.row)
                 numbers = (f"{row[name]:,}" for name in ("subscribers", "unfinished", "kept"))
-                shown.add_row(row["name"], *numbers, short_id(one.member_id))
+                shown.add_row(row["name"], *numbers, short_id(hosted_topic.member_id))
             console().print(shown)
         if "topics" in found.partial:
             typer.echo("Only the topics with the most lag are listed. Name another one to inspect it.", err=as_json)
-        if silent := [one.id for one in found.members if one.error]:
+        if silent := [member.id for member in found.members if member.error]:
             typer.echo(f"The topics of members that did not answer are missing: {', '.join(silent)}", err=as_json)
         sys.exit(EXIT_GOOD if rows else EXIT_PROBLEM_FOUND)
 
@@ -147,9 +147,11 @@ def _show_dead_letters(letters: list[DeadLetterRow], *, as_json: bool) -> None:
         show_json(msgspec.to_builtins(letters))
         return
     shown = table(counted(len(letters), "dead letter"), "position", "?time", "topic", "subscriber", "error", "?message")
-    for one in letters:
-        message = f"{one.type} {msgspec.json.encode(one.message).decode():.200}"
-        shown.add_row(one.position, f"{one.at:%Y-%m-%d %H:%M:%S}", one.topic, one.subscriber, one.error, message)
+    for letter in letters:
+        message = f"{letter.type} {msgspec.json.encode(letter.message).decode():.200}"
+        shown.add_row(
+            letter.position, f"{letter.at:%Y-%m-%d %H:%M:%S}", letter.topic, letter.subscriber, letter.error, message
+        )
     console().print(shown)
 
 
@@ -166,7 +168,7 @@ async def _dead_letters(address: Address, topic: str, start: str, limit: int) ->
 async def _redeliver(address: Address, topic: str, start: str, limit: int, which: str, as_json: bool) -> bool:
     """Redeliver in order, and print each result immediately."""
     letters = await _dead_letters(address, topic, start, limit if which == "all" else 0)
-    positions = [one.position for one in letters if which in ("all", one.position)]
+    positions = [letter.position for letter in letters if which in ("all", letter.position)]
     if which != "all" and not positions:
         raise ConfigError(f"--redeliver: --dead-letters lists no {which!r:.80}. It may have been redelivered already")
     failed = 0

@@ -127,7 +127,7 @@ async def check_all(
             report.add(await checker.predict(run, time.time_ns() // 1000))
             show_progress(report.checked)
     problems = EntryChecker(checker.program, checker.hosts, entries).problems()
-    report.entries = [one async for one in problems if workflow in ("", one.calls)]
+    report.entries = [problem async for problem in problems if workflow in ("", problem.calls)]
     return report
 
 

@@ -242,7 +242,7 @@ async def _count(runs: RunInspector) -> _Report:
         for cause in (*CAUSES, "unhosted")
         if by_state[cause]
     ]
-    has_problem = any(one.get(alarm) for one in counts.values() for alarm in ALARMS)
+    has_problem = any(by_status.get(alarm) for by_status in counts.values() for alarm in ALARMS)
     return _Report(counts, [shown, *notes], has_problem=has_problem)
 
 

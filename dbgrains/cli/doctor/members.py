@@ -52,7 +52,7 @@ async def examine_members(address: Address) -> list[Finding]:
                     )
                     for text in description.differences
                 ]
-        explained = asyncio.gather(*(_explain(observer, *one) for one in silent))
+        explained = asyncio.gather(*(_explain(observer, *member) for member in silent))
         unreachable, stores, schemas, jobs, runs = await asyncio.gather(
             explained,
             examine_member_stores(observer, responding),

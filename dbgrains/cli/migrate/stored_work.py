@@ -25,7 +25,7 @@ async def check_work(backend: ExportBackend, runs: RunChecker, work: WorkCheck) 
     await check_python()
     report = await check_all(runs, _checked_runs(backend, work), _CheckedEntries(backend, runs, work))
     for run in report.runs:
-        if warning := next((one for one in run.warnings if one.endswith(RENAMED_FIELD.message)), None):
+        if warning := next((warning for warning in run.warnings if warning.endswith(RENAMED_FIELD.message)), None):
             work.count_renamed_field(RunName.parse(run.id).kind, warning, run.id)
     if backend.topics is not None:
         await _check_topics(backend.topics, work)

@@ -112,7 +112,7 @@ def _put(address: Address, path: str, options: Options, *, as_json: bool) -> NoR
         if as_json:
             differences.append({"grain": grain, "differences": found})
             return
-        for line in (grain, *(f"  {one}" for one in found)):
+        for line in (grain, *(f"  {item}" for item in found)):
             print(one_line_of_json(line), file=out)
 
     async def run() -> Result:

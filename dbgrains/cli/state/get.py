@@ -45,7 +45,7 @@ def class_of(program: Cluster, kind: str) -> type:
     """The class that declares a kind's state. Raises ConfigError."""
     cls: type | None = program.kinds[kind].class_with_states if kind in program.kinds else None
     if cls is None or kind not in application_kinds(program):
-        kinds = sorted(name for name, one in application_kinds(program).items() if one.class_with_states is not None)
+        kinds = sorted(name for name, kind in application_kinds(program).items() if kind.class_with_states is not None)
         raise ConfigError(f"--program declares no state for kind {kind!r:.80}, only for: {', '.join(kinds) or 'none'}")
     return cls
 
@@ -88,7 +88,9 @@ async def _batches(
     if identity:
         yield await read_grains(backend, {key_form(kind, identity): collections})
         return
-    async for batch in scan_grains(backend, kind, lambda one: collections if one.identity.startswith(prefix) else None):
+    async for batch in scan_grains(
+        backend, kind, lambda grain: collections if grain.identity.startswith(prefix) else None
+    ):
         yield batch
 
 
@@ -116,7 +118,7 @@ async def _read(backend: ExportBackend, grain: ScannedGrain, collections: Collec
     """Read all entries, and start again if a write came in between."""
     attempts, name = 1, key_form(grain.identity.kind, grain.identity.identity)
     while True:
-        entries = {one: await grain.entries(one) for one in collections}
+        entries = {collection: await grain.entries(collection) for collection in collections}
         is_consistent = grain.is_whole or await grain.reader.stored() == grain.stored
         if is_consistent or attempts == ATTEMPTS:
             return _Read(grain, entries, is_consistent)

@@ -101,7 +101,7 @@ class WorkerProcesses:
             with _restoring_terminal() if self._stdin is None else nullcontext():
                 reloads = watching is not None
                 worker_numbers = self.query_ports.keys()
-                await asyncio.gather(*(self._keep_running(one, pipe, reloads=reloads) for one in worker_numbers))
+                await asyncio.gather(*(self._keep_running(number, pipe, reloads=reloads) for number in worker_numbers))
         finally:
             os.close(pipe)
             os.close(our_end)

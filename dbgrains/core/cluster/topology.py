@@ -127,7 +127,7 @@ class TopologyListener:
                 "member is lost again and again", **node.log_fields, peer=member.id, address=member.address,
                 no_grains_for_s=pause_s, help="check its log: grains that are activated there fail with it",
             )  # fmt: skip
-            oldest_id = min((one.id for one in node.topology.members), key=by_age, default=None)
+            oldest_id = min((member.id for member in node.topology.members), key=by_age, default=None)
             if node.member.id == oldest_id:  # every member sees the change, and one notice is enough
                 node.notify("a member flaps", f"{member.id} gets no grains for {pause_s:g} s: it failed repeatedly")
 
@@ -136,7 +136,7 @@ class TopologyListener:
         me = self._node.member
         if not _is_loopback(me):
             return
-        peer = next((one for one in joined if one.address and not _is_loopback(one)), None)
+        peer = next((member for member in joined if member.address and not _is_loopback(member)), None)
         if peer is not None:
             log.warning(
                 "others may not reach this member", **self._node.log_fields, address=me.address, peer=peer.address,
@@ -146,7 +146,11 @@ class TopologyListener:
     def unreachable(self) -> frozenset[str]:
         """The members that do not respond to this one's probes, or to which it cannot connect."""
         node, remote = self._node, self._node.remote
-        down = (one.id for one in node.topology.members if remote is not None and remote.is_down(one.address, one.id))
+        down = (
+            member.id
+            for member in node.topology.members
+            if remote is not None and remote.is_down(member.address, member.id)
+        )
         return node.gossiper.machine.unreachable.union(down)
 
     def present_member(self, member_id: str) -> Member | None:

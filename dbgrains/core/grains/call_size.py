@@ -29,7 +29,9 @@ def large_call_test(method: GrainMethod, scope: dict[str, object]) -> str:
     scope.update(dbgrains_bytes_call=method.bytes_call, dbgrains_bytes_reply=method.bytes_reply)
     scope.update(dbgrains_shared_reply=method.shared_reply)
     lengths = []
-    by_argument = [length_source(one.annotation, f"message.a{n}", scope) for n, one in enumerate(arguments.parameters)]
+    by_argument = [
+        length_source(parameter.annotation, f"message.a{n}", scope) for n, parameter in enumerate(arguments.parameters)
+    ]
     if any(by_argument):
         length = "len(message.payload) if type(message) is dbgrains_bytes_call else 0"
         for count, shared_call in method.shared_calls.items():

@@ -319,7 +319,7 @@ def with_own_defaults(function: Callable[..., object]) -> Callable[..., object]:
     """Copy mutable defaults for each call. Otherwise all grains in this process would share one default list."""
     # Look for the defaults only below dbgrains' own decorators. An application's decorator may supply the omitted
     # arguments itself, so it must not receive the defaults.
-    unwrapped = inspect.unwrap(function, stop=lambda one: not _passes_arguments_on(one))
+    unwrapped = inspect.unwrap(function, stop=lambda wrapper: not _passes_arguments_on(wrapper))
     defaults: tuple[object, ...] = getattr(unwrapped, "__defaults__", None) or ()
     if not any(map(_is_mutable, defaults)):
         return function
@@ -405,10 +405,14 @@ def _apply_stored_names(schema: dict[str, Any], annotation: object) -> None:
     # The name of a class's definition depends on the other classes in the schema, so let msgspec choose it again.
     annotations = [annotation, *(record.annotation for record in records)]
     references, _ = msgspec.json.schema_components(annotations, schema_hook=_schema_of_class, ref_template="{name}")
-    renames = {one["$ref"]: record.stored_names for one, record in zip(references[1:], records, strict=True)}
+    renames = {
+        reference["$ref"]: record.stored_names for reference, record in zip(references[1:], records, strict=True)
+    }
     for name, definition in schema.get("$defs", {}).items():
         if renamed := renames.get(name):
-            definition["properties"] = {renamed.get(key, key): one for key, one in definition["properties"].items()}
+            definition["properties"] = {
+                renamed.get(key, key): property_schema for key, property_schema in definition["properties"].items()
+            }
             definition["required"] = [renamed.get(key, key) for key in definition["required"]]
 
 
@@ -502,7 +506,7 @@ def length_source(annotation: object, value: str, names: dict[str, object], with
 
 def _members(annotation: object) -> tuple[object, ...]:
     if typing.get_origin(annotation) is typing.Union:
-        return tuple(member for one in typing.get_args(annotation) for member in _members(one))
+        return tuple(member for argument in typing.get_args(annotation) for member in _members(argument))
     if isinstance(annotation, typing.NewType):
         return _members(annotation.__supertype__)
     return (type(None) if annotation is None else annotation,)

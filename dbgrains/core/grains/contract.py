@@ -101,7 +101,9 @@ class GrainContract:
     @property
     def decorators(self) -> dict[str, str]:
         """By method: the decorators that callers act on. The fingerprint omits them."""
-        retried = {one.name: "@readonly or @idempotent" if one.repeatable else "" for one in self.methods.values()}
+        retried = {
+            method.name: "@readonly or @idempotent" if method.repeatable else "" for method in self.methods.values()
+        }
         return retried | dict.fromkeys(self.workflows, "@workflow")
 
     def register(self, serializers: Serializers, besides: Container[GrainMethod] = ()) -> None:
@@ -141,7 +143,7 @@ def _types_of(methods: Iterable[GrainMethod]) -> ContractTypes | None:
     try:
         for method in methods:
             if isinstance(method.arguments, TypedArguments):
-                parameters = tuple(describer.type_of(one.annotation) for one in method.arguments.parameters)
+                parameters = tuple(describer.type_of(parameter.annotation) for parameter in method.arguments.parameters)
                 result = method.result.annotation if isinstance(method.result, TypedValue) else None
                 described[method.name] = MethodTypes(parameters, describer.type_of(result))
     except Exception:  # noqa: BLE001 - evaluating an annotation can raise anything

@@ -105,7 +105,7 @@ class ContractReader:
         self._functions = dict(_methods_of(cls, bases))
         self._declarations = dict(_workflows_of(cls))
         self._workflows = {name: declared._function for name, declared in self._declarations.items()}
-        checked = {name: one.declaration.function for name, one in self._compiled.items()}
+        checked = {name: method.declaration.function for name, method in self._compiled.items()}
         for name, function in (self._functions | self._workflows).items():
             if checked.get(name) is not function:
                 _check_signature(cls, name, function)
@@ -290,7 +290,7 @@ def _warn_if_override_is_hidden(cls: type, name: str, function: Callable[..., ob
 
 def _workflows_of(cls: type) -> Iterator[tuple[str, WorkflowDeclaration]]:
     # Base classes come first, so that an override replaces the attribute that it overrides.
-    attributes = {name: one for owner in reversed(cls.__mro__) for name, one in vars(owner).items()}
+    attributes = {name: member for owner in reversed(cls.__mro__) for name, member in vars(owner).items()}
     for name, defined in attributes.items():
         if isinstance(defined, WorkflowDeclaration):
             yield name, defined

@@ -75,13 +75,17 @@ def check_implementation(cls: type, method: GrainMethod) -> None:
         "readonly": method.mode is TurnMode.SHARED,
         "reentrant": method.mode is TurnMode.FREE,
     }
-    ignored = frozenset(one for one in decorators_of(getattr(cls, method.attribute)) if not is_applied.get(one, True))
+    ignored = frozenset(
+        decorator for decorator in decorators_of(getattr(cls, method.attribute)) if not is_applied.get(decorator, True)
+    )
     _reject_any(cls, method.attribute, ignored, _REPEAT_IT)
 
 
 def is_abstract(method: object) -> bool:
     """True for an abstract method or workflow, whichever decorator comes first."""
-    return any(getattr(one, "__isabstractmethod__", False) for one in (method, getattr(method, "_function", None)))
+    return any(
+        getattr(candidate, "__isabstractmethod__", False) for candidate in (method, getattr(method, "_function", None))
+    )
 
 
 def _compare_with_interface(cls: type, name: str, same_kind: Container[type]) -> None:

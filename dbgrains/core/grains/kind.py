@@ -185,7 +185,9 @@ class ClusterKind:
         self.can_spawn = can_spawn
         self.local_affinity = local_affinity
         identities = map(identity_text, check_list(f"kind {name!r}: always", always, '"0", "1"'))
-        self.always = dict.fromkeys(check_name(f"kind {name!r}: always: an identity", one) for one in identities)
+        self.always = dict.fromkeys(
+            check_name(f"kind {name!r}: always: an identity", identity) for identity in identities
+        )
         """An ordered set."""
         strategy = member_strategy or (LeastActivationsStrategy() if self.always else RendezvousStrategy())
         self.member_strategy: MemberStrategy = LocalAffinityStrategy(strategy) if local_affinity else strategy
@@ -421,5 +423,5 @@ def _classes_in(hint: object) -> list[type]:
     if origin is Annotated:
         return _classes_in(get_args(hint)[0])
     if origin is Union:
-        return [cls for one in get_args(hint) for cls in _classes_in(one)]
+        return [cls for argument in get_args(hint) for cls in _classes_in(argument)]
     return [hint] if isinstance(hint, type) and hint not in (object, Any) else []

@@ -205,8 +205,10 @@ def _define(message: Any, definitions: dict[str, object]) -> None:
     properties: dict[str, object] = {}
     definitions[message.full_name] = {"type": "object", "properties": properties}
     for field in message.fields:
-        one = {"type": _TYPES[field.type]}
+        property_schema = {"type": _TYPES[field.type]}
         if field.message_type is not None:
             _define(field.message_type, definitions)
-            one = {"$ref": f"#/$defs/{field.message_type.full_name}"}
-        properties[str(field.number)] = {"type": "array", "items": one} if field.is_repeated else one
+            property_schema = {"$ref": f"#/$defs/{field.message_type.full_name}"}
+        properties[str(field.number)] = (
+            {"type": "array", "items": property_schema} if field.is_repeated else property_schema
+        )

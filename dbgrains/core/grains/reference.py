@@ -178,9 +178,14 @@ def attribute_of(cls: type, method: object, contract: GrainContract) -> str:
     name = str(getattr(method, "__name__", ""))
     if name in contract.methods and getattr(cls, name, None) is function:
         return name
-    found = [one for base in cls.__mro__ for one, value in vars(base).items() if value is function and callable(value)]
-    found = [one for one in found if one in contract.methods] or found
-    found = [one for one in found if getattr(cls, one) is function] or found
+    found = [
+        attribute
+        for base in cls.__mro__
+        for attribute, value in vars(base).items()
+        if value is function and callable(value)
+    ]
+    found = [reference for reference in found if reference in contract.methods] or found
+    found = [reference for reference in found if getattr(cls, reference) is function] or found
     return name if name in found or not found else found[0]
 
 

@@ -29,7 +29,7 @@ def _replaced(annotation: Any, variables: Mapping[object, object]) -> object:
         return variables.get(annotation, annotation)
     if isinstance(annotation, type) or not getattr(annotation, "__parameters__", ()):
         return annotation
-    return annotation[tuple(variables.get(one, one) for one in annotation.__parameters__)]
+    return annotation[tuple(variables.get(variable, variable) for variable in annotation.__parameters__)]
 
 
 def filled(annotation: object, variables: Mapping[object, object]) -> Any:

@@ -69,7 +69,7 @@ def digest_of(
 ) -> str | None:
     """A digest that is the same for equal messages in every process. None if a message cannot be compared."""
     try:
-        return sha256(_encoded([_comparable_message(one, serializers, serialize) for one in messages])).hexdigest()
+        return sha256(_encoded([_comparable_message(part, serializers, serialize) for part in messages])).hexdigest()
     except Exception:  # noqa: BLE001  a cyclic message, or an error in its class
         for cls in set(map(type, messages)):
             _warn_not_compared(cls.__module__, cls.__qualname__)
@@ -179,7 +179,7 @@ def _state_of(value: Any) -> object:
         _, arguments, *rest = value.__reduce_ex__(2)  # classes that are written in C have their data here
     except Exception:  # noqa: BLE001  unpicklable classes raise various errors
         return None
-    return [[one for one in arguments if one is not type(value)], rest[:1], state]
+    return [[argument for argument in arguments if argument is not type(value)], rest[:1], state]
 
 
 def _encoded(plain: object) -> bytes:

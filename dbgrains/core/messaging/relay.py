@@ -146,7 +146,7 @@ class MemberRequests:
         If all paths fail, raises the direct attempt's error, because a relay's error proves nothing about `member`.
         """
         deadline = self._now() + timeout_s
-        relays = [one for one in members if one.id not in (self._my_id, member.id)]
+        relays = [candidate for candidate in members if candidate.id not in (self._my_id, member.id)]
         paths = self._paths(member.id, relays)
         direct_error: RequestError | None = None
         while True:
@@ -199,7 +199,7 @@ class MemberRequests:
         relayed = self._relayed.get(member_id)
         if relayed is None:
             # Members that have left are dropped whenever an entry is added, which bounds the table.
-            present = {one.id for one in relays}
+            present = {relay.id for relay in relays}
             self._relayed = {id: entry for id, entry in self._relayed.items() if id in present}
             self._relayed[member_id] = _RelayedMember(self._now() + RETRY_DIRECT_S)
         elif relay is not None and relayed.relay == relay.id:

@@ -47,7 +47,7 @@ class Pool:
     def take(self, alias: str) -> Pooled | None:
         """Return the most recently used connection, or None if the caller should connect."""
         with self._lock:
-            found = next((one for one in reversed(self._idle_since) if one.alias == alias), None)
+            found = next((connection for connection in reversed(self._idle_since) if connection.alias == alias), None)
             if found:
                 del self._idle_since[found]
             return found
@@ -65,7 +65,9 @@ class Pool:
         while has_more:
             time.sleep(IDLE_S / 4)
             with self._lock:
-                expired = [one for one, since in self._idle_since.items() if time.monotonic() - since >= IDLE_S]
+                expired = [
+                    connection for connection, since in self._idle_since.items() if time.monotonic() - since >= IDLE_S
+                ]
                 for connection in expired:
                     del self._idle_since[connection]
                 has_more = self._is_expiring = bool(self._idle_since)

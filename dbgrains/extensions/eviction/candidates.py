@@ -37,7 +37,10 @@ def rank_of(cell: GrainCell) -> Rank:
 
 
 def _has_running_task(grain: object) -> bool:
-    return any(isinstance(one, asyncio.Task) and not one.done() for one in getattr(grain, "__dict__", {}).values())
+    return any(
+        isinstance(attribute, asyncio.Task) and not attribute.done()
+        for attribute in getattr(grain, "__dict__", {}).values()
+    )
 
 
 class Candidates:

@@ -83,7 +83,7 @@ class Evictor(NodePlugin):
             name: rules.KindSize(kind.active, kind.growth_near(Limit.ACTIVATIONS)) for name, kind in self._kinds.items()
         }
         surplus = self._slots.update(slots, count_max, sizes, has_rejected=has_rejected)
-        due = [(one, counts) for one, counts in ((rules.Plan(slots), surplus), (plan, new)) if one and counts]
+        due = [(scope, counts) for scope, counts in ((rules.Plan(slots), surplus), (plan, new)) if scope and counts]
         if due:
             self._is_evicting = True
             activator.run_until_closed(self._evict_all(due), "dbgrains eviction")

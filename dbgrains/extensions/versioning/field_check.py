@@ -64,7 +64,9 @@ def code_labels(kinds: Iterable[ClusterKind]) -> dict[str, str]:
     contracts = [kind.contract for kind in kinds if kind.contract is not None]
     labels = {CODE_LABEL: _hash_of(sorted(contract.fingerprint for contract in contracts))}
     for contract in contracts:
-        if any(_lacks_schema(one.shape) for method in contract.schemas.methods for one in method.parameters):
+        if any(
+            _lacks_schema(parameter.shape) for method in contract.schemas.methods for parameter in method.parameters
+        ):
             labels[TYPES_LABEL + contract.kind] = _hash_of(contract.shape.types)
     return labels
 
@@ -127,7 +129,7 @@ class FieldChecks:
         node = self._node
         if not self._is_started:
             return
-        for member_id in [one for one in self._introduced if node.topology.get(one) is not None]:
+        for member_id in [field for field in self._introduced if node.topology.get(field) is not None]:
             self._introduced.pop(member_id)[1].cancel()
         members = (*node.topology.members, *(member for member, _ in self._introduced.values()))
         newer = [member for member in members if is_older(node.member.id, member.id)]

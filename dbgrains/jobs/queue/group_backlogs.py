@@ -39,9 +39,9 @@ def add_up(reports: Sequence[BacklogReport | None]) -> BacklogReport:
     """The backlog of several members. None represents a member that has not reported its own."""
     known = [report for report in reports if report is not None]
     counts, ages_s = Counter[str](), Counter[str]()
-    for one in (one for report in known for one in report.groups):
-        counts[one.group] += one.count
-        ages_s[one.group] = max(ages_s[one.group], one.age_s)
+    for backlog in (reported for report in known for reported in report.groups):
+        counts[backlog.group] += backlog.count
+        ages_s[backlog.group] = max(ages_s[backlog.group], backlog.age_s)
     groups = [GroupBacklog(group, count, ages_s[group]) for group, count in counts.items()]
     # One member may have omitted its part of a group that another has listed.
     may_lack_parts = len(known) > 1 and any(report.unlisted for report in known)
@@ -51,7 +51,7 @@ def add_up(reports: Sequence[BacklogReport | None]) -> BacklogReport:
 
 def oldest_and_largest(groups: Iterable[GroupBacklog], limit: int) -> list[GroupBacklog]:
     """Up to `limit` groups, oldest first. Half are chosen by age, so that large groups cannot hide a small one."""
-    by_age = sorted(groups, key=lambda one: (-one.age_s, -one.count, one.group))
+    by_age = sorted(groups, key=lambda backlog: (-backlog.age_s, -backlog.count, backlog.group))
     oldest, others = by_age[: limit // 2], by_age[limit // 2 :]
     largest = nsmallest(limit - len(oldest), range(len(others)), key=lambda index: -others[index].count)
     return oldest + [others[index] for index in sorted(largest)]

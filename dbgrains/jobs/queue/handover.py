@@ -98,12 +98,14 @@ class Handover:
             return []
         now = self._cluster.system.now()
         self._forget_expired(now)
-        valid = (one for one in self._holds.values() if one.hold.queue == queue and self._is_alive(one.hold))
-        return [replace(one.hold, for_s=one.until - now) for one in valid]
+        valid = (held for held in self._holds.values() if held.hold.queue == queue and self._is_alive(held.hold))
+        return [replace(held.hold, for_s=held.until - now) for held in valid]
 
     def other_hosts(self) -> list[Member]:
         """The other members that can host a queue. Those that are leaving are not listed."""
-        return [one for one in self._cluster.member_list.select(QUEUE_KIND) if one.id != self._cluster.member_id]
+        return [
+            member for member in self._cluster.member_list.select(QUEUE_KIND) if member.id != self._cluster.member_id
+        ]
 
     def receive(self, hold: Hold) -> None:
         """Record another member's announcement. Its queue would otherwise stay inactive until the next check."""
@@ -142,11 +144,11 @@ class Handover:
         return known is None
 
     def _forget_expired(self, now: float) -> None:
-        self._holds = {key: one for key, one in self._holds.items() if one.until > now}
+        self._holds = {key: held for key, held in self._holds.items() if held.until > now}
 
     async def _ask_others(self, request: Hold | GetHolds) -> list[object]:
         """The reply or the error of each of the `other_hosts`."""
-        services = [PID(one.address, REMINDERS_ID, one.id) for one in self.other_hosts()]
+        services = [PID(host.address, REMINDERS_ID, host.id) for host in self.other_hosts()]
         requests = (self._cluster.system.root.request_async(service, request, REPLY_TIMEOUT_S) for service in services)
         return list(await asyncio.gather(*requests, return_exceptions=True))
 
@@ -249,7 +251,7 @@ class QueueDrain:
 
     async def _announce(self, receivers: list[ClusterIdentity], for_s: float) -> bool:
         self._has_announced = True
-        names = [(one.kind, one.identity) for one in receivers]
+        names = [(receiver.kind, receiver.identity) for receiver in receivers]
         hold = Hold(self._queue, self._node.member.id, self._number, names, for_s, self._is_leaving)
         return await self._handover.announce(hold)
 

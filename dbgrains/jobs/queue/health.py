@@ -84,7 +84,9 @@ class JobHealth:
 
     async def _collect(self) -> JobProblems:
         """Count the entries with each problem, and find the backlog's age: the longest wait of due work to start."""
-        report = JobProblems({one.value: 0 for one in JobProblem}, {one.value: [] for one in JobProblem}, 0.0)
+        report = JobProblems(
+            {problem.value: 0 for problem in JobProblem}, {problem.value: [] for problem in JobProblem}, 0.0
+        )
         for workflow in self._reminders.workflows.values():  # its steps may wait for a slot
             report.include_backlog(int(workflow.longest_wait_s()))
         async for row in self._not_running(report):

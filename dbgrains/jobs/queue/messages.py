@@ -187,7 +187,7 @@ class BacklogReport(msgspec.Struct, frozen=True):
     @property
     def unlisted(self) -> int:
         """The entries of the other groups."""
-        return self.count - sum(one.count for one in self.groups)
+        return self.count - sum(backlog.count for backlog in self.groups)
 
 
 class JobProblems(msgspec.Struct):

@@ -122,7 +122,7 @@ class ReminderService(TypedService):
     async def list_reminders(self, request: ListReminders) -> ReminderRows:
         store = self._reminders.store
         page, after = await read_page(store, request)
-        rows = [row_of(one) for one in page.reminders if not one.read()[1].over]
+        rows = [row_of(entry) for entry in page.reminders if not entry.read()[1].over]
         return ReminderRows(rows, page.next, store.queues, after)
 
     @serves(Action.LOOK, "reminders")

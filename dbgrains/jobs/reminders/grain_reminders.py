@@ -202,7 +202,7 @@ class GrainReminders:
         is_starting = isinstance(self._context.message, Started)
         # `on_started` may set the reminder again after its last due time. That is not an error.
         is_over = plan.until_us and (first_us > plan.until_us or (is_starting and now_us > plan.until_us))
-        is_bounded = any(one is not None for one in (at, until, times))
+        is_bounded = any(option is not None for option in (at, until, times))
         must_compare = is_recurring and (is_bounded or block is not None)  # otherwise the store's `keep` does that
         current = await self._current(block, name) if must_compare or (is_starting and not is_recurring) else None
         if must_compare and current is not None and current.plan == plan_text:
@@ -365,14 +365,17 @@ class GrainReminders:
 
     async def list(self) -> _Reminders:
         """The reminders of this grain, ordered by due time."""
-        entries = {one.name: one for one in await self._store.of_grain(self._grain)}
+        entries = {entry.name: entry for entry in await self._store.of_grain(self._grain)}
         for name, change in reminder_changes_of_group(self._context).items():
             entries.pop(name, None)
             if (entry := self._after(name, change)) is not None:
                 entries[name] = entry
-        plans = [(one, one.read()[0]) for one in entries.values()]
-        found = [one for one, plan in plans if plan.call is None and plan.method not in (FORGET, WAKE_UP)]
-        return sorted((one for one in map(reminder_of, found) if not one.over), key=lambda one: (one.due, one.name))
+        plans = [(entry, entry.read()[0]) for entry in entries.values()]
+        found = [reminder for reminder, plan in plans if plan.call is None and plan.method not in (FORGET, WAKE_UP)]
+        return sorted(
+            (reminder for reminder in map(reminder_of, found) if not reminder.over),
+            key=lambda reminder: (reminder.due, reminder.name),
+        )
 
     @contextmanager
     def _as_effect(self) -> Iterator[None]:
@@ -492,7 +495,7 @@ def _check_combination(what: str, **given: Any) -> None:
     if not {"every", "cron"} & set(named) and (more := {"until", "times"} & set(named)):
         raise ConfigError(f"{what}: {more.pop()}= is for recurring reminders; expected every= or cron= as well")
     times = (given["at"], given["until"])
-    if "zone" in named and "cron" not in named and all(one is None or one.tzinfo is not None for one in times):
+    if "zone" in named and "cron" not in named and all(moment is None or moment.tzinfo is not None for moment in times):
         raise ConfigError(
             f"{what}: zone= changes nothing here: every= and after= count elapsed time. For a time of day: "
             "cron='0 8 * * *'"

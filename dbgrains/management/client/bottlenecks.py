@@ -68,15 +68,15 @@ def find_bottlenecks(turns: Iterable[TurnRow], median_s: Mapping[tuple[str, str]
         _bottleneck(grain, blocking_turn, cycle, waiting_turns[grain], median_s)
         for grain, (blocking_turn, cycle) in longest_turns.items()
     ]
-    return sorted(found, key=lambda one: by_age(one, one.longest_s))
+    return sorted(found, key=lambda bottleneck: by_age(bottleneck, bottleneck.longest_s))
 
 
-def by_age(one: TurnRow | Bottleneck, age_s: float) -> tuple[int, str, str]:
+def by_age(row: TurnRow | Bottleneck, age_s: float) -> tuple[int, str, str]:
     """A sort key: oldest first, and by name within one second.
 
     Members measure the ages a few milliseconds apart, so sorting by age alone would reorder rows on each refresh.
     """
-    return -round(age_s), one.kind, one.identity
+    return -round(age_s), row.kind, row.identity
 
 
 def _follow_awaits(
@@ -91,13 +91,13 @@ def _follow_awaits(
             return grain, None, []
         # Of the grain's turns, prefer the awaited method, and then a turn that blocks it.
         method = awaited.method
-        next_turn = min(callee_turns, key=lambda one: (one.method != method, one.is_reentrant))
+        next_turn = min(callee_turns, key=lambda turn: (turn.method != method, turn.is_reentrant))
         if next_turn.is_hold and next_turn.awaits == AwaitedRow(path[-1].kind, path[-1].identity, path[-1].method):
             break  # the transaction waits only for a call of its own participant
         if next_turn in path:
             ring = path[path.index(next_turn) :]
-            worst = max(ring, key=lambda one: (one.runs_for_s, one.kind, one.identity))
-            return (worst.kind, worst.identity), worst, [f"{one.kind}/{one.identity}" for one in ring]
+            worst = max(ring, key=lambda turn: (turn.runs_for_s, turn.kind, turn.identity))
+            return (worst.kind, worst.identity), worst, [f"{turn.kind}/{turn.identity}" for turn in ring]
         path.append(next_turn)
     return (path[-1].kind, path[-1].identity), path[-1], []
 
@@ -111,7 +111,7 @@ def _bottleneck(
 ) -> Bottleneck:
     behind_holds = sum(turn.waiting for turn in victims if turn.is_hold)
     victims = [turn for turn in victims if not turn.is_hold]
-    victim = min(victims, key=lambda one: by_age(one, one.runs_for_s), default=None)
+    victim = min(victims, key=lambda victim: by_age(victim, victim.runs_for_s), default=None)
     longest_s = 0.0 if victim is None else victim.runs_for_s
     if cause is None:
         return Bottleneck(*grain, waiting=max(behind_holds, len(victims)), longest_s=longest_s, victim=victim)

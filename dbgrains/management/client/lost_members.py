@@ -51,5 +51,5 @@ def find_lost_members(events: Iterable[SharedEvent], present: Collection[str], n
             if before is None or before.reason == LEFT_SILENTLY:  # a block has a better reason
                 failed[event.about] = LostMember(id=event.about, at=event.at, reason=event.text, is_replaced=False)
         already_seen.add(event.about)
-    recent = [one for one in failed.values() if one.at > now - SHOWN_S]
-    return [msgspec.structs.replace(one, is_replaced=one.id in replaced) for one in reversed(recent)]
+    recent = [failure for failure in failed.values() if failure.at > now - SHOWN_S]
+    return [msgspec.structs.replace(member, is_replaced=member.id in replaced) for member in reversed(recent)]

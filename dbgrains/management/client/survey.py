@@ -241,7 +241,9 @@ class Survey:
             await asyncio.wait([task for _, task in asked.values()], timeout=SURVEY_TIMEOUT_S)
         responses = {member: self._take_response(member) for member in members}
         self._record_events(responses)
-        self._denial = next((one for one in responses.values() if isinstance(one, AccessDeniedError)), None)
+        self._denial = next(
+            (response for response in responses.values() if isinstance(response, AccessDeniedError)), None
+        )
         return merged(
             self._inspector.cluster.name, time.time(), responses, self._shared_events, self._workflows(), self._asked
         )
@@ -300,7 +302,7 @@ def merged(
     bottlenecks = find_bottlenecks(
         (row for report in reports for row in report.running), {(row.kind, row.method): row.p50_s for row in methods}
     )
-    blockers = [one for one in bottlenecks if one.longest_s > LONG_S]
+    blockers = [bottleneck for bottleneck in bottlenecks if bottleneck.longest_s > LONG_S]
     methods_max, topics_max = max(METHODS_MAX, asked.rows_max), max(GRAINS_MAX, asked.rows_max)
     topics = [
         (report.member_id, row, (row.name == asked.containing, row.unfinished, row.subscribers))
@@ -464,7 +466,9 @@ def _may_omit_long_turns(report: ActivityReport) -> bool:
 
 def _running(reports: list[ActivityReport], bottlenecks: list[Bottleneck]) -> list[Placed]:
     """The turns to show. A bottleneck comes before the turns that wait for it, even if those are older."""
-    ranks = {(one.kind, one.identity, one.method): rank for rank, one in enumerate(bottlenecks)}
+    ranks = {
+        (bottleneck.kind, bottleneck.identity, bottleneck.method): rank for rank, bottleneck in enumerate(bottlenecks)
+    }
 
     def order(placed: Placed) -> tuple[int, tuple[int, str, str]]:
         row: Any = placed.row

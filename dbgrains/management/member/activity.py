@@ -100,12 +100,14 @@ def notable_turns(system: ActorSystem) -> list[TurnRow]:
 def longest_lines(system: ActorSystem) -> list[GrainCell]:
     """The grains with the most queued messages, among those with the oldest turns."""
     looked_at = system.workers.longest_waiting(MAILBOXES_INSPECTED_MAX)
-    return nlargest(ROWS_MAX, [one for one in looked_at if isinstance(one, GrainCell) and one.box], key=waiting_count)
+    return nlargest(
+        ROWS_MAX, [cell for cell in looked_at if isinstance(cell, GrainCell) and cell.box], key=waiting_count
+    )
 
 
 def _rows_of(running: Iterable[object], now: float) -> list[TurnRow]:
     """A row for each turn of a grain, longest first. Turns of plain actors are skipped."""
-    return sorted((row for one in running if (row := _turn_row(one, now)) is not None), key=_age, reverse=True)
+    return sorted((row for turn in running if (row := _turn_row(turn, now)) is not None), key=_age, reverse=True)
 
 
 def _turn_row(running: object, now: float) -> TurnRow | None:
@@ -147,7 +149,7 @@ def _topics(cluster: CoreCluster, count: int, containing: str) -> list[TopicRow]
         if busiest := getattr(extension, "busiest", None):
             topics = busiest(count, containing)
             break
-    return [TopicRow(one.topic, len(one.subscribers), one.lag, one.log.retained_count) for one in topics]
+    return [TopicRow(topic.topic, len(topic.subscribers), topic.lag, topic.log.retained_count) for topic in topics]
 
 
 def _figures(cluster: CoreCluster) -> dict[str, dict[str, float]]:

@@ -81,7 +81,9 @@ class CallMeter:
         self._internal_kinds = internal_kind_names(kinds)
         self._around: dict[MethodHandler, Around] = {}
         """The installed timer of each method."""
-        self._receive_timers = {one.kind: self._measure(one.kind.name, "on_receive") for one in self._producers}
+        self._receive_timers = {
+            producer.kind: self._measure(producer.kind.name, "on_receive") for producer in self._producers
+        }
         self._seconds: deque[SecondOfCalls] = deque(maxlen=SECONDS_KEPT)
         self._second: SecondOfCalls | None = None
         """The current sample. None while sampling is off."""

@@ -124,7 +124,7 @@ class Comparison:
         self, node: Record, declared: Type, stored: Any, loaded: Any, path: str
     ) -> Iterator[Difference]:
         """The `declared` type of a TypedDict with extra items is a union of its class and a dict of those items."""
-        entries = next((one for one in members_of(declared) if isinstance(one, Entries)), None)
+        entries = next((member for member in members_of(declared) if isinstance(member, Entries)), None)
         if node.extra_items and not node.in_model and entries is not None:
             for key, item in node.extras_of(stored).items():
                 yield from self._compare(entries.value, item, loaded.get(key), path)

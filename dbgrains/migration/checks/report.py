@@ -75,7 +75,7 @@ class Report:
     def questions(self) -> list[Finding]:
         """A path that has a finding needs no question."""
         with_finding = {path for _, path, _ in self._findings}
-        return [one for one in self._with_totals(self._questions) if one.name not in with_finding]
+        return [question for question in self._with_totals(self._questions) if question.name not in with_finding]
 
     @property
     def outdated_by_state(self) -> dict[str, int]:

@@ -49,7 +49,9 @@ class StateCheck:
         }
         recorded = check.review.record.histories[kind].state_layouts
         self._recorded_names = {layout.subject.name for layout in recorded}
-        self.collection_names = sorted({one.subject.name for one in recorded if one.form in (Form.MAP, Form.LIST)})
+        self.collection_names = sorted(
+            {layout.subject.name for layout in recorded if layout.form in (Form.MAP, Form.LIST)}
+        )
         """The maps and lists that grains may have, now or from an earlier schema."""
 
     def _described_states(self) -> dict[str, DeclaredState]:
@@ -122,7 +124,7 @@ class StateCheck:
         state = self._states.get(name)
         if not isinstance(state, DeclaredMap | DeclaredList) or self._recorded_risks(name, Cause.FORM):
             # The code no longer has such a collection: it was removed, or a map has become a list, for example.
-            possible_successors = (one for one in self._states.values() if not isinstance(one, DeclaredValue))
+            possible_successors = (state for state in self._states.values() if not isinstance(state, DeclaredValue))
             return self._check_removed(name, payload, possible_successors)
         if isinstance(state, DeclaredMap):
             risks = self._risks_to_key(state, key)

@@ -146,7 +146,9 @@ def _differences_in(round_trip: RoundTrip, comparison: Comparison) -> set[Differ
         return set()
     with suppress(TypeError):  # a dict whose keys are objects has no plain form
         found = comparison.differences(round_trip.parse(round_trip.stored), round_trip.parse(loaded))
-        if any(isinstance(one, Changed) for one in found):  # some fields differ each time, such as an encrypted one
+        if any(
+            isinstance(finding, Changed) for finding in found
+        ):  # some fields differ each time, such as an encrypted one
             found -= comparison.differences(round_trip.parse(loaded), round_trip.parse(round_trip.reload()))
         return found
     return set()

@@ -63,7 +63,7 @@ def losses_at(start: Start, review: Review, previous: History, schema: Schema) -
     def is_inherited(risk: Risk, entry: Recorded) -> bool:
         """True if all deployed code has this risk to the values of `entry` too."""
         return bool(deployed) and all(
-            risk.id in {one.id for one in its.losses_of(entry.schema)} for its in deployed_reviews()
+            risk.id in {loss.id for loss in its.losses_of(entry.schema)} for its in deployed_reviews()
         )
 
     # For the schemas after its own, the return of a finished deployment is a rollback.

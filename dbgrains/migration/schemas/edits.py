@@ -153,7 +153,9 @@ def _of_types(subject: Subject, old: Schema, new: Schema) -> Iterator[Edit]:
     edits_to_decoded = edits_between(written_type, decoded_type)
     has_upgrade = after.first_upgrade(before.version) is not None
     if has_upgrade:
-        edits_to_decoded = [one for one in edits_to_decoded if not _takes_plain_data(one, written_type, decoded_type)]
+        edits_to_decoded = [
+            edit for edit in edits_to_decoded if not _takes_plain_data(edit, written_type, decoded_type)
+        ]
     # A new key is a risk because old code would miss the field. But old code refuses a value of a newer version.
     has_newer_version = after.version > before.version
     yield from (edit for edit in edits_to_decoded if not (has_newer_version and isinstance(edit, KeyChanged)))

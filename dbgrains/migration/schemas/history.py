@@ -161,7 +161,9 @@ class History:
     def restore(self, schema: Schema, digest: str) -> None:
         """Put a dropped schema, which the `lineage` has as `digest`, back before the ones that have followed it."""
         position = self.lineage.index(digest)
-        later = (index for index, one in enumerate(self.entries) if one.schema.digest in self.lineage[position + 1 :])
+        later = (
+            index for index, entry in enumerate(self.entries) if entry.schema.digest in self.lineage[position + 1 :]
+        )
         restored = Recorded(schema, oldest_versions=self._first_versions_of(schema))
         self.entries.insert(next(later, len(self.entries)), restored)
         self.lineage[position] = schema.digest

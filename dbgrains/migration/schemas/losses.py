@@ -117,8 +117,8 @@ def _share_data(one: Subject, other: Subject) -> bool:
 
 def _names_in(field: Field, classes: Classes) -> set[str]:
     """The name of a field, and the names of the fields of all classes that it contains."""
-    inner = (one for described in classes_used_by([field.type], classes).values() for one in described.fields)
-    return {one.name for one in (field, *inner)}
+    inner = (nested for described in classes_used_by([field.type], classes).values() for nested in described.fields)
+    return {part.name for part in (field, *inner)}
 
 
 def _successors(removal: FieldRemoved, additions: Sequence[_Addition]) -> Iterator[FieldAdded]:
@@ -136,8 +136,10 @@ def _successors(removal: FieldRemoved, additions: Sequence[_Addition]) -> Iterat
 
 def may_replace(old: Type, new: Type) -> bool:
     """True if a field of the `new` type may be meant to hold the values of the `old` one. None is no sign of that."""
-    olds, news = ([without_limits(one) for one in members_of(union) if one is not Scalar.NONE] for union in (old, new))
-    return any(_is_similar(one, other) for one in olds for other in news)
+    olds, news = (
+        [without_limits(member) for member in members_of(union) if member is not Scalar.NONE] for union in (old, new)
+    )
+    return any(_is_similar(candidate, other) for candidate in olds for other in news)
 
 
 def _is_similar(old: Type, new: Type) -> bool:

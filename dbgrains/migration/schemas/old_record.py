@@ -60,7 +60,7 @@ class OldType(msgspec.Struct, omit_defaults=True):
     @property
     def object_count(self) -> int:
         inner = (*self.parts, *(field.type for field in self.fields))
-        return (self.name == "object") + sum(one.object_count for one in inner)
+        return (self.name == "object") + sum(part.object_count for part in inner)
 
 
 class OldLayout(msgspec.Struct, omit_defaults=True):

@@ -124,10 +124,10 @@ def _name_of(function: Callable[..., object]) -> str:
 def _of_parameters(arguments: TypedArguments, describer: Describer, subject: Subject) -> Layout:
     """A job stores its arguments as an array, so parameters are described as the fields of a positional object."""
     fields = []
-    for one in arguments.parameters:
-        default = None if one.required else describer.defaults.of_value(one.default)
-        default = default and describer.unless_secret(one.annotation, default)
-        fields.append(Field(one.name, describer.type_of(one.annotation), default))
+    for parameter in arguments.parameters:
+        default = None if parameter.required else describer.defaults.of_value(parameter.default)
+        default = default and describer.unless_secret(parameter.annotation, default)
+        fields.append(Field(parameter.name, describer.type_of(parameter.annotation), default))
     return Layout(subject, describer.add_class(f"{subject.path}()", Object(tuple(fields), is_positional=True)))
 
 

@@ -21,7 +21,7 @@ class ProgramReview:
         self.schemas = {kind: with_settings(schema, record.settings) for kind, schema in description.schemas.items()}
         self.failures, self.nodes = description.failures, description.nodes
         self.unrecorded_kinds = {
-            kind for kind, one in self.schemas.items() if one.states and not record.has_states(kind)
+            kind for kind, schema in self.schemas.items() if schema.states and not record.has_states(kind)
         }
         for schema in description.schemas.values():
             self._recognize(schema)
@@ -77,7 +77,9 @@ class ProgramReview:
 
     @property
     def digests(self) -> dict[Subject, str]:
-        return {subject: one for schema in self.schemas.values() for subject, one in schema.subject_digests.items()}
+        return {
+            subject: digest for schema in self.schemas.values() for subject, digest in schema.subject_digests.items()
+        }
 
     def layout_of(self, subject: Subject) -> Layout | None:
         """None if the program lacks the subject, or it could not be described."""

@@ -136,7 +136,9 @@ class Record:
             entries = self.histories[kind].entries
             accepted = {risk_id for entry in entries for risk_id in entry.accepted}
             similar = (new.kind for new in new_kinds if entries and resembles(entries[-1].schema, new))
-            if successor := next((one for one in similar if renamed_kind(kind, one).id not in accepted), None):
+            if successor := next(
+                (candidate for candidate in similar if renamed_kind(kind, candidate).id not in accepted), None
+            ):
                 self.renamed_kinds[kind] = successor
 
     def add_imported(self, other: Record, kind: str) -> None:

@@ -140,7 +140,7 @@ def new_choice_notes(old: Schema, new: Schema, skipped: Collection[Subject] = ()
     """One note for each enum member or Literal value that the old code cannot load."""
     paths: dict[str, str] = {}
     by_subject = edits_of(new, old)  # in this direction, the old code reads what the new code has written
-    for subject in sorted(by_subject.keys() - skipped, key=lambda one: (one.role is not Role.STATE, one)):
+    for subject in sorted(by_subject.keys() - skipped, key=lambda subject: (subject.role is not Role.STATE, subject)):
         for edit in by_subject[subject]:
             if isinstance(edit, ChoiceRemoved):
                 paths.setdefault(json.dumps(edit.value), edit.path)

@@ -240,5 +240,5 @@ def _order_advice(names: tuple[str, ...]) -> str:
     return f"restore the order ({', '.join(names)}), and add only at the end"
 
 
-def _word_for(one: Type) -> str:
-    return _WORDS.get(sort_of(one), sort_of(one))
+def _word_for(type_: Type) -> str:
+    return _WORDS.get(sort_of(type_), sort_of(type_))

@@ -98,7 +98,7 @@ class Schema:
         """Keeps only the `classes` that the layouts use."""
         self.kind = kind
         self.layouts = {layout.subject: layout for layout in sorted(layouts, key=lambda layout: layout.subject)}
-        self.classes = classes_used_by((one for layout in self.layouts.values() for one in layout.types), classes)
+        self.classes = classes_used_by((type_ for layout in self.layouts.values() for type_ in layout.types), classes)
         self._graphs: dict[tuple[Subject, int], TypeGraph] = {}
 
     @property
@@ -129,7 +129,7 @@ class Schema:
     @cached_property
     def subject_digests(self) -> dict[Subject, str]:
         """A digest of each layout and its classes, without the names of the subject and of those classes."""
-        outlines = {name: _Outline.of(one) for name, one in self.classes.items()}
+        outlines = {name: _Outline.of(type_) for name, type_ in self.classes.items()}
         return {subject: _digest_of_layout(layout, outlines) for subject, layout in self.layouts.items()}
 
 
@@ -151,15 +151,15 @@ class _Outline(NamedTuple):
 def _digest_of_layout(layout: Layout, outlines: dict[str, _Outline]) -> str:
     """Numbers the classes in the order in which they are reached, and digests those numbers in place of the names."""
     numbers: dict[str, int] = {}
-    references = [name for one in layout.types for _, name in references_in(one)]
+    references = [name for type_ in layout.types for _, name in references_in(type_)]
     for name in references:  # grows during the loop
         if name not in numbers:
             numbers[name] = len(numbers)
             references += outlines[name].references
-    functions = {str(step): (one.name, _unnamed(one.takes)) for step, one in layout.upgrades.items()}
+    functions = {str(step): (upgrade.name, _unnamed(upgrade.takes)) for step, upgrade in layout.upgrades.items()}
     own = replace(layout, subject=None, type=_unnamed(layout.type), upgrades={})
     return digest_of([own, functions, [outlines[name].digest for name in numbers], list(map(numbers.get, references))])
 
 
-def _unnamed(one: Type) -> Type:
-    return with_references(one, lambda _: Reference(""))
+def _unnamed(type_: Type) -> Type:
+    return with_references(type_, lambda _: Reference(""))

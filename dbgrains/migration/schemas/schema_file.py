@@ -66,7 +66,7 @@ class SchemaFile(msgspec.Struct, frozen=True):
 
     def without_varying_defaults(self, other_run: SchemaFile) -> SchemaFile:
         """Make the defaults unknown that another run of the same code has given other values, as `time.time()` does."""
-        ours, theirs = (msgspec.to_builtins(one, str_keys=True) for one in (self, other_run))
+        ours, theirs = (msgspec.to_builtins(run, str_keys=True) for run in (self, other_run))
         return msgspec.convert(_common_part(ours, theirs), SchemaFile, str_keys=True)
 
 
@@ -84,7 +84,7 @@ def risks_between(old: SchemaFile, new: SchemaFile) -> Iterator[Risk]:
     for kind, schema in before.items():
         if kind in after:
             yield from risks_of(edits_of(schema, after[kind]), schema, after[kind])
-        elif successors := [one.kind for one in new_kinds if resembles(schema, one)]:
+        elif successors := [added.kind for added in new_kinds if resembles(schema, added)]:
             yield renamed_kind(kind, *successors)
 
 

@@ -17,7 +17,7 @@ def varying_defaults(program: CoreCluster) -> set[str]:
     for schema in describe(program, Defaults(_marks)).schemas.values():
         for subject, layout in schema.layouts.items():
             fields = {placed.path: placed.field.default for placed in schema.graph_of(subject).fields()}
-            paths |= {path for path, one in {subject.path: layout.default, **fields}.items() if _is_marked(one)}
+            paths |= {path for path, default in {subject.path: layout.default, **fields}.items() if _is_marked(default)}
     return paths
 
 

@@ -113,7 +113,7 @@ class CursorHistory:
     def _expire(self) -> None:
         oldest = int(self._now()) - SIGNAL_DELAY_S
         self._overwritten_by_second = {
-            second: one for second, one in self._overwritten_by_second.items() if second >= oldest
+            second: overwritten for second, overwritten in self._overwritten_by_second.items() if second >= oldest
         }
         if not self.has_lost and self._now() - self._doubted_at > DOUBT_S:
             self._rewind_to.clear()

@@ -83,9 +83,9 @@ class PublishKeys:
         while batches := await self._store.read(
             self._topic, Position(after.epoch, max(after.sequence, skipped)), bytes_max
         ):
-            for batch in [one for one in batches if one.last.sequence > skipped]:
-                for one in _keyed_publishes(batch):
-                    yield one
+            for batch in [batch for batch in batches if batch.last.sequence > skipped]:
+                for publish in _keyed_publishes(batch):
+                    yield publish
             after = batches[-1].last
 
     def remember(self, publish: KeyedPublish) -> None:
@@ -106,9 +106,9 @@ class PublishKeys:
         found: dict[bytes, KeyedPublish] = {}
         for last in sorted(set(positions.values())):
             for batch in await self._store.read(self._topic, Position(last.epoch, last.sequence - 1), 1):
-                for one in _keyed_publishes(batch):
-                    if (key := one.key[:KEY_BYTES]) in positions and one.at_ms > since_ms:
-                        found[key] = one
+                for publish in _keyed_publishes(batch):
+                    if (key := publish.key[:KEY_BYTES]) in positions and publish.at_ms > since_ms:
+                        found[key] = publish
         return found
 
     async def find(self, wanted: Collection[bytes], since_ms: int, bytes_max: int) -> dict[bytes, KeyedPublish]:
@@ -118,15 +118,15 @@ class PublishKeys:
         An earlier start needs a scan of the store, which then extends that period for the next retries.
         """
         if since_ms >= self._complete_since_ms:
-            return {key: one for key in wanted if (one := self._keys.get(key)) and one.at_ms >= since_ms}
+            return {key: publish for key in wanted if (publish := self._keys.get(key)) and publish.at_ms >= since_ms}
         found: dict[bytes, KeyedPublish] = {}
         newest = deque[KeyedPublish](maxlen=KEYS_MAX)
-        async for one in self.scan(await self._store.find(self._topic, since_ms), bytes_max):
-            newest.append(one)
-            if (key := one.key[:KEY_BYTES]) in wanted:
-                found[key] = one
+        async for publish in self.scan(await self._store.find(self._topic, since_ms), bytes_max):
+            newest.append(publish)
+            if (key := publish.key[:KEY_BYTES]) in wanted:
+                found[key] = publish
         if len(newest) < KEYS_MAX:  # `newest` has dropped none, so it has every key since `since_ms`
             self._complete_since_ms = since_ms
-            for one in newest:
-                self.remember(one)
+            for publish in newest:
+                self.remember(publish)
         return found

@@ -31,7 +31,7 @@ async def reactivate(runtime: TopicHost, store: object, only: Sequence[str] | No
         try:
             if left is None:
                 active = await log_of(store).active() if only is None else only
-                left = {one: None for one in active if one not in runtime.dispatchers}
+                left = {topic: None for topic in active if topic not in runtime.dispatchers}
             queued = iter(list(left))  # shared, so each topic goes to one worker
             workers = range(min(len(left), CONCURRENCY))
             await asyncio.gather(*(_activate_each(runtime, store, queued, left) for _ in workers))

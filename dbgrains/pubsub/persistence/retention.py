@@ -93,7 +93,9 @@ async def has_stored_backlog(store: SubscriberStore, topic: str, opened: OpenedT
     if message_log is None or not opened.subscriptions:
         return False
     positions = await message_log.positions(topic)
-    cursors = [positions[one.key].sequence for one in opened.subscriptions if one.key in positions]
+    cursors = [
+        positions[subscription.key].sequence for subscription in opened.subscriptions if subscription.key in positions
+    ]
     summary = await message_log.look(topic) if cursors else None
     return summary is not None and min(cursors) < summary.last.sequence
 

@@ -342,7 +342,7 @@ class BatchingProducer:
             if self._lingers and self._life.phase is RUNNING and not queue.has_full_batch:
                 await self._linger()
             await self._publisher.turn()
-            if self._in_flight and any(one.outage for one in self._in_flight.values()):
+            if self._in_flight and any(flight.outage for flight in self._in_flight.values()):
                 await asyncio.wait(self._in_flight)  # a new batch must not overtake one that is resent
                 continue
             items = queue.take_batch()
@@ -505,7 +505,7 @@ class BatchingProducer:
                 break
             await life.sleep(delay_s)
             is_oldest = next(iter(self._publishing)) is batch
-            if is_oldest and not any(one.is_in_flight for one in self._publishing):
+            if is_oldest and not any(batch.is_in_flight for batch in self._publishing):
                 return not batch.is_overtaken
         return False
 

@@ -173,10 +173,10 @@ class Publisher:
         if _Encoded not in map(type, taken):
             return None
         messages: list[object] = []
-        for one in taken:
+        for item in taken:
             with suppress(MessageError):  # a rejected message is not part of the digest
-                self.encoded(one)
-                messages.append(object_of(one))
+                self.encoded(item)
+                messages.append(object_of(item))
         return digest_headers(messages, self.serializers)
 
     def publish_batch(

@@ -245,7 +245,7 @@ class SubscriptionClient:
         except DbgrainsError, TimeoutError:
             self._queries_store_at = now() + STORE_BACKOFF_S
             return None
-        return next((one.guarantee for one in either if one not in missing), None)
+        return next((subscription.guarantee for subscription in either if subscription not in missing), None)
 
     # --- unsubscribe ---
 
@@ -320,21 +320,23 @@ class SubscriptionClient:
         """Unsubscribe all actors of this process, and let them finish their inboxes until a deadline."""
         runtime = self._runtime
         by_topic = await self._own.by_topic(runtime.slices)
-        own = [(topic, one) for topic, subscriptions in by_topic.items() for one in subscriptions]
+        own = [(topic, subscription) for topic, subscriptions in by_topic.items() for subscription in subscriptions]
         queued = iter(own)
         await asyncio.gather(*(self._leave_each(queued, until) for _ in own[:LEAVE_CONCURRENCY]))
         # Topics of this process wait for their subscribers themselves, when they drain.
-        remote = [(topic, one.local_id) for topic, one in own if topic not in runtime.dispatchers]
+        remote = [(topic, subscription.local_id) for topic, subscription in own if topic not in runtime.dispatchers]
         await runtime.wait_while(lambda: bool(runtime.delivery.busy_inboxes(remote)), until)
         for inbox in runtime.delivery.busy_inboxes(remote):
             inbox.abort()
 
     async def _leave_each(self, queued: Iterator[tuple[str, TopicSubscription]], until: float) -> None:
-        for topic, one in queued:
+        for topic, subscription in queued:
             if (timeout_s := min(LEAVE_TIMEOUT_S, until - self._runtime.system.now())) <= 0:
                 return
             with suppress(DbgrainsError):
-                await self.send(self._cluster, topic, ChangeSubscription(one, remove=True, gone=True), timeout_s)
+                await self.send(
+                    self._cluster, topic, ChangeSubscription(subscription, remove=True, gone=True), timeout_s
+                )
 
     # --- reconciliation with the store ---
 
@@ -353,18 +355,18 @@ class SubscriptionClient:
         """Unsubscribe the actors that have stopped or are muted, and resubscribe the others if the store lacks them."""
         runtime = self._runtime
         alive: list[TopicSubscription] = []
-        for one in subscriptions:
+        for subscription in subscriptions:
             if not runtime.slices.has_capacity():  # let other tasks run
                 await runtime.slices.wait_for_capacity()
-            exists = runtime.system.registry.get(one.local_id) is not None
-            if (topic, one.local_id) in self._own.muted:
-                await self._unsubscribe_if_muted(topic, one.local_id)
-            elif exists and not self._own.has_stopped(topic, one.local_id):
-                alive.append(one)
+            exists = runtime.system.registry.get(subscription.local_id) is not None
+            if (topic, subscription.local_id) in self._own.muted:
+                await self._unsubscribe_if_muted(topic, subscription.local_id)
+            elif exists and not self._own.has_stopped(topic, subscription.local_id):
+                alive.append(subscription)
             else:
-                await self._forget_if_stopped(topic, one.local_id)
-        for one in await self._find_missing(topic, alive):
-            await self._resubscribe_if_wanted(topic, one)
+                await self._forget_if_stopped(topic, subscription.local_id)
+        for subscription in await self._find_missing(topic, alive):
+            await self._resubscribe_if_wanted(topic, subscription)
 
     async def _unsubscribe_if_muted(self, topic: str, local_id: str) -> None:
         """Complete a failed `unsubscribe`, unless an earlier change has done so, or has subscribed the actor again."""

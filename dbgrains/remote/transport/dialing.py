@@ -70,7 +70,7 @@ class NameLookups:
     def _lookup(self, host: str, port: int) -> _Lookup:
         now = time.monotonic()
         with self._lock:
-            self._lookups = {key: one for key, one in self._lookups.items() if one.is_usable(now)}
+            self._lookups = {key: lookup for key, lookup in self._lookups.items() if lookup.is_usable(now)}
             found = self._lookups.get((host, port))
             if found is not None:
                 return found

@@ -115,7 +115,7 @@ class MapKeys:
     @cached_property
     def _base_codec(self) -> KeyCodec:
         """The codec of the keys' base class, which also reads those that an enum no longer has."""
-        base = next(one for one in _KEY_TYPES if issubclass(self.state.key_codec.cls, one))
+        base = next(key_type for key_type in _KEY_TYPES if issubclass(self.state.key_codec.cls, key_type))
         return KeyCodec(self.state.codec.state, base)
 
 

@@ -38,8 +38,8 @@ def match_items(given: Sequence[Json], stored: Sequence[Iterable[Hashable]], *, 
         for key in keys:
             indexes_by_key[key][index] = None
     items = []
-    for one in given:
-        key, has_mask = comparison_key(one), mask_count(one) > 0
+    for given_item in given:
+        key, has_mask = comparison_key(given_item), mask_count(given_item) > 0
         items.append(_Item(key, indexes_by_key[key], has_mask, has_secret=has_mask and has_secret))
     has_moved = any(item.equal_indexes and index not in item.equal_indexes for index, item in enumerate(items))
     if has_moved or len(items) < len(stored):

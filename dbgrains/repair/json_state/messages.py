@@ -55,7 +55,7 @@ def _clear(message: Message, field: Any) -> None:
 
 def _value_of(message: Message, field: Any) -> Any:
     """The value of a field or an extension. None if it is not set."""
-    return next((value for one, value in message.ListFields() if one.number == field.number), None)
+    return next((value for descriptor, value in message.ListFields() if descriptor.number == field.number), None)
 
 
 def _restore_unchanged_items(stored: Any, new: Any) -> None:

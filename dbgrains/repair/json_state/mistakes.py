@@ -75,9 +75,9 @@ def unknown_name(name: object, known: Iterable[str], what: str, advice: str = ""
 
 def check_not_rounded(given: object, stored: Sequence[object], path: str) -> None:
     """Raise InvalidJsonError if `given` has a number that is one of the `stored` ints after a trip through a float."""
-    if not (stored_ints := {one for one in _large_numbers(list(stored)) if -_FLOAT_MAX < one < _FLOAT_MAX}):
+    if not (stored_ints := {number for number in _large_numbers(list(stored)) if -_FLOAT_MAX < number < _FLOAT_MAX}):
         return
-    rounded = {Decimal(repr(float(one))) for one in stored_ints}
+    rounded = {Decimal(repr(float(stored_int))) for stored_int in stored_ints}
     if any(number in rounded and number not in stored_ints for number in _large_numbers(given)):
         reason = "a tool seems to have rounded a large integer, as jq does before 1.7. Edit the file with another one"
         raise InvalidJsonError.at(path, reason)
@@ -85,10 +85,10 @@ def check_not_rounded(given: object, stored: Sequence[object], path: str) -> Non
 
 def _large_numbers(value: object) -> Iterator[int | Decimal]:
     pending = [value]
-    for one in pending:  # grows during the loop
-        if type(one) is dict:
-            pending += one.values()
-        elif type(one) is list or type(one) is tuple:
-            pending += one
-        elif (type(one) is int or type(one) is Decimal) and not -EXACT_INT_MAX <= one <= EXACT_INT_MAX:
-            yield one
+    for item in pending:  # grows during the loop
+        if type(item) is dict:
+            pending += item.values()
+        elif type(item) is list or type(item) is tuple:
+            pending += item
+        elif (type(item) is int or type(item) is Decimal) and not -EXACT_INT_MAX <= item <= EXACT_INT_MAX:
+            yield item

@@ -46,11 +46,13 @@ class Position:
         self._nodes, self._is_hidden = nodes, is_hidden
         # Group the types by the shape of their data: `list[int] | Address | str` has one of each. `Any` is in all.
         self._types = list(_concrete_types_of(nodes))
-        members = [_ANY if _has_custom_encoding(one) else one for one in self._types]
-        self._arrays = [one for one in members if isinstance(one, Items | Untyped) or _is_array_class(one)]
-        self._objects = [one for one in members if isinstance(one, Entries | Untyped) or is_object_class(one)]
+        members = [_ANY if _has_custom_encoding(type_) else type_ for type_ in self._types]
+        self._arrays = [member for member in members if isinstance(member, Items | Untyped) or _is_array_class(member)]
+        self._objects = [
+            member for member in members if isinstance(member, Entries | Untyped) or is_object_class(member)
+        ]
         containers = {*self._arrays, *self._objects}
-        self._scalars = [one for one in members if isinstance(one, Untyped) or one not in containers]
+        self._scalars = [member for member in members if isinstance(member, Untyped) or member not in containers]
 
     @cached_property
     def is_secret(self) -> bool:
@@ -59,10 +61,10 @@ class Position:
         A secret in a dict's key, or inside a class with a custom serializer, cannot be masked alone. So it makes the
         whole dict or object secret.
         """
-        if self._is_hidden or any(api.is_secret(one.cls) for one in self._types):
+        if self._is_hidden or any(api.is_secret(type_.cls) for type_ in self._types):
             return True
-        custom_encoded = [one for one in self._types if _has_custom_encoding(one)]
-        key_types = [one.key for one in self._objects if isinstance(one, Entries)]
+        custom_encoded = [type_ for type_ in self._types if _has_custom_encoding(type_)]
+        key_types = [member.key for member in self._objects if isinstance(member, Entries)]
         return _has_secret(custom_encoded + key_types)
 
     @cached_property
@@ -76,22 +78,22 @@ class Position:
 
     @cached_property
     def is_int(self) -> bool:
-        return self.has_scalars and all(one.wire_type == "int" for one in self._scalars)
+        return self.has_scalars and all(scalar.wire_type == "int" for scalar in self._scalars)
 
     @cached_property
     def is_time(self) -> bool:
         """True if a string here is a datetime or a time of day."""
-        return self.class_of_strings is datetime.datetime or [one.cls for one in self._scalars] == [datetime.time]
+        return self.class_of_strings is datetime.datetime or [scalar.cls for scalar in self._scalars] == [datetime.time]
 
     @cached_property
     def is_set(self) -> bool:
         return bool(self._arrays) and all(
-            isinstance(one, Items) and issubclass(one.cls, abc.Set) for one in self._arrays
+            isinstance(array, Items) and issubclass(array.cls, abc.Set) for array in self._arrays
         )
 
     @cached_property
     def takes_decimal(self) -> bool:
-        return any(isinstance(one.cls, type) and issubclass(one.cls, Decimal) for one in self._scalars)
+        return any(isinstance(scalar.cls, type) and issubclass(scalar.cls, Decimal) for scalar in self._scalars)
 
     @cached_property
     def class_of_strings(self) -> type:
@@ -99,7 +101,7 @@ class Position:
 
         If that is ambiguous, as in `bytes | str`, a string is a `str`, and bytes are written as `{"$bytes": "aGk="}`.
         """
-        classes = {cls for one in self._scalars if (cls := _class_of_strings_in(one)) is not None}
+        classes = {cls for scalar in self._scalars if (cls := _class_of_strings_in(scalar)) is not None}
         return classes.pop() if len(classes) == 1 else str
 
     @cached_property
@@ -131,7 +133,7 @@ class Position:
     def _position_of_all_items(self) -> Position | None:
         """None if the position of an item depends on its index, as in a tuple."""
         is_uniform = all(
-            isinstance(one, Untyped) or (isinstance(one, Items) and not one.is_fixed) for one in self._arrays
+            isinstance(array, Untyped) or (isinstance(array, Items) and not array.is_fixed) for array in self._arrays
         )
         return self._item_at(0) if is_uniform else None
 
@@ -150,12 +152,14 @@ class Fields:
     """The keys of an object that has one of these classes, or is one of these mappings."""
 
     def __init__(self, nodes: tuple[Node, ...]) -> None:
-        self.classes = [one for one in nodes if isinstance(one, Model | Record)]
+        self.classes = [node for node in nodes if isinstance(node, Model | Record)]
         self._fields = [(owner, field) for owner in self.classes for field in owner.fields]
-        self._tag_keys = [one.tag_field for one in self.classes if isinstance(one, Record) and one.tag_field]
-        self._values_of_any_key = [_Child(item) for one in nodes if (item := _value_of_any_key(one))]
+        self._tag_keys = [
+            member.tag_field for member in self.classes if isinstance(member, Record) and member.tag_field
+        ]
+        self._values_of_any_key = [_Child(item) for node in nodes if (item := _value_of_any_key(node))]
         """The values of the mappings, and the extra items of the classes that allow them."""
-        key_nodes = [] if self.classes else [one.key for one in nodes if isinstance(one, Entries)]
+        key_nodes = [] if self.classes else [node.key for node in nodes if isinstance(node, Entries)]
         self.key_position = position_of(*key_nodes)
 
     @cached_property
@@ -177,12 +181,14 @@ class Fields:
     def generated(self) -> set[Hashable]:
         """The keys of the fields whose default differs each time."""
         return {
-            one.keys[0] for owner, one in self._fields if DIGESTED.of_field(owner.cls, one.name) == GENERATED_DEFAULT
+            field.keys[0]
+            for owner, field in self._fields
+            if DIGESTED.of_field(owner.cls, field.name) == GENERATED_DEFAULT
         }
 
     @cached_property
     def rejects_unknown(self) -> bool:
-        structs = (one.struct for one in self.classes if isinstance(one, Record) and one.struct is not None)
+        structs = (member.struct for member in self.classes if isinstance(member, Record) and member.struct is not None)
         return any(struct.forbid_unknown_fields for struct in structs)
 
     def knows(self, key: object) -> bool:
@@ -199,7 +205,9 @@ class Fields:
         if self.knows(key):
             return False
         is_alias = any(key in input_keys(field) for owner, field in self._fields if owner.in_model)
-        has_validator = any(api.WHOLE in api.decorated(one.cls).validated for one in self.classes if one.in_model)
+        has_validator = any(
+            api.WHOLE in api.decorated(member.cls).validated for member in self.classes if member.in_model
+        )
         return not (is_alias or has_validator)
 
     def is_metadata(self, key: object) -> bool:
@@ -240,7 +248,7 @@ def _concrete_types_of(nodes: Iterable[Node]) -> Iterator[Node]:
         if (inner := _types_stored_in_place_of(node)) is None:
             yield node
         else:
-            pending += [one for one in inner if one not in pending]  # an alias may be recursive
+            pending += [position for position in inner if position not in pending]  # an alias may be recursive
 
 
 def _types_stored_in_place_of(node: Node) -> Iterable[Node] | None:
@@ -314,7 +322,7 @@ def _child_at_index(array: Node, index: int) -> _Child | None:
 
 def _has_secret(nodes: Iterable[Node]) -> bool:
     """True if any of these types contains a secret type or a hidden field, at any depth."""
-    for node in (one for root in nodes for one in root.walk()):
+    for node in (part for root in nodes for part in root.walk()):
         fields = node.fields if isinstance(node, Model | Record) else ()
         if api.is_secret(node.cls) or any(is_hidden(node.cls, field) for field in fields):
             return True

@@ -42,4 +42,4 @@ class StateJson:
 
 def states_of(cls: type, caller: object) -> dict[str, StateJson]:
     """The states of a class, by their names in the JSON."""
-    return {one.attribute: StateJson(one, caller) for one in declared_states(cls).values()}
+    return {state.attribute: StateJson(state, caller) for state in declared_states(cls).values()}

@@ -15,7 +15,9 @@ def other_attributes(error: Any, plain: dict[str, Any]) -> dict[str, Any]:
     """
     attributes = {name: value for name, value in vars(error).items() if name not in plain}
     if is_pydantic_error(type(error)):
-        lines = [[one["type"], one["msg"], one["loc"], _short_input(one["input"])] for one in error.errors()]
+        lines = [
+            [detail["type"], detail["msg"], detail["loc"], _short_input(detail["input"])] for detail in error.errors()
+        ]
         return {"title": error.title, "lines": lines}
     if _is_subclass(type(error), "django.core.exceptions") and "message" in vars(error):
         with suppress(Exception):  # the parameters may not match the message

@@ -89,17 +89,17 @@ type DeclaredState = DeclaredValue | DeclaredMap | DeclaredList
 def declared_states(cls: type) -> Mapping[str, DeclaredState]:
     """The states of a class, by their stored names."""
     declarations = declarations_of(cls)
-    value_count = sum(isinstance(one, State) for one in declarations)
+    value_count = sum(isinstance(declaration, State) for declaration in declarations)
 
-    def declared(one: Declaration[Any]) -> DeclaredState:
-        if isinstance(one, State):
-            return DeclaredValue(one, is_only_value=value_count == 1)
-        if isinstance(one, StateMap):
-            return DeclaredMap(one)
-        assert isinstance(one, StateList)
-        return DeclaredList(one)
+    def declared(declaration: Declaration[Any]) -> DeclaredState:
+        if isinstance(declaration, State):
+            return DeclaredValue(declaration, is_only_value=value_count == 1)
+        if isinstance(declaration, StateMap):
+            return DeclaredMap(declaration)
+        assert isinstance(declaration, StateList)
+        return DeclaredList(declaration)
 
-    return {one.name: declared(one) for one in declarations}
+    return {declaration.name: declared(declaration) for declaration in declarations}
 
 
 def state_name_at(key: str, stored: StoredValues) -> str:
@@ -115,7 +115,7 @@ def is_internal(name: str) -> bool:
 def check_activation(cls: type, stored: StoredValues) -> None:
     """Raise the ConfigError that an activation would, if none of several States loads the value without a name."""
     declarations = declarations_of(cls)
-    if UNNAMED in stored.values and sum(isinstance(one, State) for one in declarations) > 1:
+    if UNNAMED in stored.values and sum(isinstance(declaration, State) for declaration in declarations) > 1:
         check_unnamed(cls, declarations, stored)
 
 

@@ -169,7 +169,9 @@ class LockedState:
         after = replace(self.stored, values={key: value for key, value in values.items() if value is not None})
         cluster = session.context.system.cluster
         try:
-            found = indexes.of(lambda one: one._stored_value(after, cluster, has_single_state=indexes.has_single_state))
+            found = indexes.of(
+                lambda declaration: declaration._stored_value(after, cluster, has_single_state=indexes.has_single_state)
+            )
         except Exception:  # noqa: BLE001 - another value does not load, so the grain keeps the entries that it has
             session.index = IndexWrite(self.stored.index_versions) if self.stored.index_versions else None
         else:
@@ -178,7 +180,7 @@ class LockedState:
 
     def _memory_of(self, state: DeclaredValue) -> ValueInMemory[Any] | None:
         key, _ = state.key_in(self.stored)
-        return next((one for one in self._session.values if one.storage_key == key), None)
+        return next((value for value in self._session.values if value.storage_key == key), None)
 
     def _loaded(self, state: DeclaredState) -> Any:
         """The `SavedMap` or `SavedList` of the active grain."""

@@ -182,7 +182,9 @@ class HeldTransaction(JointTransaction):
         changes = self._changes
         if marker() is not None or self._kept_values or self._session.context.hosted.states_saved_later:
             return False
-        may_share_objects = len(self._drafts) > 1 and sum(is_mutable(one.value) for one in self._drafts.values()) > 1
+        may_share_objects = (
+            len(self._drafts) > 1 and sum(is_mutable(draft.value) for draft in self._drafts.values()) > 1
+        )
         return not (may_share_objects or changes.reminders or changes.external or changes.forgets)
 
     def reopen(self) -> None:

@@ -37,8 +37,8 @@ def check_across(cls: type) -> None:
 
 
 def _methods_across(cls: type) -> list[str]:
-    defined = ((name, one) for base in cls.__mro__ for name, one in vars(base).items())
-    return sorted({name for name, one in defined if inspect.isfunction(one) and hasattr(one, ACROSS)})
+    defined = ((name, member) for base in cls.__mro__ for name, member in vars(base).items())
+    return sorted({name for name, member in defined if inspect.isfunction(member) and hasattr(member, ACROSS)})
 
 
 def check_store(store: object, what: str) -> None:

@@ -86,7 +86,7 @@ class _Outline:
         if node.cls in cls.__mro__[1:] and not (api.is_model(cls) and api.generic_origin(cls) is node.cls):
             self._subclasses.append(position)
         elif isinstance(node, Record | Model):
-            self._attributes += [(position, *one) for one in _other_attributes(part).items()]
+            self._attributes += [(position, *attribute) for attribute in _other_attributes(part).items()]
 
     def differences(self, caller: object) -> Iterator[Difference]:
         if not (self._subclasses or self._attributes):

@@ -39,12 +39,12 @@ async def confirm_expiry(context: ActivationView, headers: Headers | None) -> bo
     """
     forget_after = context.hosted.kind.forget_after
     reminders = await REMINDERS.for_system(context.system).store.of_grain(key_form(context.kind, context.identity))
-    expiry = next((one for one in reminders if one.name == FORGET), None)
+    expiry = next((reminder for reminder in reminders if reminder.name == FORGET), None)
     if forget_after is None or expiry is None:
         return False
     if (headers or {}).get(REMINDER_HEADER) != f"{expiry.version} {encoded(FORGET)}":
         return False  # an activation has reset the reminder since this call was sent
-    entries = (one.read() for one in reminders)
+    entries = (reminder.read() for reminder in reminders)
     has_unfinished_work = any(plan.method != FORGET and not progress.over for plan, progress in entries)
     if has_unfinished_work:
         await _set_expiry(context, forget_after)

@@ -49,13 +49,13 @@ def dropped_fields(saved: object, stored: object, known: object, tags: Collectio
     if not any(losses.values()):
         return []
 
-    occurrences = Counter(field for _, one in _differing(stored, None) for field in _scalar_fields(one))
-    by_id = {field: one for one in inserted.values() for field in _scalar_fields(one) if occurrences[field] == 1}
+    occurrences = Counter(field for _, part in _differing(stored, None) for field in _scalar_fields(part))
+    by_id = {field: item for item in inserted.values() for field in _scalar_fields(item) if occurrences[field] == 1}
     dropped: list[Dropped] = []
     for path, names in losses.items():
         old = removed[path]
         in_place = inserted.get(path)
-        has_same_id = any(by_id.get(one) is in_place for one in _scalar_fields(old) if type(one[1]) is not int)
+        has_same_id = any(by_id.get(scalar) is in_place for scalar in _scalar_fields(old) if type(scalar[1]) is not int)
         for new in filter(None, (in_place, *map(by_id.get, _scalar_fields(old)))):
             is_same_class = old.keys() - names - {NOT_SET} <= new.keys() and all(old.get(t) == new.get(t) for t in tags)
             if is_same_class:
@@ -66,9 +66,9 @@ def dropped_fields(saved: object, stored: object, known: object, tags: Collectio
 
 def _removed_and_inserted(stored: object, saved: object) -> tuple[dict[_Path, _Object], dict[_Path, _Object]]:
     """The objects that only `stored` has, and those that only `saved` has. An intact object may have any path."""
-    old = {msgspec.msgpack.encode(one): (path, one) for path, one in _differing(stored, saved)}
-    new = {msgspec.msgpack.encode(one): (path, one) for path, one in _differing(saved, stored)}
-    return dict(old[one] for one in old if one not in new), dict(new[one] for one in new if one not in old)
+    old = {msgspec.msgpack.encode(part): (path, part) for path, part in _differing(stored, saved)}
+    new = {msgspec.msgpack.encode(part): (path, part) for path, part in _differing(saved, stored)}
+    return dict(old[item] for item in old if item not in new), dict(new[item] for item in new if item not in old)
 
 
 def _differing(data: object, other: object, path: _Path = ()) -> Iterator[tuple[_Path, _Object]]:

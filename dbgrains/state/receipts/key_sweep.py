@@ -116,7 +116,7 @@ class KeySweep:
         names, cursor = await walk_names(store, context, task.cursor, SWEEP_PAGE, until=until)
 
         entries: dict[bytes, bytes | None] = {
-            one: None for one in names if is_last or bucket_in(one) <= task.started_ms
+            name: None for name in names if is_last or bucket_in(name) <= task.started_ms
         }
         kept = await read_entries(store, context, [name for name in names if name not in entries]) if task.mark else {}
         for name, entry in kept.items():

@@ -77,7 +77,7 @@ class MessageReceipt(Receipt):
 
 def handles_message(block: Transaction) -> bool:
     """True if `block`, or one around it, records that a topic message is handled."""
-    return any(isinstance(one._receipt, MessageReceipt) for one in block._open_blocks())
+    return any(isinstance(opened._receipt, MessageReceipt) for opened in block._open_blocks())
 
 
 def _forwarder(session: StateSession) -> str | None:

@@ -138,7 +138,9 @@ class StoredKeys:
     async def absent_among(self, keys: Sequence[str]) -> set[str]:
         """The keys that are certainly not stored. It reads the entries of all of them together."""
         hashes = {key: hash_of(key) for key in keys}
-        owners = {entry_name(one, hashed): key for key, hashed in hashes.items() for one in self._buckets_of(hashed)}
+        owners = {
+            entry_name(bucket, hashed): key for key, hashed in hashes.items() for bucket in self._buckets_of(hashed)
+        }
         found = await read_entries(self._writer.store, self._writer.context, list(owners))
         return set(keys) - {owners[name] for name in found}
 
@@ -170,7 +172,7 @@ class StoredKeys:
         earliest_ms = now_ms + lifetime_ms
         latest_ms = earliest_ms + lifetime_ms // BUCKETS_PER_RETENTION
         unexpired = self.buckets_after(now_ms)
-        bucket = next((one for one in unexpired if earliest_ms <= one <= latest_ms), latest_ms)
+        bucket = next((entry for entry in unexpired if earliest_ms <= entry <= latest_ms), latest_ms)
 
         hashed = hash_of(key)
         self._filter.add(bucket, hashed)  # before the write, which may be applied without a reply

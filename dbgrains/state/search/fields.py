@@ -53,7 +53,9 @@ class FieldsCodec:
 
     def encode_default(self, default: object) -> bytes:
         """The part of a default that is the same in each process. A time or an id may date from its start."""
-        return self._encode(default, [one for one in self._fields if one[1].form not in ("datetime", "date", "UUID")])
+        return self._encode(
+            default, [field for field in self._fields if field[1].form not in ("datetime", "date", "UUID")]
+        )
 
     def _encode(self, value: object, fields: Sequence[tuple[list[str], IndexCodec]]) -> bytes:
         data = b""
@@ -132,7 +134,9 @@ def _field_of(what: str, owner: Node, name: str, path: str) -> Field:
     if name not in fields:
         advice = did_you_mean(name, fields, otherwise=f"it has {', '.join(fields)}")
         raise ConfigError(f"{what}: {owner.cls.__name__} has no field {name!r}; {advice}")
-    if is_hidden(owner.cls, fields[name]) or any(is_secret(one.cls) for one in fields[name].node.alternatives):
+    if is_hidden(owner.cls, fields[name]) or any(
+        is_secret(alternative.cls) for alternative in fields[name].node.alternatives
+    ):
         raise ConfigError(
             f"{what}: field {path!r} is a secret, or has repr=False or exclude=True, and cursors would reveal it. "
             "Index a digest of it in another field"

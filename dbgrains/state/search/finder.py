@@ -50,7 +50,7 @@ log = get_logger(__name__)
 def search_for(cls: type, indexes: ClassIndexes, kind: str, conditions: Sequence[Condition]) -> FindGrains:
     """Build the search for grains that match all conditions. Raises TypeError if no index supports it."""
     what = f"find({cls.__qualname__}, ...)"
-    names = {one._what: name for name, one in indexes.declared.items()}
+    names = {declaration._what: name for name, declaration in indexes.declared.items()}
     for condition in conditions:
         if not isinstance(condition, Condition):
             raise TypeError(

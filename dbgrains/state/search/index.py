@@ -114,13 +114,19 @@ class ClassIndexes:
         self.saved: dict[str, SavedIndex | FieldIndex] = {}
         self.on_fields: dict[str, StateIndex] = {}
         for state in states:
-            self.on_fields |= {one._attribute: one for one in state._field_indexes}
+            self.on_fields |= {index._attribute: index for index in state._field_indexes}
             declared: tuple[State[Any] | StateIndex, ...] = (state, *state._field_indexes)
-            for one in declared:
-                if (index := one._index) is not None:
-                    self.declared[index.name], self.states[index.name], self.saved[index.name] = one, state, index
+            for declaration in declared:
+                if (index := declaration._index) is not None:
+                    self.declared[index.name], self.states[index.name], self.saved[index.name] = (
+                        declaration,
+                        state,
+                        index,
+                    )
         self.has_single_state = has_single_state
-        self.base_versions = {name: _version_of(name, one.codec.form, one.default) for name, one in self.saved.items()}
+        self.base_versions = {
+            name: _version_of(name, saved.codec.form, saved.default) for name, saved in self.saved.items()
+        }
         """By index name, a hash of its name, type and default. A search needs only this to match."""
         if is_listed:  # `listed=True` adds an index of all grains of the class
             self.base_versions[LISTED] = _version_of(LISTED)
@@ -171,8 +177,8 @@ class ClassIndexes:
         states = {self.states[name]._attribute: self.states[name] for name in self.saved if name not in self.on_fields}
         known = f"States of {cls.__qualname__} with an index: {', '.join(states) or 'none'}"
         conditions = [_parse(text, known) for text in texts]
-        if (unknown := next((one for one in conditions if one.name not in states), None)) is None:
-            return [_of_state(states[one.name], one) for one in conditions]
+        if (unknown := next((condition for condition in conditions if condition.name not in states), None)) is None:
+            return [_of_state(states[condition.name], condition) for condition in conditions]
         problems = []
         for index in self.on_fields.values():
             try:

@@ -58,7 +58,7 @@ class StateIndex:
         given: object = state
         if not isinstance(given, Declaration) or not given._is_value:
             raise ConfigError(f"StateIndex: got {described(state)}; expected a State of the same class")
-        if not fields or not all(isinstance(one, str) for one in fields) or len(set(fields)) < len(fields):
+        if not fields or not all(isinstance(field, str) for field in fields) or len(set(fields)) < len(fields):
             raise ConfigError(
                 f"StateIndex: got {fields!r:.80}; expected the names of distinct fields, as in "
                 'StateIndex(data, "tenant", "due")'
@@ -71,8 +71,8 @@ class StateIndex:
 
     def __get__(self, grain: object, owner: type) -> Self:
         """This index on the state as `owner` declares or inherits it."""
-        indexes = (one for state in declarations_of(owner) for one in state._field_indexes)
-        return next((one for one in indexes if isinstance(one, type(self)) and one._what == self._what), self)
+        indexes = (index for state in declarations_of(owner) for index in state._field_indexes)
+        return next((index for index in indexes if isinstance(index, type(self)) and index._what == self._what), self)
 
     def where(self, /, **conditions: object) -> Condition:
         """The condition for `cluster.find` that the first fields have these values.
@@ -155,7 +155,7 @@ class StateIndex:
             try:
                 codec_at(self._what, self._state._codec.node, path)
             except ConfigError as error:
-                return f"{error}. The suffixes of a range are {', '.join(f'__{one}' for one in _OPERATORS)}"
+                return f"{error}. The suffixes of a range are {', '.join(f'__{operator}' for operator in _OPERATORS)}"
         skipped = next((path for path in self._paths if path not in equal), "")
         problem = f"it has no field {unknown[0]!r}" if unknown else f"this search has no value for {skipped!r}"
         return (

@@ -128,7 +128,7 @@ def _find_suspects(node: Node, root: list[object], root_count: int) -> tuple[dic
 
 def _by_class(column: list[Any], classes: set[type]) -> list[tuple[type, list[Any]]]:
     """Move the objects into one list for each class."""
-    groups = [(cls, [one for one in column if type(one) is cls]) for cls in classes if _is_part(cls)]
+    groups = [(cls, [item for item in column if type(item) is cls]) for cls in classes if _is_part(cls)]
     column.clear()
     return groups
 
@@ -153,7 +153,7 @@ def _steps_from(position: Node | None, cls: type, is_native: bool) -> Sequence[_
     if not _is_part(cls) or (position is not None and not may_be_mutable(position)):
         return None
     matching = [] if position is None else position.alternatives
-    matching = [one for one in matching if isinstance(one.cls, type) and _is_subclass(cls, one)]
+    matching = [member for member in matching if isinstance(member.cls, type) and _is_subclass(cls, member)]
     node = matching[0] if len(matching) == 1 else None
     if is_native and cls in (list, dict) and (untyped := _untyped_items(position if node is None else node)):
         return [_Step(untyped, _containers_in, is_last=False)]
@@ -161,7 +161,7 @@ def _steps_from(position: Node | None, cls: type, is_native: bool) -> Sequence[_
     if issubclass(cls, MAPPINGS):
         steps = [(node.item if isinstance(node, Entries) else None, reader_of_values(cls))]
     elif (names := field_names(cls)) is not None:
-        declared = {one.name: one.node for one in node.fields} if isinstance(node, Record | Model) else {}
+        declared = {field.name: field.node for field in node.fields} if isinstance(node, Record | Model) else {}
         steps = [(declared.get(name), reader_of_field(cls, name)) for name in names]
         if is_model(cls) and config_of(cls).get("extra") == "allow":
             steps.append((None, reader_of_field(cls, EXTRA)))
@@ -225,13 +225,13 @@ def _is_part(cls: Any) -> bool:
 @lru_cache(maxsize=1024)
 def has_submessages(node: Node) -> bool:
     """True if the value has Protobuf messages with mutable fields. No reference count shows who holds one of those."""
-    messages = (one.cls.DESCRIPTOR for one in node.walk() if isinstance(one, ProtobufNode))
-    return any(field.message_type or field.is_repeated for one in messages for field in one.fields)
+    messages = (part.cls.DESCRIPTOR for part in node.walk() if isinstance(part, ProtobufNode))
+    return any(field.message_type or field.is_repeated for message in messages for field in message.fields)
 
 
 @lru_cache(maxsize=1024)
 def has_messages(node: Node) -> bool:
-    return any(isinstance(one, ProtobufNode) for one in node.walk())
+    return any(isinstance(part, ProtobufNode) for part in node.walk())
 
 
 def messages_in(value: object) -> dict[int, object]:
@@ -245,7 +245,7 @@ def parts_in(value: object) -> dict[int, object]:
     todo = [value]
     for part in todo:  # grows during the loop
         children = submessages(part) if isinstance(part, Message) else referents_of(part)
-        new = {id(one): one for one in children if has_parts(_class_of(one)) and id(one) not in found}
+        new = {id(child): child for child in children if has_parts(_class_of(child)) and id(child) not in found}
         found |= new
         todo += new.values()
     return found
@@ -262,17 +262,19 @@ def find_reachable(roots: Iterable[object], ids: Container[int], *, or_protobuf:
     seen: set[int] = set()
     level = list(roots)
     while level:
-        if found := {id(one) for one in level if id(one) in ids}:
+        if found := {id(reached) for reached in level if id(reached) in ids}:
             return found
-        new = {id(one): one for one in level if _is_followed(_class_of(one)) and id(one) not in seen}
+        new = {
+            id(reached): reached for reached in level if _is_followed(_class_of(reached)) and id(reached) not in seen
+        }
         seen.update(new)
         level = []
-        for one in new.values():
-            if or_protobuf and (isinstance(one, Message) or type(one).__module__.startswith("google.")):
+        for item in new.values():
+            if or_protobuf and (isinstance(item, Message) or type(item).__module__.startswith("google.")):
                 return None
-            if len(seen) + len(level) + (len(one) if isinstance(one, _COLLECTIONS) else 0) > REFERENCES_MAX:
+            if len(seen) + len(level) + (len(item) if isinstance(item, _COLLECTIONS) else 0) > REFERENCES_MAX:
                 return None
-            level += referents_of(one)
+            level += referents_of(item)
     return set()
 
 
@@ -298,12 +300,12 @@ def scheduled_with(variable: ContextVar[Any], values: Container[object]) -> list
     """
     loop = asyncio.get_running_loop()
     fields = (*gc.get_referents(loop), *getattr(loop, "__dict__", {}).values())
-    queues = {id(one): one for one in fields if type(one) in (list, set, deque)}
+    queues = {id(field): field for field in fields if type(field) in (list, set, deque)}
     tasks = [task for task in asyncio.all_tasks() if task.get_context().get(variable) in values]
     return tasks + [
-        one
-        for one in list(chain(*queues.values()))  # a thread may append to a queue
-        for context in gc.get_referents(one)
+        queued
+        for queued in list(chain(*queues.values()))  # a thread may append to a queue
+        for context in gc.get_referents(queued)
         if type(context) is Context and context.get(variable) in values
     ]
 

@@ -195,7 +195,7 @@ class ProviderScene:
         return services
 
     async def leave(self, services: RecordingServices, *, graceful: bool = True) -> None:
-        [provider] = [provider for provider, one in self.running.values() if one is services]
+        [provider] = [provider for provider, member in self.running.values() if member is services]
         del self.running[id(provider)]
         await provider.stop(graceful=graceful)
 
@@ -252,9 +252,9 @@ class ClusterProviderConformance:
     async def test_twenty_members_all_see_the_same_members(self, scene: ProviderScene) -> None:
         everybody = await asyncio.gather(*(scene.join(f"m{n:02}") for n in range(20)))
 
-        await until(lambda: all(len(one.topology) == 20 for one in everybody))
+        await until(lambda: all(len(member.topology) == 20 for member in everybody))
 
-        assert len({one.topology.hash for one in everybody}) == 1
+        assert len({member.topology.hash for member in everybody}) == 1
 
     async def test_who_leaves_is_gone_for_the_others_at_once(self, scene: ProviderScene) -> None:
         a, b = await scene.join("a"), await scene.join("b")
@@ -333,7 +333,7 @@ class ClusterProviderConformance:
         client = await scene.join("client", is_client=True)
         await until(lambda: client.seen == ["a", "b", "c"])  # all have re-registered
         later = await scene.join("later")
-        await until(lambda: all(one.seen == ["a", "b", "c", "later"] for one in (a, b, c, later)))
+        await until(lambda: all(member.seen == ["a", "b", "c", "later"] for member in (a, b, c, later)))
         assert a.losses == b.losses == c.losses == []
 
     async def test_a_lost_member_comes_back_under_another_id(self, scene: ProviderScene) -> None:

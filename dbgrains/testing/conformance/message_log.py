@@ -50,8 +50,8 @@ class MessageLogSuite:
     async def test_batches_come_back_in_their_order_from_any_position(self, make_store: MakeStore) -> None:
         async with self.opened(make_store) as (log, epoch, _):
             batches = [batch(last=3, count=3, data=b"a\0\xff"), batch(last=4), batch(last=9, count=5)]
-            for one in batches:
-                assert await log.append("orders", epoch, one, KEEP_S) is Changed.DONE
+            for stored in batches:
+                assert await log.append("orders", epoch, stored, KEEP_S) is Changed.DONE
 
             for after, expected in ((0, batches), (2, batches), (3, batches[1:]), (5, batches[2:]), (9, [])):
                 assert list(await log.read("orders", Position(EPOCH, after), MUCH)) == expected
@@ -61,10 +61,10 @@ class MessageLogSuite:
 
     async def test_a_batch_that_is_written_again_is_there_once(self, make_store: MakeStore) -> None:
         async with self.opened(make_store) as (log, epoch, _):
-            for one in (batch(1), batch(2), batch(2), batch(3)):
-                assert await log.append("orders", epoch, one, KEEP_S) is Changed.DONE
+            for stored in (batch(1), batch(2), batch(2), batch(3)):
+                assert await log.append("orders", epoch, stored, KEEP_S) is Changed.DONE
 
-            assert [one.last.sequence for one in await log.read("orders", Position(0, 0), MUCH)] == [1, 2, 3]
+            assert [found.last.sequence for found in await log.read("orders", Position(0, 0), MUCH)] == [1, 2, 3]
             summary = await log.look("orders")
             assert summary is not None and summary.size_bytes == 12
 
@@ -76,7 +76,7 @@ class MessageLogSuite:
             position, numbers = Position(0, 0), []
             while found := await log.read("orders", position, 5_000):
                 assert 10 < len(found) <= 50 or found[-1].last.sequence == 300
-                numbers += [one.last.sequence for one in found]
+                numbers += [stored.last.sequence for stored in found]
                 position = found[-1].last
             assert numbers == list(range(1, 301))
             assert len(await log.read("orders", Position(0, 0), 1)) == 1
@@ -94,7 +94,7 @@ class MessageLogSuite:
             assert await log.move("never opened", 5, {"grain:user/42": None}, KEEP_S) is Changed.LOST
 
             assert await log.append("orders", new, batch(3), KEEP_S) is Changed.DONE
-            assert [one.last.sequence for one in await log.read("orders", Position(0, 0), MUCH)] == [1, 2, 3]
+            assert [stored.last.sequence for stored in await log.read("orders", Position(0, 0), MUCH)] == [1, 2, 3]
             assert await log.positions("orders") == {}
 
     async def test_old_batches_go_by_time_and_by_size_and_the_last_one_stays(self, make_store: MakeStore) -> None:
@@ -128,7 +128,7 @@ class MessageLogSuite:
 
             for at_ms in range(0, 141, 5):
                 after = await log.find("orders", at_ms)
-                expected = [one for one in batches if one.at_ms >= at_ms]
+                expected = [stored for stored in batches if stored.at_ms >= at_ms]
                 assert list(await log.read("orders", after, MUCH)) == expected, at_ms
 
     async def test_a_key_leads_to_its_newest_batch(self, make_store: MakeStore) -> None:

@@ -42,13 +42,13 @@ async def voters(scene: ProviderScene, names: str) -> list[RecordingServices]:
         services.uses_views = True
         await scene.start(services)
         members.append(services)
-    await until(lambda: all(ids(one) == set(names) for one in members))
+    await until(lambda: all(ids(member) == set(names) for member in members))
     return members
 
 
 async def withdraw(scene: ProviderScene, services: RecordingServices) -> None:
     """Announce that a member hosts no kinds any more. It stays in the view, to stop its grains, until it leaves."""
-    [provider] = [provider for provider, one in scene.running.values() if one is services]
+    [provider] = [provider for provider, member in scene.running.values() if member is services]
     assert isinstance(provider, OrderedProvider)
     services.member = replace(services.member, kinds=frozenset())
     await provider.withdraw()
@@ -75,9 +75,9 @@ class OrderedProviderConformance:
     async def test_members_see_the_same_list_under_the_same_number(self, scene: ProviderScene) -> None:
         a, b, c = [await scene.join(name) for name in "abc"]
 
-        await until(lambda: all(ids(one) == {"a", "b", "c"} for one in (a, b, c)))
+        await until(lambda: all(ids(member) == {"a", "b", "c"} for member in (a, b, c)))
 
-        assert len({one.view.tag for one in (a, b, c)}) == 1
+        assert len({member.view.tag for member in (a, b, c)}) == 1
         assert a.view.is_ordered
 
     async def test_every_change_has_a_larger_number(self, scene: ProviderScene) -> None:
@@ -206,16 +206,16 @@ class OrderedProviderConformance:
         await until(lambda: ids(a) == ids(b) == ids(c) == {"a", "b", "c"})
         before = a.view
         views: list[View] = []
-        for one in (a, b, c):
-            one.on_view(views.append)
-            one.reports.clear()
+        for member in (a, b, c):
+            member.on_view(views.append)
+            member.reports.clear()
 
         await restore(scene, snapshot_without_c)
 
         await until(lambda: a.view.number > before.number and a.view.tag == b.view.tag == c.view.tag)
         assert a.losses == b.losses == c.losses == []
         assert {len(view.topology) for view in views} == {3}
-        assert {len(members) for one in (a, b, c) for members in one.reports} == {3}
+        assert {len(members) for observer in (a, b, c) for members in observer.reports} == {3}
 
     async def test_whom_the_majority_blocks_can_act_no_more_before_a_list_leaves_it_out(
         self, scene: ProviderScene

@@ -31,7 +31,7 @@ def one_at_a_time(history: History) -> Iterable[Violation]:
         by_identity[interval.kind, interval.identity].append(interval)
     for intervals in by_identity.values():
         acting: Interval | None = None  # of the intervals so far, the one that ends last
-        for interval in sorted(intervals, key=lambda one: one.began):
+        for interval in sorted(intervals, key=lambda interval: interval.began):
             if acting is not None and interval.began < acting.ended - _SAME_INSTANT_S:
                 yield Violation(
                     "I1 two activations can act",

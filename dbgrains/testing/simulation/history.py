@@ -283,9 +283,9 @@ def is_linearizable(operations: Sequence[Operation], model: Model) -> bool | Non
     This is a depth-first search for a sequential order in which `model` gives the observed responses. Each step appends
     one operation. An operation without a response may never have run, so the order need not include it.
     """
-    ordered = sorted(operations, key=lambda one: one.began)
+    ordered = sorted(operations, key=lambda made: made.began)
     # `answered` and `placed` are sets of operations, in which bit n stands for `ordered[n]`.
-    answered = sum(1 << number for number, one in enumerate(ordered) if one.is_answered)
+    answered = sum(1 << number for number, made in enumerate(ordered) if made.is_answered)
     seen: set[_State] = set()
     stack: list[_State] = [(0, model.initial)]
     while stack:
@@ -311,9 +311,9 @@ def is_linearizable(operations: Sequence[Operation], model: Model) -> bool | Non
                 first_end = min(first_end, ordered[number].ended)
                 possible.append(number)
         for number in possible:
-            one = ordered[number]
-            after, answer = model.step(state, one.what)
-            if one.began <= first_end and (not one.is_answered or answer == one.answer):
+            operation = ordered[number]
+            after, answer = model.step(state, operation.what)
+            if operation.began <= first_end and (not operation.is_answered or answer == operation.answer):
                 stack.append((placed | 1 << number, after))
     return False
 

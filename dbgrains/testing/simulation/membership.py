@@ -56,7 +56,7 @@ class SimulatedRegistry:
     def evict(self, name: str) -> None:
         """Unlist a machine's members regardless of their health, until its name is removed from `evicted`."""
         self.evicted.add(name)
-        for member_id in [one for one in self._members if one.partition(".")[0] == name]:
+        for member_id in [member for member in self._members if member.partition(".")[0] == name]:
             self._unlist(member_id)
 
     def listen(self, provider: SimulatedProvider) -> None:

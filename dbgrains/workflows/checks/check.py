@@ -55,7 +55,7 @@ class RunChecker:
 
     def __init__(self, program: CoreCluster) -> None:
         self.program = program
-        self.hosts = next((one.hosts for one in program.extensions if isinstance(one, Workflows)), {})
+        self.hosts = next((extension.hosts for extension in program.extensions if isinstance(extension, Workflows)), {})
 
     async def predict(self, run: RunCopy | UnreadableRun, now_us: int) -> Prediction:
         """The outcome if the run woke at `now_us` with this program's code."""
@@ -80,7 +80,10 @@ class RunChecker:
                 # The real run would continue right away, with an input that only advances its clock. Do the same.
                 execution.deliver(Entry(max(now_us, run.record.updated_us), Timer()), now_us)
             outcome, detail = _outcome_of(execution, run.record, fires_timer=fires_timer)
-            warnings = [f"{one.step}: {one.message}" if one.step else one.message for one in execution.findings.all]
+            warnings = [
+                f"{finding.step}: {finding.message}" if finding.step else finding.message
+                for finding in execution.findings.all
+            ]
             signals = SignalCheck(self.hosts[run.name.kind], self.program)
             if not (execution.problem or execution.ending):
                 signals.check(execution, run.journal)

@@ -83,7 +83,7 @@ class _Source:
         return re.escape(name) if isinstance(name, str) else ".*"
 
     def _value_of(self, node: ast.expr) -> object:
-        if any(isinstance(one, ast.Name) and one.id in self._locals for one in ast.walk(node)):
+        if any(isinstance(child, ast.Name) and child.id in self._locals for child in ast.walk(node)):
             return UNKNOWN
         try:
             return eval(compile(ast.Expression(node), "<workflow>", "eval"), self._names)

@@ -163,9 +163,11 @@ class LimitGrain(Grain, kind=LIMIT_KIND, transactional=False):
         async with transaction(self) as block:
             # A job that is no longer stored is ignored: a failover may have undone the write of the run that sent it.
             gone, holders, waiting = await asyncio.gather(
-                ended_jobs(REMINDERS.for_system(self.context.system).store, [one.job for one in updates if one.job]),
-                self.holders.get_many(one.ticket.key for one in updates if one.action is not Action.CONFIRM),
-                self.waiting.get_many(one.ticket.key for one in updates if one.action is Action.REQUEST),
+                ended_jobs(
+                    REMINDERS.for_system(self.context.system).store, [update.job for update in updates if update.job]
+                ),
+                self.holders.get_many(update.ticket.key for update in updates if update.action is not Action.CONFIRM),
+                self.waiting.get_many(update.ticket.key for update in updates if update.action is Action.REQUEST),
             )
             usage, may_grant = self.usage.value, False
             for update in updates:
@@ -263,7 +265,9 @@ class LimitGrain(Grain, kind=LIMIT_KIND, transactional=False):
             before = unconfirmed if self._topology is None else self._unhosted_grants
             holders = [await self.holders.get(key) for key in sorted(unconfirmed)]
             self._unhosted_grants = {
-                one.ticket.key for one in holders if one and not topology.hosting(RunName.parse(one.run_id).kind)
+                holder.ticket.key
+                for holder in holders
+                if holder and not topology.hosting(RunName.parse(holder.run_id).kind)
             }
             self._topology = topology
             has_new_host = any(map(topology.hosting, self._unhosted))

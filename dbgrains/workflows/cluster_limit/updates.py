@@ -76,11 +76,11 @@ class UpdateQueue:
         """Requests are chosen last, so that a burst of them leaves no slot unused. A batch is in order of arrival."""
         if own not in self._waiting:  # its batch has failed, perhaps because of another update
             return [own]
-        by_urgency = sorted(self._waiting, key=lambda one: (one is not own, one.action is Action.REQUEST))
+        by_urgency = sorted(self._waiting, key=lambda waiting: (waiting is not own, waiting.action is Action.REQUEST))
         chosen = set(by_urgency[:UPDATES_MAX])
-        batch = [one for one in self._waiting if one in chosen]
-        for one in batch:
-            del self._waiting[one]
+        batch = [waiting for waiting in self._waiting if waiting in chosen]
+        for update in batch:
+            del self._waiting[update]
         return batch
 
     async def _commit_batch(self, own: Update, apply: _Apply) -> None:

@@ -76,8 +76,8 @@ class LatestRuns:
             for state_range in self._ranges:  # one extra run shows whether there is a next page
                 found += await self._first_positions(state_range, first, until, size + 1)
         # A run may have changed its state between two reads, and is then found twice.
-        positions = sorted({one for one in found if first <= one < until and self._is_selected(one)})
-        runs = [self._run_at(one) for one in positions[:size]]
+        positions = sorted({run for run in found if first <= run < until and self._is_selected(run)})
+        runs = [self._run_at(position) for position in positions[:size]]
         return Page(runs, _cursor_of(positions[size - 1]) if len(positions) > size else None)
 
     async def _positions_of_few_runs(self) -> list[bytes] | None:
@@ -154,7 +154,12 @@ class LatestRuns:
 
 def _indexed_states(wanted: Filter | None) -> list[str]:
     plain = [state for state in STATES if wanted in (None, state)]
-    caused = [indexed_state(one, cause) for cause in CAUSES for one in CAUSES[cause] if wanted in (None, one, cause)]
+    caused = [
+        indexed_state(failure, cause)
+        for cause in CAUSES
+        for failure in CAUSES[cause]
+        if wanted in (None, failure, cause)
+    ]
     return [*plain, *caused]
 
 

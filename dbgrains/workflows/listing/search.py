@@ -43,12 +43,12 @@ def is_workflow(cluster: CoreCluster, kind: str) -> bool:
     """True if this member or a live one hosts the runs of a workflow as `kind`. Their indexes identify them."""
     if (hosted := cluster.kinds.get(kind)) is not None:
         return hosted.index_versions == _INDEXES
-    return any(one.labels.get(INDEX_LABEL + kind) == _INDEXES for one in cluster.member_list.topology.members)
+    return any(member.labels.get(INDEX_LABEL + kind) == _INDEXES for member in cluster.member_list.topology.members)
 
 
 def workflow_names(cluster: CoreCluster) -> list[str]:
     """The workflows that live members host, such as `order.fulfil`."""
-    kinds = {kind for one in cluster.member_list.topology.members for kind in one.kinds}
+    kinds = {kind for member in cluster.member_list.topology.members for kind in member.kinds}
     return sorted(kind for kind in kinds if is_workflow(cluster, kind))
 
 
@@ -68,7 +68,7 @@ async def count_runs(cluster: CoreCluster, workflow: str, states: Iterable[Filte
     for state in states:
         parts = _queries_for(workflow, state)
         if state == "failed":
-            parts = [replace(one, until=one.first.removesuffix(END_OF_VALUE) + CAUSE_MARK) for one in parts]
+            parts = [replace(part, until=part.first.removesuffix(END_OF_VALUE) + CAUSE_MARK) for part in parts]
         query = replace(query_for(workflow, ""), counts=True)
         counts[state] = (await find_within(cluster, via or workflow, parts, query)).total
     return counts
@@ -133,7 +133,12 @@ def query_for(workflow: str, state: str, identity: str | None = None) -> FindGra
 
 
 def _queries_for(workflow: str, state: Filter | None, identity: str | None = None) -> list[FindGrains]:
-    values = [indexed_state(one, cause) for cause, states in CAUSES.items() if cause == state for one in states]
+    values = [
+        indexed_state(stored_state, cause)
+        for cause, states in CAUSES.items()
+        if cause == state
+        for stored_state in states
+    ]
     return [query_for(workflow, value, identity) for value in values or [state or ""]]
 
 
@@ -145,5 +150,5 @@ async def find_within(cluster: CoreCluster, via: str, parts: list[FindGrains], q
         if (first := max(query.first, part.first)) < (until := min(query.until, part.until))
     ]
     return FoundGrains(
-        [entry for one in found for entry in one.entries][: query.count], sum(one.total for one in found)
+        [entry for page in found for entry in page.entries][: query.count], sum(page.total for page in found)
     )

@@ -51,11 +51,16 @@ def _rows(history: History) -> Iterator[TimelineRow]:
             continue  # the step's row shows its backoff
         yield TimelineRow(event.kind, event.name, [Period(event.at, event.at, "")], value=event.value)
     for step in history.steps:
-        if step.kind == "child" and [one.outcome for one in step.attempts] == ["done"]:
+        if step.kind == "child" and [attempt.outcome for attempt in step.attempts] == ["done"]:
             continue  # the child's own row shows its start
         attempts = [
-            Period(one.started_at, one.ended_at, one.outcome or running, _redacted(one.error)[:ERROR_LENGTH_MAX])
-            for one in step.attempts
+            Period(
+                attempt.started_at,
+                attempt.ended_at,
+                attempt.outcome or running,
+                _redacted(attempt.error)[:ERROR_LENGTH_MAX],
+            )
+            for attempt in step.attempts
         ]
         name = step.name if step.count == 1 else f"{step.name} #{step.count}"
         yield TimelineRow("step" if step.kind == "function" else "call", name, attempts, len(attempts), step.result)

@@ -78,9 +78,9 @@ class RunValues:
         if name.startswith("dbgrains."):  # the library's own
             return None
         owner: type = self._host.kind._base
-        waits = [one for one in declared_waits(self._host.function, owner) if one.names.fullmatch(name)]
-        types = [one.value_type for one in [one for one in waits if one.has_known_name] or waits]
-        if not types or any(one is UNKNOWN or one != types[0] for one in types):
+        waits = [wait for wait in declared_waits(self._host.function, owner) if wait.names.fullmatch(name)]
+        types = [wait.value_type for wait in [known for known in waits if known.has_known_name] or waits]
+        if not types or any(type_ is UNKNOWN or type_ != types[0] for type_ in types):
             return UNTYPED
         if has_untyped(node_of(types[0], is_stored=True)):  # the sender's class may have had a secret there
             return UNTYPED

@@ -48,7 +48,7 @@ class Branches:
         report(branch)
         if gather.done() and not was_done:
             # A failed branch ends `gather` early. The others then keep running, which deserves a warning.
-            self.has_orphans |= not all(one.done() for one in cpython.branches_of(gather))
+            self.has_orphans |= not all(branch.done() for branch in cpython.branches_of(gather))
 
     def _report_after_last_branch(self, gather: Future, report: Callable[[Future], object], branch: Future) -> None:
         """Collect the ended branches of a cancelled `gather`, and report them together once none is running.
@@ -59,19 +59,19 @@ class Branches:
         """
         branches = cpython.branches_of(gather)
         if (cancelled := self._cancelled.get(gather)) is None:
-            cancelled = self._cancelled[gather] = _Cancelled({one for one in branches if not one.done()}, [])
+            cancelled = self._cancelled[gather] = _Cancelled({branch for branch in branches if not branch.done()}, [])
         cancelled.running.discard(branch)
         cancelled.unreported.append(branch)
         if cancelled.running:
             return
-        is_deferred = any(one in self.deferring_cancellation for one in branches)
+        is_deferred = any(branch in self.deferring_cancellation for branch in branches)
         if is_deferred and not any(map(_ended_by_cancellation, branches)):
             # No branch was interrupted, so make `gather` end as if it had never been cancelled. The cancellation is not
             # lost: a task that has awaited a member of `deferring_cancellation` cancels itself again afterwards.
             cpython.withdraw_cancel_request(gather)
             self.deferring_cancellation.add(gather)
-        for one in cancelled.unreported:
-            report(one)
+        for unreported in cancelled.unreported:
+            report(unreported)
         cancelled.unreported.clear()
 
 

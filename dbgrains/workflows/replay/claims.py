@@ -116,7 +116,7 @@ class Claims:
                 free[_group_of(ticket)].append(ticket)
         is_granted = {ticket.signal: ticket.is_granted for ticket in stored}
         passed: dict[str, Ticket] = {}
-        for claim in sorted(self.open.values(), key=lambda one: one.signal in is_granted) if free else ():
+        for claim in sorted(self.open.values(), key=lambda claim: claim.signal in is_granted) if free else ():
             slots = free.get(_group_of(claim))
             if slots and not is_granted.get(claim.signal) and self.are_granted(claim.enclosing):
                 passed[claim.signal] = replace(slots.pop(), signal=claim.signal)
@@ -147,5 +147,5 @@ class Claims:
         return tuple(tickets)
 
 
-def _group_of(one: Claim | Ticket) -> _Group:
-    return one.limit, one.since_us, one.concurrency, one.per_second
+def _group_of(claim: Claim | Ticket) -> _Group:
+    return claim.limit, claim.since_us, claim.concurrency, claim.per_second

@@ -97,7 +97,9 @@ class _Walk:
         method = _function_of(inspect.getattr_static(self._cls, self._attribute))
         while isinstance(method, FunctionType):
             self._add_function(method)
-            self._pending += (one for one in captured_values(method).values() if issubclass(type(one), _SCALARS))
+            self._pending += (
+                captured for captured in captured_values(method).values() if issubclass(type(captured), _SCALARS)
+            )
             method = getattr(method, "__wrapped__", None)
 
     def _add_named_members(self) -> bool:
@@ -149,7 +151,7 @@ class _Walk:
             yield names
             yield from (_annotations_of(base) for base in cls.__mro__ if self._is_application(base))
             yield getattr(cls, "__struct_defaults__", None), getattr(cls, "_field_defaults", None)
-            yield [(one.default, one.default_factory) for one in getattr(cls, "__pydantic_fields__", {}).values()]
+            yield [(field.default, field.default_factory) for field in getattr(cls, "__pydantic_fields__", {}).values()]
 
     def _add_class(self, cls: type) -> None:
         """With its bases, whose methods `super()` reaches."""
@@ -174,7 +176,9 @@ class _Walk:
             return cls, *(getattr(value, name) for name in names)
         if issubclass(cls, SimpleNamespace | Template) or self._is_application(cls):
             # Its other attributes may well be its state, such as a counter or a cache.
-            return cls, *(one for one in getattr(value, "__dict__", {}).values() if isinstance(one, str))
+            return cls, *(
+                attribute for attribute in getattr(value, "__dict__", {}).values() if isinstance(attribute, str)
+            )
         return [inspect.getattr_static(value, "__wrapped__", None) and value.__wrapped__]  # such as `functools.cache`
 
     def _add_function(self, function: FunctionType) -> None:

@@ -45,11 +45,16 @@ def own_code_of(function: FunctionType) -> CodeType:
 
 @lru_cache(maxsize=4096)
 def names_in(code: CodeType) -> CodeNames:
-    instructions = [one for one in dis.get_instructions(code) if one.opname not in ("NOP", "NOT_TAKEN", "EXTENDED_ARG")]
+    instructions = [
+        instruction
+        for instruction in dis.get_instructions(code)
+        if instruction.opname not in ("NOP", "NOT_TAKEN", "EXTENDED_ARG")
+    ]
     assigned = {
-        one.argval
-        for one in instructions
-        if one.opname == "STORE_GLOBAL" or (one.opname == "STORE_DEREF" and one.argval in code.co_freevars)
+        instruction.argval
+        for instruction in instructions
+        if instruction.opname == "STORE_GLOBAL"
+        or (instruction.opname == "STORE_DEREF" and instruction.argval in code.co_freevars)
     }
     return CodeNames("\n".join(map(_text_of, instructions)), list(_uses_in(instructions)), frozenset(assigned))
 
@@ -65,16 +70,18 @@ def _text_of(instruction: dis.Instruction) -> str:
 
 def _uses_in(instructions: Sequence[dis.Instruction]) -> Iterator[Path | Import | CodeType]:
     module, level = "", 0
-    for position, one in enumerate(instructions):
-        if isinstance(one.argval, CodeType):
-            yield one.argval
-        elif one.opname == "IMPORT_NAME":  # it follows the level and the list of names
-            module, level = one.argval, instructions[position - 2].argval
+    for position, instruction in enumerate(instructions):
+        if isinstance(instruction.argval, CodeType):
+            yield instruction.argval
+        elif instruction.opname == "IMPORT_NAME":  # it follows the level and the list of names
+            module, level = instruction.argval, instructions[position - 2].argval
             if (stored := instructions[position + 1]).opname.startswith("STORE_"):
                 yield Import(module, level, "", _first_name(stored))
-        elif one.opname == "IMPORT_FROM":
-            yield Import(module, level, one.argval, _first_name(instructions[position + 1]))
-        elif _is_variable(one) or (_is_attribute(one) and not _continues_path(one, instructions[position - 1])):
+        elif instruction.opname == "IMPORT_FROM":
+            yield Import(module, level, instruction.argval, _first_name(instructions[position + 1]))
+        elif _is_variable(instruction) or (
+            _is_attribute(instruction) and not _continues_path(instruction, instructions[position - 1])
+        ):
             yield _path_at(instructions, position)
 
 
@@ -86,7 +93,7 @@ def _path_at(instructions: Sequence[dis.Instruction], start: int) -> Path:
     # For a call, the interpreter pushes a slot for `self`: in an instruction of its own, or by the lowest bit.
     has_self_slot = last.opname in ("LOAD_GLOBAL", "LOAD_ATTR", "LOAD_SUPER_ATTR") and bool((last.arg or 0) & 1)
     is_called = has_self_slot or instructions[end].opname == "PUSH_NULL"
-    attributes = tuple(one.argval for one in instructions[start:end] if _is_attribute(one))
+    attributes = tuple(instruction.argval for instruction in instructions[start:end] if _is_attribute(instruction))
     # One instruction may handle two local variables. Any attributes belong to the second.
     variable = "" if _is_attribute(first) else first.argval[-1] if isinstance(first.argval, tuple) else first.argval
     return Path(variable, attributes, first.opname == "LOAD_GLOBAL", is_called)

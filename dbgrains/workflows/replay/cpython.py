@@ -136,7 +136,7 @@ def timeout_of(callback: object) -> asyncio.Timeout | None:
 def is_called_by_as_completed() -> bool:
     """For a loop's `create_task`, which `as_completed` calls through one or two other functions."""
     frames = (sys._getframe(3), sys._getframe(4))
-    return any(one.f_code.co_qualname.startswith("_AsCompletedIterator") for one in frames)
+    return any(frame.f_code.co_qualname.startswith("_AsCompletedIterator") for frame in frames)
 
 
 # --- suspended coroutines -----------------------------------------------------------------------------------
@@ -162,10 +162,10 @@ def is_in_unordered_loop(coroutine: object) -> bool:
     holders: Iterable[object] = await_chain(coroutine)
     for _ in range(_ADAPTERS_MAX):
         held = gc.get_referents(*holders)
-        iterators = [one for one in held if type(one) is _SET_ITERATOR]
+        iterators = [item for item in held if type(item) is _SET_ITERATOR]
         if iterators and any(map(_is_unordered, gc.get_referents(*iterators))):
             return True
-        if not (holders := [one for one in held if type(one) in _ADAPTERS]):
+        if not (holders := [item for item in held if type(item) in _ADAPTERS]):
             break
     return False
 

@@ -194,8 +194,8 @@ class Execution:
     def take_attempts(self) -> list[Attempt]:
         """The attempts without an outcome that may run, and that no earlier call has returned."""
         if self.claims.open:
-            ready = [one for one in self._to_run if self.claims.are_granted(self._unfinished[one].claims)]
-            return [self._to_run.pop(one) for one in ready]
+            ready = [attempt for attempt in self._to_run if self.claims.are_granted(self._unfinished[attempt].claims)]
+            return [self._to_run.pop(attempt) for attempt in ready]
         attempts, self._to_run = self._to_run, {}
         return list(attempts.values())
 
@@ -372,9 +372,9 @@ class Execution:
         new_steps = [request.action.signature for request in requests if request.id is None]
         if (recorded := self._recorded) is None:
             return self._matcher.number(new_steps)
-        first_attempts = [one for one in recorded.started if one.id.attempt == 1]
+        first_attempts = [step for step in recorded.started if step.id.attempt == 1]
         ids = self._matcher.match(new_steps, first_attempts, self._is_recorded_by_same_code)
-        recorded_retries = (_as_retry(one.id) for one in recorded.started if one.id.attempt > 1)
+        recorded_retries = (_as_retry(step.id) for step in recorded.started if step.id.attempt > 1)
         check_same(recorded_retries, (_as_retry(request.id) for request in requests if request.id is not None))
         check_compensation(recorded, self._decision)
         return ids

@@ -89,4 +89,4 @@ def _is_retry(entry: Entry) -> bool:
     if isinstance(entry.input, AttemptEnded):
         return entry.input.outcome in ("retry", "unsent", "rerun")
     started = entry.decision.started if entry.decision else []
-    return isinstance(entry.input, Timer) and bool(started) and all(one.id.attempt > 1 for one in started)
+    return isinstance(entry.input, Timer) and bool(started) and all(step.id.attempt > 1 for step in started)

@@ -30,8 +30,10 @@ def _awaits_in_finally(code: CodeType) -> frozenset[int]:
     """
     table = cpython.exception_handlers(code)
     handlers = defaultdict[dis.Positions, set[int | None]](set)
-    for one in dis.Bytecode(code):
-        if one.opname == "GET_AWAITABLE" and not one.arg and one.positions:  # `async with` has an argument
-            handlers[one.positions].add(table.get(one.offset))
+    for instruction in dis.Bytecode(code):
+        if (
+            instruction.opname == "GET_AWAITABLE" and not instruction.arg and instruction.positions
+        ):  # `async with` has an argument
+            handlers[instruction.positions].add(table.get(instruction.offset))
     copied = (where for where, targets in handlers.items() if len(targets) > 1)
     return frozenset(line for where in copied for line in range(where.lineno or 0, (where.end_lineno or 0) + 1))

@@ -177,11 +177,11 @@ class WorkflowLoop(_EventLoop):
 
     def _release_idle_calls(self) -> None:
         pending, self._idle_calls = self._idle_calls, []
-        for one in pending:
-            if one.is_delayed():
-                self._idle_calls.append(one)
+        for handle in pending:
+            if handle.is_delayed():
+                self._idle_calls.append(handle)
             else:
-                self.call_soon(one.callback)
+                self.call_soon(handle.callback)
 
     def _watched(self, callback: Callable[..., object]) -> Callable[..., object]:
         """Let the current task wrap the callback that expires its timeout."""

@@ -75,9 +75,9 @@ class StepMatcher:
         After an edit, changed arguments get only a warning if the name is unique in the run. Any other difference
         raises MismatchError. `is_same_code` may take milliseconds, so it is called only for a difference.
         """
-        check_same((one.id.name for one in recorded), (step.name for step in steps))
+        check_same((step.id.name for step in recorded), (step.name for step in steps))
         matched = _match_by_arguments(steps, recorded)
-        by_id = {one.id: one for one in recorded}
+        by_id = {step.id: step for step in recorded}
         ids = []
         for index, step in enumerate(steps):
             recorded_id = matched.get(index)
@@ -119,9 +119,9 @@ def _match_by_arguments(steps: Sequence[Signature], recorded: Sequence[Started])
     for digests_of in _DIGESTS_TO_COMPARE:
         taken = set(matched.values())
         candidates = defaultdict[tuple[str, object], deque[AttemptId]](deque)
-        for one in recorded:
-            if one.id not in taken and (digests := digests_of(one)):
-                candidates[one.id.name, digests].append(one.id)
+        for earlier in recorded:
+            if earlier.id not in taken and (digests := digests_of(earlier)):
+                candidates[earlier.id.name, digests].append(earlier.id)
         for index, step in enumerate(steps):
             if index not in matched and (ids := candidates.get((step.name, digests_of(step)))):
                 matched[index] = ids.popleft()
@@ -146,7 +146,7 @@ def check_compensation(recorded: Decision, replayed: Decision) -> None:
     if recorded.compensates != replayed.compensates:
         raise MismatchError(
             f"the code has changed: only in the {'journal' if recorded.compensates else 'code'} does "
-            f"{_listed(one.id.name for one in recorded.started)} handle an exception of the method. Restore the old "
+            f"{_listed(step.id.name for step in recorded.started)} handle an exception of the method. Restore the old "
             "code, or terminate the run"
         )
 

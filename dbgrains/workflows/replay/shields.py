@@ -31,7 +31,7 @@ class Shield:
 
     def is_active(self) -> bool:
         """False outside cleanup, and once the innermost cleanup has given this work up."""
-        if not all(self._is_nested_in(one.opened_at) for one in self.owner.expired.values()):
+        if not all(self._is_nested_in(timeout.opened_at) for timeout in self.owner.expired.values()):
             return False
         return self.depth > 0 or self.owner.is_task_shielded()
 
@@ -89,7 +89,7 @@ class TaskShields:
         if not self.cleanup_steps:
             return False
         if self.expired:  # a cancellation that is older than these timeouts came from outside
-            is_from_cleanup = any(cancelling_before >= one.cancelling_before for one in self.expired.values())
+            is_from_cleanup = any(cancelling_before >= timeout.cancelling_before for timeout in self.expired.values())
         else:
             is_from_cleanup = self.inherited is not None and not self.is_task_shielded()
         return not is_from_cleanup or all(step.is_active() for step in self.cleanup_steps)

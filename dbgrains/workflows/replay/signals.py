@@ -60,16 +60,16 @@ class Signals:
         """A wait has returned this signal. `task` is set if the wait is a task of its own, which may stay unread."""
         if task is not None:
             self._in_tasks[task] = received
-        for one in self._rejected.values():
-            if one.signal.name == received.signal.name and not one.signal.is_overtaken:
-                one.signal = replace(one.signal, is_overtaken=True)
+        for rejection in self._rejected.values():
+            if rejection.signal.name == received.signal.name and not rejection.signal.is_overtaken:
+                rejection.signal = replace(rejection.signal, is_overtaken=True)
 
     # --- rejected signals -----------------------------------------------------------------------------------
 
     def set_aside(self, received: Received, problem: str) -> None:
         """Keep a rejected signal. With `DECODES_NOW`, it is restorable."""
         self._rejected[received.entry] = _Rejected(received.signal, problem)
-        size = sum(len(one.signal.payload) for one in self._rejected.values())
+        size = sum(len(rejection.signal.payload) for rejection in self._rejected.values())
         while len(self._rejected) > REJECTED_MAX or size > REJECTED_BYTES_MAX:
             size -= len(self._rejected.pop(next(iter(self._rejected))).signal.payload)
             self._findings.add(Finding("dropped_signal"))
@@ -81,7 +81,14 @@ class Signals:
     @property
     def problem(self) -> str:
         """Describes the oldest rejected signal that no later one has overtaken. Empty if there is none."""
-        return next((one.problem for one in self._rejected.values() if one.problem and not one.signal.is_overtaken), "")
+        return next(
+            (
+                rejection.problem
+                for rejection in self._rejected.values()
+                if rejection.problem and not rejection.signal.is_overtaken
+            ),
+            "",
+        )
 
     def problem_of(self, entry: int) -> str:
         """Empty unless the entry has a rejected signal that still does not decode."""
@@ -89,13 +96,13 @@ class Signals:
 
     def restorable(self) -> list[int]:
         """The entries of the rejected signals that the current code decodes."""
-        return [entry for entry, one in self._rejected.items() if one.problem == DECODES_NOW]
+        return [entry for entry, rejection in self._rejected.items() if rejection.problem == DECODES_NOW]
 
     def restore(self, entries: Iterable[int]) -> None:
         """After an edit, the replay may not have rejected all of them."""
         for entry in entries:
-            if (one := self._rejected.pop(entry, None)) is not None:
-                self.put(Received(entry, one.signal))
+            if (rejection := self._rejected.pop(entry, None)) is not None:
+                self.put(Received(entry, rejection.signal))
 
     # --- once the execution takes no further input ----------------------------------------------------------
 
@@ -105,7 +112,7 @@ class Signals:
 
     def take_unconsumed(self) -> list[Signal]:
         """Like `take_queued`, plus the rejected signals, and those in tasks whose end the method has not seen."""
-        rejected = [Received(entry, one.signal) for entry, one in self._rejected.items()]
+        rejected = [Received(entry, rejection.signal) for entry, rejection in self._rejected.items()]
         unseen = [received for task, received in self._in_tasks.items() if not task.is_observed]
         self._rejected, self._in_tasks = {}, {}
         return [received.signal for received in sorted(self.take_queued() + rejected + unseen)]

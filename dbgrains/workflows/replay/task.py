@@ -254,9 +254,9 @@ class WorkflowTask(asyncio.Task[Any]):
             joined = cpython.tasks_of(awaited.group)
         else:
             joined = cpython.branches_of(awaited)  # empty unless it is a `gather`
-        running = [one for one in joined if not one.done()]
+        running = [task for task in joined if not task.done()]
         return bool(running) and all(
-            isinstance(one, WorkflowTask) and one.shields.is_task_shielded() for one in running
+            isinstance(task, WorkflowTask) and task.shields.is_task_shielded() for task in running
         )
 
 

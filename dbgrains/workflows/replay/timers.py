@@ -121,7 +121,7 @@ class Timers:
         * Another number: a timer was added or removed, so positions have shifted. Match by due time.
         """
         peers = self._peers[fired.kind, fired.function]
-        same_time = [one for one in peers.timers if one.due_us == fired.due_us]
+        same_time = [timer for timer in peers.timers if timer.due_us == fired.due_us]
         if len(peers.timers) == fired.peers:
             # Once a duration has differed, keep matching by position: equal due times would be a coincidence.
             peers.has_new_durations |= not same_time or peers.checksum != fired.checksum
@@ -129,8 +129,10 @@ class Timers:
 
         if not same_time:  # its function may have been renamed, or one kind of timeout replaced by another
             # So search all timers, but never take a sleep for a timeout or the reverse. `place` is (kind, function).
-            alike = (one for one in self._pending.values() if (one.place[0] == "sleep") == (fired.kind == "sleep"))
-            same_time = [one for one in alike if one.due_us == fired.due_us]
+            alike = (
+                timer for timer in self._pending.values() if (timer.place[0] == "sleep") == (fired.kind == "sleep")
+            )
+            same_time = [timer for timer in alike if timer.due_us == fired.due_us]
         may_pick_added_timer = len(peers.timers) > fired.peers and len(same_time) > 1
         if same_time and not may_pick_added_timer:
             return same_time[0]

@@ -92,7 +92,7 @@ class OpenExecutions:
     def add(self, loop: asyncio.AbstractEventLoop, execution: Execution) -> None:
         if loop not in self._by_loop:
             self._by_loop[loop] = {}
-            ended = [one for one in list(self._by_loop) if one.is_closed()]
+            ended = [loop for loop in list(self._by_loop) if loop.is_closed()]
             loop.call_soon(self._close_all, ended, context=Context())
         self._by_loop[loop][execution] = None
 
@@ -101,7 +101,7 @@ class OpenExecutions:
         execution.close()
 
     def close_at_exit(self) -> None:
-        if ended := [one for one, held in list(self._by_loop.items()) if held and not one.is_running()]:
+        if ended := [loop for loop, held in list(self._by_loop.items()) if held and not loop.is_running()]:
             loop = asyncio.new_event_loop()
             loop.call_soon(self._close_all, ended)
             loop.call_soon(loop.stop)

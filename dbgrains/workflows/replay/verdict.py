@@ -30,7 +30,7 @@ class Verdicts:
         """Record that a step starts while `handled` is being handled. Returns whether that is a bug."""
         if handled is None or isinstance(handled, CancelledError | GeneratorExit):
             return False
-        bugs = {id(one): one for one in leaves_of(handled) if not self._is_decision(one)}
+        bugs = {id(leaf): leaf for leaf in leaves_of(handled) if not self._is_decision(leaf)}
         self._compensated_bugs |= bugs
         return bool(bugs)
 
@@ -52,7 +52,7 @@ class Verdicts:
 
     def attempts_behind(self, error: BaseException) -> set[AttemptId]:
         """The attempts whose failures have led to `error`."""
-        return {self._step_failures[one][1] for one in _ids_in_chain(error) & self._step_failures.keys()}
+        return {self._step_failures[error_id][1] for error_id in _ids_in_chain(error) & self._step_failures.keys()}
 
     def _is_decision(self, error: BaseException) -> bool:
         return isinstance(error, GrainError | TimeoutError) or id(error) in self._step_failures
@@ -66,8 +66,8 @@ def _ids_in_chain(error: BaseException) -> set[int]:
     """The `id` of each leaf of `error`, and of the exceptions that were being handled when they were raised."""
     pending, seen = [error], set[int]()
     while pending:
-        for one in leaves_of(pending.pop()):
-            if id(one) not in seen and one.__context__ is not None:
-                pending.append(one.__context__)
-            seen.add(id(one))
+        for leaf in leaves_of(pending.pop()):
+            if id(leaf) not in seen and leaf.__context__ is not None:
+                pending.append(leaf.__context__)
+            seen.add(id(leaf))
     return seen

@@ -18,7 +18,7 @@ def was_dropped(received: Received, recorded: Decision, wait: int, next_wait: in
     That left only one trace: the wait ended without taking the signal, and the very next wait has the same name.
     """
     is_repeated = wait in recorded.ended_waits and (next_wait, received.signal.name) in recorded.waits
-    return recorded.is_exact and is_repeated and all(one.entry != received.entry for one in recorded.taken)
+    return recorded.is_exact and is_repeated and all(taken.entry != received.entry for taken in recorded.taken)
 
 
 class WaitMatcher:

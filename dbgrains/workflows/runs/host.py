@@ -83,7 +83,9 @@ class WorkflowHost:
         """The time of that start, on the database's clock."""
         # Counters for metrics. No attempt ends as "rerun": that outcome only replaces a stored one later.
         self.ended_runs: dict[EndState, int] = dict.fromkeys(get_args(EndState), 0)
-        self.ended_attempts: dict[AttemptOutcome, int] = {one: 0 for one in get_args(AttemptOutcome) if one != "rerun"}
+        self.ended_attempts: dict[AttemptOutcome, int] = {
+            outcome: 0 for outcome in get_args(AttemptOutcome) if outcome != "rerun"
+        }
         self.limits = WorkflowLimits(method.full_name, steps_max)
         self.member = member
         self.write_watch: WriteWatch | None = None

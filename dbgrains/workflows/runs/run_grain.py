@@ -198,13 +198,13 @@ class RunGrain(StoredRun):
         record = self._existing()
         ending = record.ending and replace(record.ending, payload=b"")
         shown = replace(record, headers={}, other_parents=(), ending=ending, delay=self._driver.delay)
-        ticket = next((one for one in record.tickets if not one.is_granted), None)
+        ticket = next((ticket for ticket in record.tickets if not ticket.is_granted), None)
         return shown if ticket is None else replace(shown, limit_holders=await self._holders_of(ticket.limit))
 
     @_request
     async def history(self, first: int) -> list[Entry]:
         """Like `history_with_values`, but without the application's data."""
-        return [replace(one, input=replace(one.input, payload=b"")) for one in await self._store.batch(first)]
+        return [replace(entry, input=replace(entry.input, payload=b"")) for entry in await self._store.batch(first)]
 
     @_request
     async def history_with_values(self, first: int) -> list[Entry]:
@@ -225,7 +225,7 @@ class RunGrain(StoredRun):
     async def unwatch(self, watcher: Watcher) -> None:
         async with self._deduplicating() as record:
             if watcher in record.watchers:
-                others = tuple(one for one in record.watchers if one != watcher)
+                others = tuple(other for other in record.watchers if other != watcher)
                 await self._store.write(Change(replace(record, watchers=others)))
 
     @_request
@@ -246,7 +246,7 @@ class RunGrain(StoredRun):
         async with self._deduplicating():
             current = await self._driver.grant(ticket)
             record = self._store.record  # it still has its tickets if a member of 0.5.0 has ended the run
-            is_in_block = record.ending is None and any(one.id == ticket.id for one in record.tickets)
+            is_in_block = record.ending is None and any(held.id == ticket.id for held in record.tickets)
         if is_in_block and ticket.per_second:
             await self.resume_if_interrupted()  # the block's first step must start before the rate counts it as past
         await self._report_to_limit(ticket, current, is_in_block=is_in_block)
@@ -312,7 +312,7 @@ class RunGrain(StoredRun):
         # A caller that a policy limits to this workflow must not learn the identities of other grains.
         names = map(RunName.parse, run_ids)
         return tuple(
-            one.id if cluster.config.access is None or one.kind == self._cell.kind else one.kind for one in names
+            name.id if cluster.config.access is None or name.kind == self._cell.kind else name.kind for name in names
         )
 
     async def _fits_rate(self, ticket: Ticket) -> bool:

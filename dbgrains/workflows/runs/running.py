@@ -72,7 +72,7 @@ class RunningAttempts:
     @property
     def delay(self) -> str:
         """Describes the oldest call that is being resent. Empty if there is none."""
-        resent = next((one for one in self._attempts.values() if one.last_error), None)
+        resent = next((attempt for attempt in self._attempts.values() if attempt.last_error), None)
         return "" if resent is None else _describe(resent)
 
     @property

@@ -97,8 +97,8 @@ _RECORD: Final = StoredRun.record.name
 _STATE: Final = StoredRun.run_state.name
 _OWNER: Final = StoredRun.run_owner.name
 _CLEARED_MAPS: Final = {
-    one.name: MapWrite(clears=True)
-    for one in (StoredRun.journal, StoredRun.input_keys, StoredRun.odd_input_keys, StoredRun.retained)
+    declared.name: MapWrite(clears=True)
+    for declared in (StoredRun.journal, StoredRun.input_keys, StoredRun.odd_input_keys, StoredRun.retained)
 }
 
 

@@ -53,14 +53,14 @@ def blocked(record: Record, problem: str, deployment: str) -> Record:
 
 
 def granted(record: Record, ticket: Ticket) -> Record:
-    tickets = (replace(one, is_granted=True) if one.id == ticket.id else one for one in record.tickets)
+    tickets = (replace(held, is_granted=True) if held.id == ticket.id else held for held in record.tickets)
     return replace(record, tickets=tuple(tickets))
 
 
 def passed_on(record: Record, slots: Mapping[str, Ticket]) -> Record:
     """Replace the tickets whose slots have passed to other signals, and drop the queued tickets of those signals."""
     ids = {ticket.id for ticket in slots.values()}
-    others = (one for one in record.tickets if one.id not in ids and one.signal not in slots)
+    others = (ticket for ticket in record.tickets if ticket.id not in ids and ticket.signal not in slots)
     return replace(record, tickets=(*others, *slots.values()))
 
 

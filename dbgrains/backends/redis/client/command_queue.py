@@ -383,10 +383,12 @@ async def _ask(client: Any, words: list[tuple[object, ...]]) -> list[object]:
         except redis_errors.ResponseError as error:
             return [as_outside_of_scripts(error)]
     pipeline = client.pipeline(transaction=False)
-    for one in words:
-        pipeline.execute_command(*one)
+    for word in words:
+        pipeline.execute_command(*word)
     replies = await pipeline.execute(raise_on_error=False)
-    return [as_outside_of_scripts(one) if isinstance(one, redis_errors.ResponseError) else one for one in replies]
+    return [
+        as_outside_of_scripts(reply) if isinstance(reply, redis_errors.ResponseError) else reply for reply in replies
+    ]
 
 
 def _suggests_failover(reply: object) -> bool:

@@ -50,7 +50,7 @@ class PersistenceCheck:
         async with self._lock:
             if self.is_passed:
                 return
-            volatile = [one for one in client.primaries() if is_volatile(one, await read_info(one))]
+            volatile = [primary for primary in client.primaries() if is_volatile(primary, await read_info(primary))]
             if volatile and not await _has_data(client, cluster):
                 raise StorageConfigError(
                     f"redis: {volatile[0].target} has neither an append-only file nor a replica, so a crash would "

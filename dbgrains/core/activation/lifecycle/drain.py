@@ -215,8 +215,8 @@ class _Drain:
 
     def _pending_cells(self) -> KeysView[GrainCell]:
         """The grains that are starting or stopping, as an ordered set."""
-        pending = (one for hosted in self._activator.kinds.values() for one in hosted.pending.values())
-        return dict.fromkeys(one.cell for one in pending if one.cell is not None).keys()
+        pending = (activation for hosted in self._activator.kinds.values() for activation in hosted.pending.values())
+        return dict.fromkeys(activation.cell for activation in pending if activation.cell is not None).keys()
 
     async def _refill(self) -> None:
         """Queue the active grains. Start the next round if only reactivated grains remain, without their callers."""
