@@ -5,8 +5,8 @@
 
 from collections.abc import Awaitable, Callable
 
-lazy from dbgrains.api.cluster import Cluster
-lazy from dbgrains.api.dedicated_member import run_member
+lazy from dbgrains.cluster.cluster import Cluster
+lazy from dbgrains.cluster.dedicated_member import run_member
 
 
 def run(cluster: Cluster, *, until: Callable[[Cluster], Awaitable[object]] | None = None) -> int:

@@ -19,7 +19,7 @@ from benchmarks.fixtures.redis_baselines import BareClaims
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import Case, Result, Sample, callers, interleave, measured
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster
 from dbgrains.errors import DbgrainsError
 from dbgrains.interfaces.plugins import Admission, BulkLookup, Granted
 from dbgrains.model.identity import ClusterIdentity

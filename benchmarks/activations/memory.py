@@ -15,7 +15,7 @@ import uvloop
 from benchmarks.fixtures.counter import QuickCounter, SavingCounter
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster
 from dbgrains.testing.member_process import MemberProcess, announce
 from dbgrains.testing.redis_server import EmbeddedRedis
 

@@ -17,7 +17,7 @@ from benchmarks.fixtures.counter import QUICK, SUSPENDING, WAITING, Increment, k
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import Case, Result, Sample, callers, interleave, measured
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster
 from dbgrains.config.cluster import ClusterConfig
 from dbgrains.config.membership import FailureDetectionConfig
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup

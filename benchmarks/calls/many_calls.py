@@ -14,7 +14,7 @@ from benchmarks.fixtures.counter import SUSPENDING, Increment, kinds
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.loop_probe import LoopProbe
 from benchmarks.harness.report import Row, Target
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 
 CALLS: Final = 50_000

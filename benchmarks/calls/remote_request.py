@@ -16,7 +16,7 @@ from benchmarks.fixtures.member import a_site
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import Case, Result, Sample, callers, interleave, measured
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster
 
 CALLERS: Final = 256
 GRAINS: Final = 1000

@@ -19,7 +19,7 @@ from benchmarks.fixtures.member import Site, a_site
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Extra, Row, Target
 from benchmarks.harness.runner import Case, Result, Sample, callers, interleave, measured
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster
 
 IN_FLIGHT: Final = (1, 16, 256)
 TARGETS: Final = {"mutual TLS": Target(ratio_at_least=0.7), "grpcio": Target()}

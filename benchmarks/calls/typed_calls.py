@@ -15,9 +15,8 @@ from benchmarks.fixtures.counter import QUICK, WAITING, Increment, done, kinds
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target
 from benchmarks.harness.runner import Case, Result, Sample, interleave, measured
+from dbgrains import Cluster, Grain, GrainContext
 from dbgrains.api import generated
-from dbgrains.api.cluster import Cluster
-from dbgrains.api.grain import Grain, GrainContext
 from dbgrains.core.grains.kind import HasClusterKind
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 

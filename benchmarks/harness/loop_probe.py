@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster
 
 TICK_S: Final = 0.001
 

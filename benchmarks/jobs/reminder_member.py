@@ -11,8 +11,7 @@ from datetime import datetime
 from functools import cache
 from typing import Final
 
-from dbgrains.api.cluster import Cluster
-from dbgrains.api.grain import Grain
+from dbgrains import Cluster, Grain
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig
 from dbgrains.run import run
 from dbgrains.testing.member_process import announce, parent_gone

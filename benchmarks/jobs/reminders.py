@@ -22,7 +22,7 @@ from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target
 from benchmarks.harness.runner import callers
 from benchmarks.jobs.reminder_member import register_of, reminder_cluster
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster
 from dbgrains.backends.redis.reminders import RedisReminderStore
 from dbgrains.jobs.queue.rules import Plan
 from dbgrains.jobs.queue.store import ReminderStore

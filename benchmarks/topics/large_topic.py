@@ -16,7 +16,7 @@ from benchmarks.harness.catalog import Effort
 from benchmarks.harness.loop_probe import LoopProbe
 from benchmarks.harness.own_process import figures_of, say_figures
 from benchmarks.harness.report import Row, Target
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster
 from dbgrains.config import ClusterConfig, TopicsConfig
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.model.identity import ClusterIdentity

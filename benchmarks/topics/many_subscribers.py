@@ -14,7 +14,7 @@ from benchmarks.harness.loop_probe import LoopProbe
 from benchmarks.harness.report import Row, Target
 from benchmarks.harness.runner import Sample, measured
 from benchmarks.topics.topic_member import CONFIG
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore
 from dbgrains.pubsub.topics import Topics

@@ -18,8 +18,7 @@ from benchmarks.harness.report import Row, Target
 from benchmarks.harness.runner import Case, Result, Sample, interleave, measured
 from benchmarks.topics.topic_latency import latency_cases, latency_rows
 from benchmarks.topics.topic_member import CONFIG, topic_cluster
-from dbgrains import RedisSubscriberStore
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster, RedisSubscriberStore
 from dbgrains.config import BatchingProducerConfig, RemoteConfig
 from dbgrains.lookups.single_node import SingleNodeIdentityLookup
 from dbgrains.pubsub.subscriber_store import MemorySubscriberStore

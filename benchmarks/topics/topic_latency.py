@@ -16,7 +16,7 @@ from typing import Any, Final
 from benchmarks.harness.catalog import Effort
 from benchmarks.harness.report import Row, Target
 from benchmarks.harness.runner import Case, Result, Sample
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster
 
 SIZES: Final = (1, 1000)
 MESSAGES: Final = {1: 1_000, 1000: 200}

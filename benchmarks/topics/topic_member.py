@@ -10,8 +10,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from dbgrains import RedisIdentityStorage, RedisProvider, RedisSubscriberStore
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster, RedisIdentityStorage, RedisProvider, RedisSubscriberStore
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig, TopicsConfig
 from dbgrains.lookups.db.lookup import DbIdentityLookup
 from dbgrains.pubsub.topics import Topics

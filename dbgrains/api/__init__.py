@@ -1,8 +1,5 @@
-"""The public classes that join the core with its capabilities: topics, reminders, state and search.
+"""The public base classes of grains, which add reminders, the outbox, topics and search to those of the core.
 
-The core imports no capability, so methods such as `cluster.subscribe` are added here. Start with `cluster`.
-
-`defaults` chooses the components of a cluster, and `database_guard` checks that its members share their databases.
-`database_urls` checks the two URLs, and `declared_data` that Redis would keep the data.
-`dedicated_member` runs a cluster as a dedicated process, and `sync_cluster` runs one for synchronous code.
+Start with `grain`. `generated` has the base classes of generated code, and `topics` the methods that a grain's
+`context.cluster` shares with `Cluster`.
 """

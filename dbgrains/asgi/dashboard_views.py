@@ -20,7 +20,7 @@ from dbgrains.management.member.operator import FindIdentity, IdentityFound
 from dbgrains.model.identity import TOPIC_KIND
 from dbgrains.state.search.index import ClassIndexes
 from dbgrains.workflows.listing.search import workflow_names
-lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.cluster.cluster import Cluster
 
 REMINDERS_FRESH_S: Final = 10.0
 """Cache TTL of the reminders view, which is expensive because it scans all queues."""

@@ -12,7 +12,7 @@ from dbgrains.workflows.listing.search import state_named
 from dbgrains.workflows.names import RunName
 from dbgrains.workflows.operations.client import PROBLEM_STATES, RunInspector, signal_value
 from dbgrains.workflows.operations.messages import Command, ListRuns
-lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.cluster.cluster import Cluster
 
 COUNTS_FRESH_S: Final = 5.0
 

@@ -8,10 +8,10 @@ from typing import Any, Final
 from starlette.responses import JSONResponse, Response
 from starlette.types import Receive, Scope, Send
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.asgi.lifespan import cluster_of
 from dbgrains.asgi.paths import route_path
 from dbgrains.asgi.protocols import is_http
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import described
 from dbgrains.config.checks import check_installed
 from dbgrains.core.cluster.lifecycle import ClusterState

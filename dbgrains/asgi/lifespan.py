@@ -5,9 +5,9 @@ from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanag
 from datetime import timedelta
 from typing import Any, Final
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.asgi.shutdown import ServerShutdown, sigterm_postponed
 from dbgrains.asgi.workers import warning_of_isolated_workers
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import check_positive, described
 from dbgrains.config.durations import in_seconds
 from dbgrains.errors import ConfigError

@@ -21,7 +21,7 @@ from dbgrains.json_api.public_text import is_only_for_the_log
 from dbgrains.logs.logger import get_logger
 from dbgrains.pubsub.persistence.replay import MessageReader
 from dbgrains.serialization.plain import as_shown
-lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.cluster.cluster import Cluster
 lazy from dbgrains.core.cluster.lifecycle import OneTimeEvent
 
 _json_method: Final = lru_cache(maxsize=1024)(json_method)

@@ -10,8 +10,8 @@ from typing import Final
 
 import msgspec
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.backup.file_format import LINE_MB_MAX, MB, ExportedGrain
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors.failure_text import summary_of
 from dbgrains.interfaces.state_store import StoredValues, has_only_keys
 from dbgrains.management.member.json_form import JsonForm

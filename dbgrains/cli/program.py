@@ -8,8 +8,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 
-from dbgrains.api.cluster import Cluster
-from dbgrains.api.sync_cluster import SyncCluster
+from dbgrains.cluster.cluster import Cluster
+from dbgrains.cluster.sync_cluster import SyncCluster
 from dbgrains.config import described
 from dbgrains.errors import ConfigError
 from dbgrains.logs.logger import get_logger

@@ -12,8 +12,8 @@ import sys
 import time
 from collections import Counter
 
-from dbgrains.api.cluster import Cluster
-from dbgrains.api.dedicated_member import Signals
+from dbgrains.cluster.cluster import Cluster
+from dbgrains.cluster.dedicated_member import Signals
 from dbgrains.concurrency.event_loop import loop_factory
 from dbgrains.demo.load import Ledger, Load
 from dbgrains.demo.members import CLUSTER, EXIT_COULD_NOT_RUN, client_cluster, read_counters

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from dbgrains.demo.counter import Counter, CounterValue
 from dbgrains.errors import DbgrainsError, GrainError, Outcome
-lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.cluster.cluster import Cluster
 
 WINDOW: Final = 64
 

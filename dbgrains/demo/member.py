@@ -15,8 +15,8 @@ from typing import Final
 
 import structlog
 
-from dbgrains.api.cluster import Cluster
-from dbgrains.api.dedicated_member import code_of_failed_start, serve
+from dbgrains.cluster.cluster import Cluster
+from dbgrains.cluster.dedicated_member import code_of_failed_start, serve
 from dbgrains.concurrency.event_loop import loop_factory
 from dbgrains.config import RemoteConfig
 from dbgrains.demo.members import CLUSTER, LOOKUPS, member_cluster

@@ -9,10 +9,10 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import timedelta
 from typing import Final, Literal
 
-from dbgrains.api.cluster import Cluster, Extension
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.backends.redis.subscribers import RedisSubscriberStore
+from dbgrains.cluster.cluster import Cluster, Extension
 from dbgrains.config import ClusterConfig, LeaseConfig, RemoteConfig
 from dbgrains.core.membership.heartbeat import GossipKeys
 from dbgrains.demo.counter import Counter, TokenCounter, TokenStates

@@ -8,7 +8,7 @@ import asyncio
 from contextlib import suppress
 from typing import Any, Final
 
-from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import BatchingProducerConfig
 from dbgrains.config.topics import PublishingErrorDecision, PubSubBatch
 from dbgrains.errors import DbgrainsError

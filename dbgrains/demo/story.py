@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Final
 
-from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.core.membership.member_list import TopologyChanged
 from dbgrains.demo.counter import Counter
 from dbgrains.demo.databases import Databases, borrowed

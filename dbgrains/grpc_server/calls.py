@@ -14,7 +14,7 @@ from typing import Any, Final
 import grpc
 import grpc.aio as aio
 
-from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, Action, Names
 from dbgrains.config.access import listed
 from dbgrains.core.grains.idempotency_key import check_key, key_of_caller

@@ -8,7 +8,7 @@ import grpc
 import grpc.aio as aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
-from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.concurrency.tasks import cancel_and_wait, new_task
 from dbgrains.config import GrpcServerConfig, check_function, check_list, check_settings
 from dbgrains.core.cluster.extensions import EXTENSION_SHARE

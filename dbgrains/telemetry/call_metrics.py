@@ -17,7 +17,7 @@ from dbgrains.core.grains.method import InvalidValue
 from dbgrains.management.member.call_meter import Measured
 from dbgrains.management.member.call_outcome import CallOutcome, outcome_of
 lazy from dbgrains.actor.process import Headers
-lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.cluster.cluster import Cluster
 lazy from dbgrains.core.activation.methods.interceptor import Request
 lazy from dbgrains.core.activation.methods.method_handler import Around
 lazy from dbgrains.core.activation.typed_cell import TypedCell

@@ -9,7 +9,7 @@ from typing import Any, cast
 lazy from opentelemetry.metrics import MeterProvider
 lazy from opentelemetry.trace import TracerProvider
 
-from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.telemetry.call_metrics import CallMetrics
 from dbgrains.telemetry.opentelemetry import observe
 from dbgrains.telemetry.tracing import Tracing

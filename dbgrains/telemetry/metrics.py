@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
-from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.jobs.queue.messages import JobProblem
 from dbgrains.telemetry import readers

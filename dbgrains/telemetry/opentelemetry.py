@@ -6,7 +6,7 @@ from weakref import WeakKeyDictionary
 
 from opentelemetry.metrics import CallbackOptions, Meter, MeterProvider, Observation, get_meter
 
-from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.telemetry import metrics
 from dbgrains.telemetry.call_metrics import BOUNDS_S, CallMetrics, DurationHistogram, Listener
 from dbgrains.telemetry.readers import Sample

@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.operations import OperationCounts
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.core.activation.hosted_kind import HostedKind
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import ClusterState

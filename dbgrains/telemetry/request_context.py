@@ -23,7 +23,7 @@ from dbgrains.actor.propagation import PREFIX, W3C_NAMES, carried_headers
 from dbgrains.config import check_text
 from dbgrains.errors import ConfigError
 lazy from dbgrains.actor.process import Headers
-lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.cluster.cluster import Cluster
 lazy from dbgrains.core.activation.methods.interceptor import Request
 lazy from dbgrains.core.activation.methods.method_handler import Around
 lazy from dbgrains.core.activation.typed_cell import TypedCell

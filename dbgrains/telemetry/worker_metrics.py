@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Final, cast
 from weakref import WeakKeyDictionary
 
-from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.core.cluster.cluster import CoreCluster
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.management.client.inspector import Inspector

@@ -18,11 +18,11 @@ from dataclasses import dataclass, replace
 from typing import Any, Protocol, cast
 
 from dbgrains.actor.system import ActorSystem
-from dbgrains.api.cluster import Cluster, Extension
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.backends.memory.transport import MemoryNetwork
+from dbgrains.cluster.cluster import Cluster, Extension
 from dbgrains.config import ActorSystemConfig, ClusterConfig, RemoteConfig, check_function
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.identity import Identity, identity_text

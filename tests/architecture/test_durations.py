@@ -13,7 +13,7 @@ from dataclasses import fields, is_dataclass
 from typing import get_overloads
 
 from dbgrains import workflow
-from dbgrains.api.sync_outbox import SyncOutbox
+from dbgrains.cluster.sync_outbox import SyncOutbox
 from dbgrains.core.grains.kind import GrainOptions
 from tests.architecture import api_list
 from tests.architecture.source import listed

@@ -34,7 +34,8 @@ def test_diagram_names_every_package():
     named = {name for row in re.findall(r'<br>(.*)"', diagram) for name in re.findall(r"\w+", row)}
 
     in_core = {path.parent.name for path in PACKAGE.glob("core/*/__init__.py")}
-    assert named - in_core == {path.parent.name for path in PACKAGE.glob("*/__init__.py")}
+    packages = {path.parent.name for path in PACKAGE.glob("*/__init__.py")}
+    assert packages <= named <= packages | in_core
 
 
 @pytest.mark.gate

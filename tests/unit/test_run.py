@@ -23,8 +23,8 @@ from dbgrains import (
     SingleNodeIdentityLookup,
     StorageUnavailableError,
 )
-from dbgrains.api import dedicated_member
-from dbgrains.api.dedicated_member import (
+from dbgrains.cluster import dedicated_member
+from dbgrains.cluster.dedicated_member import (
     EXIT_GAVE_UP,
     EXIT_LEFT,
     EXIT_MISCONFIGURED,

@@ -15,11 +15,11 @@ from typing import Annotated, Final, TypedDict
 import typer
 from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.opening import client_for
 from dbgrains.backends.redis.client.url import parse_deployment
 from dbgrains.cli.options import AsJson
 from dbgrains.cli.output import carry_out, console, show_json, table
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.demo.counter import Counter
 from dbgrains.demo.databases import Databases, borrowed, postgres_pool
 from dbgrains.demo.load import Latencies

@@ -11,7 +11,6 @@ from typing import Annotated, Final
 
 import typer
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.backends.postgres.state import PostgresStateStore
 from dbgrains.backends.postgres.topics import PostgresSubscriberStore, PostgresTopics
 from dbgrains.backends.redis.identity import RedisIdentityStorage
@@ -31,6 +30,7 @@ from dbgrains.backup.topics import ImportedTopics, import_topics
 from dbgrains.cli.observer import CLUSTER_VARIABLE, DEFAULT_REDIS_URL, POSTGRES_VARIABLE, Address
 from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_GOOD, EXIT_PROBLEM_FOUND, carry_out, counted, say, show_json
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.capabilities import capability, storage_of
 from dbgrains.jobs.queue.memory import MemoryReminderStore

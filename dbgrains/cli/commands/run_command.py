@@ -17,8 +17,6 @@ from urllib.parse import urlsplit
 
 import typer
 
-from dbgrains.api.cluster import Cluster
-from dbgrains.api.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, EXIT_UNAVAILABLE, run_member
 from dbgrains.cli.observer import DEFAULT_REDIS_URL, REDIS_VARIABLE
 from dbgrains.cli.options import TransportName, use_transport
 from dbgrains.cli.program import load_cluster
@@ -35,6 +33,8 @@ from dbgrains.cli.workers.worker_processes import (
     SUPERVISOR_PIPE_VARIABLE,
     WorkerProcesses,
 )
+from dbgrains.cluster.cluster import Cluster
+from dbgrains.cluster.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, EXIT_UNAVAILABLE, run_member
 from dbgrains.config.checks import check_installed
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import ConfigError, DbgrainsError

@@ -6,7 +6,7 @@ from dbgrains.cli.doctor.finding import Finding
 from dbgrains.jobs.queue.messages import JobProblem, ReminderRow
 from dbgrains.jobs.queue.stepped_jobs import HAS_STEPS, REMEDY
 from dbgrains.management.client.reminders import read_job_problems
-lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.cluster.cluster import Cluster
 
 NAMED_MAX: Final = 3
 

@@ -4,7 +4,6 @@ from typing import Any, Final
 
 lazy from asyncpg import PostgresError
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.backends.postgres.errors import is_disk_full
 from dbgrains.backends.postgres.pool import PostgresPool
 from dbgrains.backends.postgres.schema import (
@@ -18,6 +17,7 @@ from dbgrains.backends.postgres.state import PostgresStateStore
 from dbgrains.backends.postgres.url import parse_url
 from dbgrains.cli.doctor.finding import Finding
 from dbgrains.cli.doctor.latency import examine_latency
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import StateError, StorageError
 from dbgrains.errors.full_database import KEYS_HINT

@@ -11,12 +11,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.url import Deployment
 from dbgrains.backends.redis.identity import RedisIdentityStorage
 from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.cli.doctor.container import PLATFORMS
 from dbgrains.cli.doctor.finding import Finding
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.config import RemoteConfig, TlsConfig
 from dbgrains.errors import ConfigError
 from dbgrains.lookups.db.lookup import DbIdentityLookup

@@ -12,11 +12,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.cli.migrate.migration import Accepted
 from dbgrains.cli.migrate.result import Result, print_details
 from dbgrains.cli.output import say
 from dbgrains.cli.program import load_cluster
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import ConfigError
 from dbgrains.migration.checks.report import Report
 from dbgrains.migration.schemas.acceptance import Acceptance, check_accepted_names, check_setting_names

@@ -4,7 +4,6 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from functools import cache
 from typing import Final
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.backup.databases import ExportBackend
 from dbgrains.backup.scan import BATCH_SIZE, ScannedGrain, read_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
@@ -12,6 +11,7 @@ from dbgrains.cli.state.get import class_of
 from dbgrains.cli.state.json_file import Item
 from dbgrains.cli.state.line_plan import LinePlan, OnChange, StoredGrain
 from dbgrains.cli.state.lines import GivenLine, parse_line
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import ConfigError
 from dbgrains.interfaces.state_store import StoredValues
 from dbgrains.model.identity import key_form, name_digest

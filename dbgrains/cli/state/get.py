@@ -4,11 +4,11 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from typing import Final, NamedTuple
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.backup.databases import ExportBackend
 from dbgrains.backup.scan import Page, ScannedGrain, read_grains, scan_grains
 from dbgrains.cli.commands.export_commands import progress_reporter
 from dbgrains.cli.state.lines import Digests, Line, StateDigest, digest_of
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.errors import ConfigError
 from dbgrains.migration.schemas.program import application_kinds
 from dbgrains.model.identity import grain_name, key_form

@@ -13,11 +13,11 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.backends.redis.client.url import SingleServer
 from dbgrains.backends.redis.membership import RedisProvider
 from dbgrains.cli.observer import CLUSTER_VARIABLE, PROGRAM_VARIABLE, REDIS_VARIABLE
 from dbgrains.cli.output import counted
+from dbgrains.cluster.cluster import Cluster
 
 
 class ReadyReport(msgspec.Struct, frozen=True):

@@ -16,9 +16,9 @@ import msgspec
 from starlette.types import Receive, Scope, Send
 lazy import uvicorn
 
-from dbgrains.api.cluster import Cluster
 from dbgrains.asgi.health import PROBES, ProbeResult, metrics_response, probe_response, run_probe
 from dbgrains.cli.workers.worker_processes import LOOPBACK
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.config.checks import check_installed
 from dbgrains.errors import ConfigError
 from dbgrains.remote.transport.dialing import open_socket

@@ -22,7 +22,7 @@ from typing import Final
 
 lazy from watchfiles import PythonFilter, awatch
 
-from dbgrains.api.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, EXIT_WORK_LOST
+from dbgrains.cluster.dedicated_member import EXIT_LEFT, EXIT_MISCONFIGURED, EXIT_STOPPED, EXIT_WORK_LOST
 from dbgrains.concurrency.periodic import wait_for_event
 from dbgrains.process.signals import StopRequest
 from dbgrains.util.backoff import backoff_s

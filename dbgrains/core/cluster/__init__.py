@@ -12,6 +12,6 @@
     garbage_collection      keeps Python's collector from taking a member's CPU time or its lease
     access, client_guard    enforcement of the `AccessPolicy`
 
-Start with `Node.start`. The capabilities are wired in by `dbgrains.api.defaults`, and this package imports none of
+Start with `Node.start`. The capabilities are wired in by `dbgrains.cluster.defaults`, and this package imports none of
 them.
 """

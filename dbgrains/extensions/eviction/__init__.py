@@ -6,7 +6,7 @@
     watched_kind   of which kinds
     candidates     which grains of a kind
     notices        the warnings for operators
-    evictor        drives them; a node plug-in that `dbgrains.api.defaults` installs
+    evictor        drives them; a node plug-in that `dbgrains.cluster.defaults` installs
 
 Start with `rules`. docs/design/load.md has the reasons.
 """

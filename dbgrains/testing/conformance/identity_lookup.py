@@ -15,7 +15,7 @@ import contextlib
 
 import pytest
 
-from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import (
     ConnectionLostError,

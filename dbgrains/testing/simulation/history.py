@@ -16,7 +16,7 @@ from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import Outcome, RequestError
 from dbgrains.testing.simulation.table import States
 from dbgrains.testing.simulation.timeline import SimulatedProcess, Timeline
-lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.cluster.cluster import Cluster
 lazy from dbgrains.core.activation.activation import GrainCell
 
 FOREVER = float("inf")

@@ -23,9 +23,9 @@ from random import Random
 from typing import Any, Final
 
 from dbgrains.actor.system import ActorSystem
-from dbgrains.api.cluster import Cluster, Extension
 from dbgrains.backends.memory.database import MemoryShard
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
+from dbgrains.cluster.cluster import Cluster, Extension
 from dbgrains.config import ActorSystemConfig, ClusterConfig, LeaseConfig, RemoteConfig, check_function
 from dbgrains.config.durations import in_seconds
 from dbgrains.core.cluster.internals import internals

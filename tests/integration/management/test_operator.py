@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from dbgrains import ClusterConfig, ClusterKind, ClusterState, ClusterStateError, Props
-from dbgrains.api.dedicated_member import EXIT_LEFT, serve
+from dbgrains.cluster.dedicated_member import EXIT_LEFT, serve
 from dbgrains.management.member.operator import (
     ActivationDetails,
     ActivationList,

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains import readonly
-from dbgrains.api.grain import Grain
+from dbgrains import Grain, readonly
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import DbgrainsError
 from dbgrains.outbox.extension import Reminders

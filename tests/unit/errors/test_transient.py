@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from dbgrains import ConfigError
-from dbgrains.api.dedicated_member import code_of_failed_start
+from dbgrains.cluster.dedicated_member import code_of_failed_start
 from dbgrains.remote.transport.binding import bind
 
 

@@ -12,9 +12,7 @@ from typing import Any
 import pytest
 from pydantic import SecretStr
 
-from dbgrains import transaction
-from dbgrains.api.cluster import Cluster
-from dbgrains.api.grain import Grain
+from dbgrains import Cluster, Grain, transaction
 from dbgrains.core.grains.grain import oneway, reentrant
 from dbgrains.errors import (
     ClusterNotRunningError,

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster
 from tests.support.recipes import recipes, workflow_recipes
 from tests.support.waiting import until
 

@@ -7,10 +7,10 @@ from itertools import pairwise
 
 import pytest
 
+from dbgrains import Cluster
 from dbgrains.actor.context import Context
 from dbgrains.actor.mailbox import bounded
 from dbgrains.actor.props import Props
-from dbgrains.api.cluster import Cluster
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.concurrency.time_slice import SLICE_S
 from dbgrains.config import RemoteConfig

@@ -6,8 +6,8 @@ import signal
 import pytest
 
 from dbgrains import Cluster, ClusterConfig, ClusterState, Grain, State
-from dbgrains.api.dedicated_member import serve
 from dbgrains.asgi import cluster_lifespan
+from dbgrains.cluster.dedicated_member import serve
 from dbgrains.core.cluster.internals import internals
 from dbgrains.process import signals
 from dbgrains.state.memory import MemoryStateStore

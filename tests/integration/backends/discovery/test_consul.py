@@ -19,8 +19,8 @@ from aiohttp.test_utils import TestServer
 from structlog.testing import capture_logs
 
 from dbgrains import Cluster, ClusterConfig, PartitionIdentityLookup, RemoteConfig
-from dbgrains.api.dedicated_member import code_of_failed_start, serve
 from dbgrains.backends.discovery.consul import ConsulProvider, ConsulTls
+from dbgrains.cluster.dedicated_member import code_of_failed_start, serve
 from dbgrains.errors import (
     AlreadyStartedError,
     ConfigError,

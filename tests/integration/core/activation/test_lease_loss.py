@@ -17,6 +17,7 @@ from dbgrains import (
     Cluster,
     ClusterConfig,
     Context,
+    Extension,
     FencedError,
     Grain,
     Props,
@@ -27,7 +28,6 @@ from dbgrains import (
 )
 from dbgrains.actor.cells.status import PARKED
 from dbgrains.actor.fence import Fence
-from dbgrains.api.cluster import Extension
 from dbgrains.core.activation.activation import GrainCell
 from dbgrains.core.activation.lifecycle import deactivate as stopping
 from dbgrains.interfaces.plugins import Admission, Granted

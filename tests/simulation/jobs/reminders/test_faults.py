@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from dbgrains.api.grain import Grain
+from dbgrains import Grain
 from dbgrains.jobs.queue.messages import QUEUE_KIND
 from dbgrains.jobs.queue.store import QUEUES_MIN
 from dbgrains.jobs.reminders.schedule import to_us

@@ -10,12 +10,11 @@ from types import FrameType
 
 import pytest
 
+from dbgrains import Cluster, Grain
 from dbgrains.actor.context import Context
 from dbgrains.actor.messages import Started
 from dbgrains.actor.props import Props
 from dbgrains.actor.scheduler.budget import BEGUN_MAX, Slices
-from dbgrains.api.cluster import Cluster
-from dbgrains.api.grain import Grain
 from dbgrains.config import ClusterConfig, WaitingLineConfig
 from dbgrains.core.grains.kind import ClusterKind
 from dbgrains.errors import Outcome, OverloadedError, RequestTimeoutError, SerializationError

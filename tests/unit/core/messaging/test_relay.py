@@ -8,10 +8,9 @@ from typing import Any
 
 import pytest
 
-from dbgrains import ClusterConfig, ClusterKind, Props, idempotent
+from dbgrains import Cluster, ClusterConfig, ClusterKind, Props, idempotent
 from dbgrains import Grain as TypedGrain
 from dbgrains.actor.future import Future
-from dbgrains.api.cluster import Cluster
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.lifecycle import ClusterState
 from dbgrains.core.messaging.relay import relay_name

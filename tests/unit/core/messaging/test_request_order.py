@@ -6,9 +6,9 @@ import asyncio
 
 import pytest
 
+from dbgrains import Cluster
 from dbgrains.actor.context import Context
 from dbgrains.actor.props import Props
-from dbgrains.api.cluster import Cluster
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.config import ClusterConfig
 from dbgrains.core.activation.activation import GrainCell

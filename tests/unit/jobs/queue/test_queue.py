@@ -13,10 +13,8 @@ from typing import ClassVar
 
 import pytest
 
-from dbgrains import transaction
+from dbgrains import Cluster, Grain, transaction
 from dbgrains.actor.scheduler.budget import BEGUN_MAX
-from dbgrains.api.cluster import Cluster
-from dbgrains.api.grain import Grain
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import ClusterNotRunningError, StorageUnavailableError
 from dbgrains.jobs.queue.memory import MemoryReminderStore

@@ -9,8 +9,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from dbgrains.api.cluster import Cluster
-from dbgrains.api.grain import Grain
+from dbgrains import Cluster, Grain
 from dbgrains.core.grains.grain import oneway, reentrant
 from dbgrains.errors import ConfigError, GrainError
 from dbgrains.jobs.queue.memory import MemoryReminderStore

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from dbgrains import Cluster
 from dbgrains.actor.future import Future
-from dbgrains.api.cluster import Cluster
 from dbgrains.errors import MessageError
 from dbgrains.lookups.consistent_hash import ConsistentHashIdentityLookup
 from dbgrains.lookups.handover.codec import SERVICE, HeldIdentity, identities_to_wire

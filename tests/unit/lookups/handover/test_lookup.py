@@ -10,8 +10,7 @@ from dataclasses import replace
 import pytest
 from structlog.testing import capture_logs
 
-from dbgrains import Grain
-from dbgrains.api.cluster import Cluster
+from dbgrains import Cluster, Grain
 from dbgrains.backends.memory.membership import InMemoryAgent, InMemoryProvider
 from dbgrains.config import ClusterConfig
 from dbgrains.errors import AlreadyStartedError, ClusterNotRunningError, ConfigError, HandshakeError

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from dbgrains import RedisIdentityStorage, StorageAuthError, StorageUnavailableError
-from dbgrains.api.dedicated_member import code_of_failed_start
+from dbgrains.cluster.dedicated_member import code_of_failed_start
 from dbgrains.testing.redis_server import EmbeddedRedis, embedded_binary
 from tests.integration.support.redis_storage import OPEN, storage_on
 from tests.support.redis_deployments import ClusterServers, SentinelServers

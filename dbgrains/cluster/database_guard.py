@@ -19,10 +19,10 @@ import asyncio
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from dbgrains.api.unmoved_values import check_values_are_moved
 from dbgrains.backends.postgres.cluster_record import ClusterRecord, ClusterRecords
 from dbgrains.backends.redis.data_mark import DataMark
 from dbgrains.backends.redis.identity import RedisIdentityStorage
+from dbgrains.cluster.unmoved_values import check_values_are_moved
 from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError, StorageConfigError

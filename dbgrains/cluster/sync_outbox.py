@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 from typing import Any, Protocol, cast
 
 from dbgrains.jobs.queue.rules import ATTEMPTS, JobStatus
-lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.cluster.cluster import Cluster
 lazy from dbgrains.outbox.outbox import Outbox, OutboxWithOptions
 
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
 from dbgrains.workflows.run import WorkflowRun, WorkflowStatus
-lazy from dbgrains.api.cluster import Cluster
+lazy from dbgrains.cluster.cluster import Cluster
 lazy from dbgrains.workflows.method import BoundWorkflow
 
 

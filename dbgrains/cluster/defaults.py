@@ -35,8 +35,6 @@ from dbgrains.migration.service import install_migration
 from dbgrains.state.across.requirements import StoreCheck
 from dbgrains.state.loss_check import LossCheck
 from dbgrains.state.search.find import install_search
-lazy from dbgrains.api.database_guard import install_database_guard
-lazy from dbgrains.api.declared_data import check_declared_data
 lazy from dbgrains.backends.postgres.membership import PostgresProvider
 lazy from dbgrains.backends.postgres.stores import PostgresStores
 lazy from dbgrains.backends.redis.client.opening import RedisAccess, SharedClient
@@ -44,6 +42,8 @@ lazy from dbgrains.backends.redis.identity import RedisIdentityStorage
 lazy from dbgrains.backends.redis.membership import RedisProvider
 lazy from dbgrains.backends.redis.reminders import RedisReminderStore
 lazy from dbgrains.backends.redis.subscribers import RedisSubscriberStore
+lazy from dbgrains.cluster.database_guard import install_database_guard
+lazy from dbgrains.cluster.declared_data import check_declared_data
 lazy from dbgrains.lookups.db.lookup import DbIdentityLookup
 lazy from dbgrains.lookups.partition.lookup import PartitionIdentityLookup
 lazy from dbgrains.lookups.single_node import SingleNodeIdentityLookup

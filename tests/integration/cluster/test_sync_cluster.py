@@ -41,7 +41,7 @@ from dbgrains import (
     Topics,
     WrongLoopError,
 )
-from dbgrains.api.cluster_thread import ClusterThread
+from dbgrains.cluster.cluster_thread import ClusterThread
 
 
 class Counter(Grain):

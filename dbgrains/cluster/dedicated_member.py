@@ -17,7 +17,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any, Final, NoReturn
 
-from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.concurrency.event_loop import loop_factory
 from dbgrains.concurrency.tasks import new_task
 from dbgrains.config import described

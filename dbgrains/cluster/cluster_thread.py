@@ -13,7 +13,7 @@ from inspect import isawaitable
 from multiprocessing.util import Finalize, is_exiting
 from typing import Any
 
-from dbgrains.api.cluster import Cluster
+from dbgrains.cluster.cluster import Cluster
 from dbgrains.concurrency.event_loop import loop_factory
 from dbgrains.concurrency.tasks import new_task
 from dbgrains.concurrency.thread_call import ThreadCall

@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Self, cast, overload
 
 from dbgrains.actor.process import Headers
 from dbgrains.actor.scheduler.turn_context import StartContext
-from dbgrains.api.cluster import Cluster
-from dbgrains.api.cluster_thread import ClusterThread, is_process_exiting
-from dbgrains.api.database_urls import OMITTED
-from dbgrains.api.sync_outbox import SyncOutbox
+from dbgrains.cluster.cluster import Cluster
+from dbgrains.cluster.cluster_thread import ClusterThread, is_process_exiting
+from dbgrains.cluster.database_urls import OMITTED
+from dbgrains.cluster.sync_outbox import SyncOutbox
+from dbgrains.cluster.sync_workflows import SyncRun, SyncWorkflow
 from dbgrains.config.checks import UrlObject
 from dbgrains.core.grains.identity import Identity, identity_text
 from dbgrains.core.grains.kind import HasClusterKind
@@ -36,7 +37,6 @@ from dbgrains.process.request_scope import is_in_request, lasting_context
 from dbgrains.serialization.classes import MAPPINGS
 from dbgrains.workflows.method import Workflow
 from dbgrains.workflows.records import RunState
-from dbgrains.workflows.sync import SyncRun, SyncWorkflow
 
 
 class SyncCluster:
