@@ -285,7 +285,7 @@ class PostgresExportBackend:
         async with pool.connection() as connection:
             if await has_tables(connection, tables):
                 return
-            topics = {"dbgrains_topics": TOPIC_TABLES["dbgrains_topics"]}  # 0.10.0 lacks one of the other tables
+            topics = {"dbgrains_topics": TOPIC_TABLES["dbgrains_topics"]}  # an older schema lacks another table
             if not await has_tables(connection, STATE_TABLES) and not await has_tables(connection, topics):
                 raise _no_data_in("PostgreSQL", self.states.cluster)
             await pool.schema.prepare(connection, tables)

@@ -185,7 +185,7 @@ class _Constraints(_Pass):
 class _Enforce(_Constraints):
     """Rejects values that violate a constraint.
 
-    With `WAS_STORED`, it tolerates them in two positions in which 0.11.0 has accepted them: type arguments, as in
+    With `WAS_STORED`, it tolerates them in two positions in which older data may have them: type arguments, as in
     `Box[PositiveInt]`, and a TypedDict from `typing_extensions`. A state loads such values leniently instead.
     """
 

@@ -41,7 +41,7 @@ FOR_WEB: Final[ContextVar[bool]] = ContextVar("dbgrains_for_web", default=False)
 
 WAS_STORED: Final[ContextVar[bool]] = ContextVar("dbgrains_was_stored", default=False)
 """True while arguments or a result are decoded that may have been stored, as for a job. They must load although they
-violate a rule that 0.11.0 did not enforce: a constraint in a type argument, or the type of a TypedDict's extra items.
+violate a rule that older data was not held to: a constraint in a type argument, or the type of a TypedDict's extras.
 """
 
 _NATIVE: Final = (bytes, bytearray, memoryview, datetime.datetime, datetime.time, Ext)

@@ -3,7 +3,7 @@
 A hash of the encoded arguments changes when a class gains a field, or when a set iterates in another order. This one
 hashes a canonical form, in which sets and dicts are sorted and fields at their defaults are omitted.
 
-Both are stored, and either may match. Version 0.4.0 stored only the hash of the encoding, which also survives a renamed
+Both are stored, and either may match. Older records have only the hash of the encoding, which also survives a renamed
 class or a changed default. So if in doubt, this digest must differ: a false match answers another request. The
 canonical form must never change.
 """
@@ -135,7 +135,7 @@ def _content_function(cls: type) -> _ContentOf:
         return lambda form, value: form.of(value.get_secret_value())
     if (names := field_names(cls)) is not None:
         return _RecordClass(cls, names).content_of
-    if issubclass(cls, dict):  # a frozendict counts by its encoding, as in the digests that 0.11.0 has stored
+    if issubclass(cls, dict):  # a frozendict counts by its encoding, as in the digests that are already stored
         return _CanonicalForm.entries
     if issubclass(cls, set | frozenset):
         return lambda form, value: sorted(map(form.encoded, value))

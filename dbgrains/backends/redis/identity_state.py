@@ -63,12 +63,12 @@ class RedisStateRecords(RedisStorageBase):
         if (unnamed := fields.get(b"d")) is not None:
             values[UNNAMED] = unnamed
         write_id, index_versions = split_write_id(as_text(fields.get(b"w", b"")))
-        # Release 0.1.0 has only the unnamed value, counts its writes in `v`, and maintains no indexes. Indexing a state
+        # A single-value state has only the unnamed value, counts its writes in `v`, and has no index. Indexing a state
         # that has `v` copies it to `x`. So if the two differ, the grain's index entries may be stale.
         unnamed_version, indexed_version = fields.get(b"v"), fields.get(b"x")
         if unnamed_version != indexed_version:
             index_versions = ""
-        version = fields.get(b"V", unnamed_version)  # `V` is absent if only 0.1.0 has written the grain
+        version = fields.get(b"V", unnamed_version)  # `V` is absent in a single-value state
         return StoredValues(
             number(state_key, version), values, write_id, index_versions, as_text(fields.get(b"m", b"")).split()
         )

@@ -108,7 +108,7 @@ class JoinProcedure:
         node = self._node
         stream = node.system.event_stream
         me = node.member.id
-        remote.serializers.register(Activate, "dbgrains.Touch")  # its wire name since 0.1.0
+        remote.serializers.register(Activate, "dbgrains.Touch")  # its name on the wire
         subscriptions: list[Subscription[Any]] = [
             stream.subscribe(EndpointConnected, node.compatibility.endpoint_connected),
             stream.subscribe(EndpointRejected, node.compatibility.endpoint_rejected),

@@ -38,7 +38,7 @@ log = get_logger(__name__)
 def digest_headers(messages: Sequence[object], serializers: Serializers | None) -> dict[str, str]:
     """The headers with the digests of the messages, of which a retry must match one. Empty if they cannot be compared.
 
-    The first digest takes a protobuf `Any` as it was packed, which is all that 0.10.0 stores and compares.
+    The first digest takes a protobuf `Any` as it was packed, and is the only one that older key records have.
     """
     canonical: dict[tuple[type, bytes], bytes] = {}
 

@@ -281,7 +281,7 @@ class StateReport(msgspec.Struct, frozen=True):
 
 
 class ReportStored(msgspec.Struct, frozen=True):
-    """Request a StoredReport from a member that hosts the kind. Since 0.7."""
+    """Request a StoredReport from a member that hosts the kind."""
 
     kind: str
     identity: str

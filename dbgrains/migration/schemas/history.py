@@ -192,7 +192,7 @@ class History:
         self.entries = [entry for entry in older.entries if self.find(entry.schema) is None] + self.entries
 
     def add_newer(self, newer: History) -> None:
-        """Add the deployments that members of 0.8.0 have recorded since this history was stored, as in a rollback."""
+        """Add the deployments that the layout record has gained since this history was stored, as in a rollback."""
         self._merge_common(newer)
         self.entries += [entry for entry in newer.entries if self.find(entry.schema) is None]
 

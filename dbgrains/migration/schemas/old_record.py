@@ -1,4 +1,4 @@
-"""Reads the record of 0.8.0, which has one entry for each layout, and repeats a class at each of its paths."""
+"""Reads the layout record, an older format with one entry for each layout, which repeats a class at each path."""
 
 import json
 from collections import defaultdict
@@ -31,7 +31,7 @@ OLD_SCHEMA: Final = "schema "
 """Starts the name of each entry."""
 
 OBJECTS_MAX: Final = 500
-"""0.8.0 has recorded all further objects of a type as `other`."""
+"""The layout record has all further objects of a type as `other`."""
 
 
 class OldDefault(msgspec.Struct, omit_defaults=True):
@@ -102,7 +102,7 @@ class OldRecord:
 
     @property
     def digest(self) -> str:
-        """Changes when 0.8.0 writes to the record again, as after a rollback."""
+        """Changes when the layout record is written again, as after a rollback."""
         return digest_of({name: sha256(data).hexdigest() for name, data in self.entries.items()})
 
     def histories(self) -> dict[str, History]:
@@ -123,7 +123,7 @@ class OldRecord:
 
 
 def _history_of(kind: str, entries: Sequence[_OldEntry]) -> History:
-    """Rebuild the schemas of a kind from the entries of 0.8.0, by replaying its deployments in order.
+    """Rebuild the schemas of a kind from the layout record, by replaying its deployments in order.
 
     Each deployment has recorded only the states and methods that it has changed. The others carry over.
     """
@@ -153,10 +153,10 @@ def _has_removed(deployment: Sequence[_OldEntry], subject: Subject) -> bool:
 
 
 def _add_deployment(history: History, kind: str, entries: Mapping[Subject, _OldEntry]) -> None:
-    """Add the schema that consists of these entries of 0.8.0 to `history`, with what they say about its data.
+    """Add the schema that consists of these layout entries to `history`, with what they say about its data.
 
-    0.8.0 deletes the entry of a state once its values are migrated. The other entries still name that state, so it
-    is added with an unknown type, and marked as having no values left.
+    A state whose values were migrated has no entry. The other entries still name that state, so it is
+    added with an unknown type, and marked as having no values left.
     """
     all_states = {Subject(Role.STATE, kind, name) for entry in entries.values() for name in entry.schema.state_names}
     migrated_states = all_states - entries.keys()
@@ -171,7 +171,7 @@ def _add_deployment(history: History, kind: str, entries: Mapping[Subject, _OldE
 
 
 def _schema_of(kind: str, old_layouts: Iterable[OldLayout]) -> Schema:
-    """Convert layouts from the format of 0.8.0 to a schema, which stores each class once."""
+    """Convert the entries of the layout record to a schema, which stores each class once."""
     classes: dict[str, Object] = {}
 
     def convert(old: OldType) -> Type:
@@ -214,7 +214,7 @@ class _Converter:
         return Limited(converted, old.limits) if old.limits else converted
 
     def _without_limits(self, old: OldType, path: str, ancestors: _Ancestors) -> Type:
-        """Convert a type of 0.8.0, whose `name` says what it is, and whose `parts` are its member or item types."""
+        """Convert a layout's type, whose `name` says what it is, and whose `parts` are its member or item types."""
         if old.name == "object":
             return self._reference_to(old, path, ancestors)
         if old.name == "recursive":  # it stands for an object further up
@@ -225,12 +225,12 @@ class _Converter:
             return Union(tuple(self.convert(member, path, ancestors) for member in old.parts))
         if parts := [self.convert(part, path + ITEM, ancestors) for part in old.parts]:
             return Entries(*parts) if old.name == "dict" else Items(parts[0], is_set=old.name == "set")
-        if old.name == "other" and self._is_cut_off:  # perhaps an object that 0.8.0 had no room for
+        if old.name == "other" and self._is_cut_off:  # perhaps an object that exceeded the layout's size limit
             return Scalar.UNKNOWN
         return Scalar.NONE if old.name == "NoneType" else Scalar(old.name)
 
     def _reference_to(self, old: OldType, path: str, ancestors: _Ancestors) -> Reference:
-        """0.8.0 has no class names. Objects are taken for one class if they and their direct children look alike."""
+        """Layouts lack class names. Objects count as one class if they and their direct children look alike."""
         name = digest_of(_outline_of(old, 2, {**ancestors, path: _Enclosing("", old)}))[:8]
         if name not in self._classes:
             self._classes[name] = Object(())  # its fields may refer to it
@@ -246,7 +246,7 @@ class _Converter:
 def _outline_of(old: OldType, depth: int, ancestors: _Ancestors) -> object:
     """A fingerprint of a type, down to `depth` levels of objects, for finding the copies of one class.
 
-    0.8.0 writes a recursive class out at its first position, and as a pointer further down. Both get one outline.
+    A layout has a recursive class in full at its first position, and as a pointer further down. Both get one outline.
     """
     if old.name not in ("object", "recursive"):
         parts = sorted(str(_outline_of(part, depth, ancestors)) for part in old.parts)
@@ -260,7 +260,7 @@ def _outline_of(old: OldType, depth: int, ancestors: _Ancestors) -> object:
 
 
 def _default_of(old: OldDefault | None) -> Default | None:
-    """0.8.0 keeps one digest for each part of a default, and that of the whole value under the empty path."""
+    """A layout has one digest for each part of a default, and that of the whole value under the empty path."""
     if old is None:
         return None
     parts = dict(old.digests)

@@ -167,7 +167,7 @@ class Record:
         return entries
 
     def _convert(self, old_record: OldRecord) -> None:
-        """Add the deployments that 0.8.0 has recorded to the histories. `save` then removes its entries."""
+        """Add the deployments of the layout record to the histories. `save` then removes its entries."""
         for kind, history in old_record.histories().items():
             self.histories[kind].add_newer(history)
             self.histories[kind].drop_redundant()

@@ -88,7 +88,7 @@ class Risk:
     def id(self) -> str:
         """What the record stores when the risk is accepted. Accepting one default does not accept the next.
 
-        0.8.0 computes the same. So a reworded consequence would reopen the risks that users have accepted.
+        The layout record has the same ids. A reworded consequence would reopen the risks that users have accepted.
         """
         default = None
         if self.default is not None:

@@ -53,7 +53,7 @@ class Subject(NamedTuple):
 
 class UpgradeFunction(msgspec.Struct, frozen=True):
     name: str
-    """Empty in a schema of 0.8.0."""
+    """Empty in a schema from the layout record."""
     takes: Type
 
 

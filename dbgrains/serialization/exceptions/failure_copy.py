@@ -1,8 +1,8 @@
 """Rebuilds an exception from its record (`failure_record`).
 
 The record alone determines its copy, because a journal may have steps with the copy's text as an argument. So a record
-without `Details`, as 0.5.0 writes it, gives the same copy as in that release, even if its text is wrong. Likewise,
-a record of 0.6.0 has no printed values, so its copy may need a subclass for the right text.
+without `Details` gives the same copy as when it was written, even if its text is wrong. Likewise, the copy of a record
+without `printed` may need a subclass for the right text.
 """
 
 import sys
@@ -41,7 +41,7 @@ _MAIN_MODULES: Final = ("__main__", "__mp_main__")
 
 
 class FeatureUnavailableError(ClusterStateError):
-    """Only journals have this error: 0.5.0 and earlier raised it, also in steps. A replay finds it by its name."""
+    """A former error, which journals may still have as a step's failure. A replay finds it by its name."""
 
     __module__ = ClusterStateError.__module__
     retryable = True
@@ -176,8 +176,8 @@ class _Copier:
         """
         error = self.copy(cls, failure)
         if not _is_printable(error, failure):
-            # `_Verbatim` always prints the recorded message. A record of 0.5.0 has no details, and must print as in
-            # that release: `_Printable` uses the message only if the class's own method raises.
+            # `_Verbatim` always prints the recorded message. A record without details must print as when it was
+            # written: `_Printable` uses the message only if the class's own method raises.
             mixin = _Printable if failure.details is None else _Verbatim
             error = self.copy(_subclass_with(mixin, cast("type", cls)), failure)
             vars(error)["_recorded_text"] = failure.text
@@ -191,7 +191,7 @@ class _Copier:
         """Create an instance of `cls` with the recorded data, and run no constructor or setter of the application.
 
         `failure` has the plain arguments and attributes. Its `details` add the slots, the cause, and the values that
-        contain other exceptions. Records of 0.5.0 have no details, and must give the same copy as in that release.
+        contain other exceptions. A record without details must give the same copy as when it was written.
         """
         details = failure.details or Details()
         if self._uses_printed and (printed := failure.printed) is not None:

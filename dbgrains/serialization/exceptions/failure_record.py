@@ -23,7 +23,7 @@ ENUM: Final = 5
 
 
 class Details(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The parts of an exception that records of 0.5.0 lack. They may contain exceptions."""
+    """The parts of an exception beyond its plain arguments and attributes. They may contain exceptions."""
 
     args: list[Any] | None = None
     attributes: dict[str, Any] = {}
@@ -55,11 +55,10 @@ class Failure(msgspec.Struct, frozen=True, omit_defaults=True):
     outcome: Outcome | None
     details: Details | None = None
     printed: Details | None = None
-    """Values that override `details`, so that the class prints the recorded text. Since 0.7.0."""
+    """Values that override `details`, so that the class prints the recorded text."""
     uses_printed: bool = False
     """In the outermost record: whether `printed` applies, there and in the records inside it."""
     kept: Kept | None = None
-    """Since 0.7.0."""
 
 
 def name_of(cls: type) -> str:

@@ -28,8 +28,7 @@ _CODES_OF_BUGS: Final = (GrainError.code, "not_implemented")
 class Answer(msgspec.Struct, array_like=True):
     """The result or the rejection of a call.
 
-    0.10.0 ignores additional fields, so it would take a rejection in one for a success. It cannot decode a tuple in
-    `reply`, and then fails the duplicate without running it.
+    A rejection is a tuple in `reply`, and not a further field, which a reader could ignore and take for a success.
     """
 
     digests: frozenset[bytes]

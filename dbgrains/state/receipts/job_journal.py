@@ -8,8 +8,8 @@ that arrives even later finds no stored job, and so commits nothing.
 
 A transaction that deletes the grain can store no value. Its record is an idempotency key with the same name instead.
 
-A record whose name has further words is a step of 0.10.0 or earlier: see `jobs/queue/stepped_jobs`. Those releases have
-also stored the signals for such jobs.
+A record whose name has further words belongs to a job with steps, an older format: see `jobs/queue/stepped_jobs`. So do
+the stored signals.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -43,7 +43,7 @@ PREFIX: Final = "@call "
 SIGNAL_PREFIX: Final = "@signal "
 
 SIGNAL_RETENTION_US: Final = 7 * 86_400 * SECOND_US
-"""The retention of 0.10.0, where a job that has not started yet may still consume the signal."""
+"""The retention of a signal for jobs with steps, which a job that has not started yet may still consume."""
 
 _SIGNAL_DECODER: Final = msgspec.msgpack.Decoder(tuple[int, bytes])
 """The time at which a signal was sent, and its value."""

@@ -27,7 +27,7 @@ from dbgrains.interfaces.state_store import (
 )
 
 ERASED: Final = b""
-"""The record of a key that has outlived its grain's deletion. Release 0.10.0 cannot decode it, and fails the call."""
+"""The record of a key that has outlived its grain's deletion."""
 
 SUCCEEDED: Final = msgspec.msgpack.encode([[], None])
 """The record of a deleting call without a result. It has no digests either, so there is nothing to erase."""

@@ -45,7 +45,7 @@ class Prediction(msgspec.Struct, frozen=True):
     detail: str = ""
     warnings: list[str] = []
     partly_checked: bool = False
-    """True if 0.4.0 has written one of its decisions, which lack the timers that fired."""
+    """True if it has an inexact decision, which lacks the timers that fired."""
     undecodable_signals: list[str] = []
     """Describes the unread signals that would be skipped."""
 

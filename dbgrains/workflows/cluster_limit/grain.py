@@ -132,7 +132,7 @@ class LimitGrain(Grain, kind=LIMIT_KIND, transactional=False):
     async def audit(self, first: str = "") -> None:
         """Send each holder its grant again. A run that has ended without a release then returns its slot.
 
-        That happens if a member of 0.5.0 has terminated the run, or an operator has removed the run's data or its job.
+        That happens if the run's record has leftover tickets, or an operator has removed the run's data or its job.
         """
         sent = 0
         async for key, holder in self.holders.items(first):

@@ -4,7 +4,7 @@ Each state and cause is a range of the index, and a page merges the first entrie
 the end of its entry: its time and identity. That is also the cursor, so a run keeps its place while it alternates
 between running and waiting.
 
-Version 0.5.0 wrote entries without a time, and so does an index build. A listing first adds the time to these
+An index build writes untimed entries, and older indexes have them too. A listing first adds the time to these
 entries. That changes no stored value, and activates no run.
 """
 
@@ -49,7 +49,7 @@ _RECORD: Final = msgspec.msgpack.Decoder(Record)
 
 class LatestRuns:
     """One request for a page of runs, latest first. A run's *position* is the end of its index entry: its time, encoded
-    so that later times sort first, and its identity. Entries of 0.5.0 lack the time, so a listing backfills it.
+    so that later times sort first, and its identity. A listing backfills the time of an untimed entry.
 
     `via` is a workflow that this member hosts.
     """

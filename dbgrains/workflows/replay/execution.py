@@ -249,7 +249,7 @@ class Execution:
         """Start to collect the method's response to the next input. `recorded` is the stored response, if any."""
         self._entry += 1
         self._recorded = recorded
-        # Decisions of 0.4.0 lack these two flags, and are replayed under the rules of that release.
+        # An unscoped or inexact decision lacks its flag, and is replayed under the rules that wrote it.
         self._decision = Decision(now_us, is_scoped=recorded is None, is_exact=True)
         self.loop.uses_legacy_cleanup = recorded is not None and not recorded.is_scoped
         # Signals that earlier code could not decode return to their queues if this code can.
@@ -260,7 +260,7 @@ class Execution:
         """Fire the timers that expired before the input arrived, and then pass the input to the method.
 
         A replay fires the recorded timers, whatever their durations are now. So a timeout that once beat a signal
-        always does. Entries of 0.4.0 have no such record, and fire by the clock, as new inputs do.
+        always does. An inexact decision has no such record, so its timers fire by the clock, as for new inputs.
         """
         recorded = entry.decision if entry.decision and entry.decision.is_exact else None
         self.loop.set_timers(recorded.fired_before if recorded else None, self._decision.fired_before)
@@ -462,7 +462,7 @@ class Execution:
         return received.entry in self._recorded.rejected or was_dropped(received, self._recorded, wait, self._next_wait)
 
     def reject(self, received: Received, problem: str) -> None:
-        """Keep a signal that its wait does not return, unless the journal shows that 0.5.0 has dropped it."""
+        """Keep a signal that its wait does not return, unless the journal shows it as a dropped signal."""
         self.waits.note_undecodable(received.signal.name)
         if self._recorded is None or received.entry in self._recorded.rejected:
             self._decision.rejected.append(received.entry)

@@ -1,7 +1,7 @@
 """Findings: likely mistakes in a workflow's method. They do not block its run, because the code may be right.
 
 - A replay of edited code gives a step other values. Digests of its arguments, and of the scalars in its closure, show
-  that. They miss other objects in closures, and the closures in entries of 0.4.0.
+  that. They miss other objects in closures, and all closures in inexact decisions.
 - A loop over a set starts steps. The set's iterator in the task that requests the step shows that. A list made from a
   set is missed, until a replay differs.
 - A `gather` fails before its other branches end. The callback that ends it shows that.

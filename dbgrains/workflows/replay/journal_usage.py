@@ -6,7 +6,7 @@ Two kinds of entries are *exempt*, so that neither an outage nor a full journal 
 * Once the run is cancelled, all earlier entries, and the outcomes of the attempts that had started by then. Its cleanup
   thus has the whole limit, however far concurrent steps have exceeded it.
 
-Each replay counts anew, so these rules also apply to the journals of 0.4.0.
+Each replay counts anew, so these rules also apply to journals in older formats.
 """
 
 from collections.abc import Iterable

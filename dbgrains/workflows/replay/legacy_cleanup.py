@@ -1,9 +1,8 @@
-"""How 0.4.0 detects a `finally` block. Its results must never change, because recorded decisions depend on them.
+"""Detects a `finally` block for unscoped decisions. Its results must never change, because journals depend on them.
 
-It applies to decisions without `is_scoped`. It sees only lines that await, so it misses the tasks of a `TaskGroup`.
+The detection sees only lines that await, so it misses the tasks of a `TaskGroup`.
 
-Each entry replays under the rules that wrote it, so a journal may alternate between releases. 0.5.0 wrote decisions
-without `is_scoped` too, while a member of 0.4.0 hosted the workflow.
+Each entry replays under the rules that wrote it, and a journal may alternate between scoped and unscoped decisions.
 """
 
 import dis

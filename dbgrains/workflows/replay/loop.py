@@ -83,7 +83,7 @@ class WorkflowLoop(_EventLoop):
 
         self.branches = Branches()
         self.uses_legacy_cleanup = False
-        """True while cancellations follow the rules of 0.4.0, as in the replay of an entry of that release."""
+        """True while cancellations follow the rules of `legacy_cleanup`, as in the replay of an unscoped decision."""
         self.ambient_error: BaseException | None = None
         """`sys.exception()` outside this loop. Tasks ignore it, or they would all seem to be in an `except` block."""
 
@@ -212,7 +212,7 @@ class WorkflowLoop(_EventLoop):
     ) -> asyncio.TimerHandle:
         handle = asyncio.TimerHandle(when, self._watched(callback), args, self._as_asyncio, context)
         due_us = round(max(0, min(when * SECOND_US, NEVER_US)))  # `when` may be infinite
-        next(self._numbers)  # as in 0.4.0: the numbers of later tasks decide their order in sets
+        next(self._numbers)  # journals depend on it: the numbers of later tasks decide their order in sets
         kind = self._timer_kind or ("sleep" if cpython.is_end_of_sleep(callback) else "timeout")
         self._timers.add(handle, due_us, kind)
         return handle

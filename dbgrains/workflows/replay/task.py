@@ -6,7 +6,7 @@ asyncio delivers a cancellation immediately. A workflow *defers* it in one of tw
 * The task *withholds* it: asyncio never sees it. A `TaskGroup` that saw it would raise after its shielded tasks had
   finished, and skip the rest of the cleanup.
 
-`shields` decides what is protected. Under the rule of 0.4.0 (`WorkflowLoop.uses_legacy_cleanup`), no cancellation is
+`shields` decides what is protected. In an unscoped decision (`WorkflowLoop.uses_legacy_cleanup`), no cancellation is
 withheld, a cleanup cannot give its work up, and `legacy_cleanup` detects `finally`.
 """
 
@@ -175,7 +175,7 @@ class WorkflowTask(asyncio.Task[Any]):
         For example, in `finally: await asyncio.gather(refund(a), refund(b))`, both refunds finish first.
         """
         cancelling_before = self.cancelling()
-        if not self._workflow_loop.uses_legacy_cleanup:  # a journal of 0.4.0 is replayed by that release's rules
+        if not self._workflow_loop.uses_legacy_cleanup:  # an unscoped decision is replayed by the rules that wrote it
             # asyncio does not pass on who cancels, so inspect the caller's frame. None unless it is a `TaskGroup`.
             calling_group = cpython.task_group_in(cpython.caller())
             # A cleanup block may cancel a task that it has created, which ends that task's shield. A group may not,

@@ -1,6 +1,6 @@
 """Compares the waits for signals in a replay with those in the journal.
 
-An entry of 0.4.0 (without `is_exact`) does not say whether a timeout beat a signal, so its timers fire by the clock. If
+An inexact decision does not say whether a timeout beat a signal, so its timers fire by the clock. If
 its waits seem to end differently, the member warns but does not block. The difference may be harmless, or the run may
 have continued after an earlier edit, in which case no version of the code matches all its entries.
 """
@@ -13,7 +13,7 @@ from dbgrains.workflows.replay.signals import Received
 
 
 def was_dropped(received: Received, recorded: Decision, wait: int, next_wait: int) -> bool:
-    """True if the wait with the number `wait` dropped this signal under the rule of 0.5.0, because it did not decode.
+    """True if the wait with the number `wait` dropped this signal because it did not decode, as in older journals.
 
     That left only one trace: the wait ended without taking the signal, and the very next wait has the same name.
     """
@@ -46,14 +46,14 @@ class WaitMatcher:
         `recorded` is what the method did with the input originally, and `replayed` is what the current code did. Call
         this once for each input, in order, because it tracks the waits that are still open on both sides.
 
-        The result matters only for entries of 0.4.0, which record too little for certainty. A suspected difference
+        The result matters only for inexact decisions, which record too little for certainty. A suspected difference
         there returns False, for a warning. `unconsumed` is the input's name, if it is a signal that no wait has taken.
         """
         ended_in_journal = self._in_journal.advance(recorded)  # the number of waits that ended, by signal name
         ended_in_code = self._in_code.advance(replayed)
         ended_only_in_journal = ended_in_journal - ended_in_code
         undecodable, self._undecodable = self._undecodable, set()
-        if recorded.is_exact:  # written after 0.4.0
+        if recorded.is_exact:
             self._raise_if_changed(recorded, replayed, ended_only_in_journal)
             return True
         if ended_only_in_journal:
@@ -63,7 +63,7 @@ class WaitMatcher:
     def _seems_to_miss_signal(
         self, replayed: Decision, ended_in_journal: Counter[str], unconsumed: str | None, undecodable: set[str]
     ) -> bool:
-        """Guess if a replay has left a signal unused that the original run took. 0.4.0 did not record which it took.
+        """Guess if a replay has left a signal unused that the original run took. Inexact decisions lack `taken`.
 
         The last three arguments have names of signals: whose waits this input originally ended, which the replay has
         left queued, and which it could not decode.

@@ -573,7 +573,7 @@ async def shortened_backoffs(store: RunStore) -> Change | None:
     record = store.record
     if record.ending is not None or record.timer_us is None:
         return None
-    # The timers must be due after the latest entry. Entries that 0.4.0 wrote do not record which timers have fired, so
+    # The timers must be due after the latest entry. Inexact decisions do not record which timers have fired, so
     # their replay fires all that are due, and would start the attempts earlier in the journal than they happened.
     due_us = max(store.now_us, record.updated_us + 1)
     # `losses` counts replays without progress, as suspected crashes. Reset it, or repeated requests would pause a run.

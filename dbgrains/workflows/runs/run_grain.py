@@ -245,7 +245,7 @@ class RunGrain(StoredRun):
             return
         async with self._deduplicating():
             current = await self._driver.grant(ticket)
-            record = self._store.record  # it still has its tickets if a member of 0.5.0 has ended the run
+            record = self._store.record  # the record of an ended run may have leftover tickets
             is_in_block = record.ending is None and any(held.id == ticket.id for held in record.tickets)
         if is_in_block and ticket.per_second:
             await self.resume_if_interrupted()  # the block's first step must start before the rate counts it as past

@@ -65,7 +65,7 @@ class WorkflowContext(GrainCalls):
         self.cluster_identity = ClusterIdentity(self.kind, self.identity)
         self.system = cell.system
         self._has_legacy_identities = False
-        """True in a run from before 0.7.0. There, an identity must be a string, and `self` equals no reference."""
+        """True without the patch `dbgrains.identities`. Then identities are strings, and `self` equals no reference."""
 
     def grain[G: TypedGrain](
         self,

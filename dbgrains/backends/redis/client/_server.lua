@@ -8,7 +8,7 @@
 --   `master_replid2`   the previous ID after a promotion; all zeros after a harmless change
 --
 -- So nothing is missing if the same process had the stored ID and there is no previous ID. The field `run` holds both
--- the ID and the process, because 0.1.0 updates only `rid`.
+-- the ID and the process, because older metadata has only a current `rid`.
 --
 -- Not detected: DEBUG RELOAD and DEBUG LOADAOF, which change no ID, and a primary that was demoted and promoted again
 -- if no script ran for `repl-backlog-ttl`. That is an hour by default, far longer than any lease.

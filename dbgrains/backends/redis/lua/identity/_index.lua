@@ -1,9 +1,9 @@
 -- Secondary indexes of one shard (see dbgrains/interfaces/state_index.py). All entries are in one sorted set, X. A
 -- grain's value in an index is also stored in its state hash, as '#<name>'.
 --
--- A state that 0.10.0 or earlier has written may have 'v', the version of its unnamed value, and 'x', the 'v' at which
--- the indexes were last written. 0.1.0 changed 'v' without 'w', so if the two differ, the state is treated as not
--- indexed. write.lua deletes both.
+-- A state in an older format may have 'v', the version of its unnamed value, and 'x', the 'v' at which
+-- the indexes were last written. A single-value write changed 'v' without 'w', so if the two differ, the state is
+-- treated as not indexed. write.lua deletes both.
 
 -- Strip the index versions from a write ID.
 local function plain_id(id)

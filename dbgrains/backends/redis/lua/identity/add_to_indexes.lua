@@ -4,7 +4,7 @@
 -- @empties_keys_from 2
 -- @include _index.lua
 local stored = redis.call('HMGET', KEYS[1], 'V', 'w', 'v')
-if (stored[1] or stored[3]) ~= ARGV[1] then -- 0.1.0 writes 'v' alone
+if (stored[1] or stored[3]) ~= ARGV[1] then -- a single-value state has 'v' alone
   return 0
 end
 change_indexes(KEYS[1], KEYS[2], 3)

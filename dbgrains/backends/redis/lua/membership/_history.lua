@@ -59,7 +59,7 @@ local function history(rows, ttl, gap, quarantine, known, seen, is_local)
   end
 
   local newest, opens = math.max(number, seen), opening(generation, ttl)
-  -- `made` is "generation time". Releases before 0.2.0 do not write it.
+  -- `made` is "generation time". Older metadata lacks it.
   local made_as, made_at = string.match(stored[8] or '', '^(%d+) (%d+)$')
   local made = made_as == generation and int(made_at) or opens - quarantine
   if known ~= '' and known ~= generation and now < opens and made <= now and made + quarantine > opens then
@@ -74,7 +74,7 @@ local function history(rows, ttl, gap, quarantine, known, seen, is_local)
   end
   local before = int(stored[7])
   local may_lack_members = not generation
-    -- 0.1.0 does not record the server, and its last member to leave does not update `list`.
+    -- Older metadata lacks the server, and its `list` still has the last member that left.
     or (stored[5] and (may_lack_data or (list ~= '' and not next(rows))))
     or (known == generation and seen > number)
     or made > now
