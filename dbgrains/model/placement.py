@@ -12,7 +12,6 @@ import hashlib
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from types import MappingProxyType
 from typing import Final, Protocol
 
 from dbgrains.config import check_part, check_text
@@ -21,7 +20,7 @@ from dbgrains.model.topology import Member
 
 SLOTS: Final = 1 << 15
 
-NO_RELIEFS: Final[Mapping[str, float]] = MappingProxyType({})
+NO_RELIEFS: Final[Mapping[str, float]] = frozendict()
 
 _FOLD: Final = hashlib.blake2b(digest_size=4)
 """An empty hasher to copy. Constructing one would take a fifth of the time of an owner lookup."""
@@ -44,7 +43,7 @@ class PlacementRequest:
     counter: int
     """The number of earlier placements of this kind by the requester."""
 
-    loads: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
+    loads: Mapping[str, int] = frozendict()
     """The number of activations of this kind by member id, as of the latest heartbeats, so slightly stale. Empty unless
     the strategy sets `needs_loads = True`.
     """

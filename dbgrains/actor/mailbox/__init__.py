@@ -14,7 +14,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from dbgrains.actor.fence import with_header
@@ -23,7 +22,7 @@ from dbgrains.actor.process import Headers, Sender
 from dbgrains.config import check_count
 lazy from dbgrains.actor.mailbox.backpressure import WaitingLine
 
-NO_HEADERS: Final[Headers] = MappingProxyType({})
+NO_HEADERS: Final[Headers] = frozendict()
 
 type Queued = tuple[object, Sender, Headers | None, float | None]
 """A mailbox item: (message, sender, headers, deadline). A plain tuple, because every queued message needs one."""

@@ -18,7 +18,7 @@ from dbgrains.actor.scheduler.workers import WAITS
 from dbgrains.concurrency.awaitables import is_awaitable, returned_awaitable
 from dbgrains.concurrency.tasks import is_cancelled
 
-_NEEDS_NEW_CONTEXT: Final = object()
+_NEEDS_NEW_CONTEXT: Final = sentinel("_NEEDS_NEW_CONTEXT")
 """A turn has set a context variable or cancelled its Task, which must not affect the next turn."""
 
 

@@ -39,7 +39,7 @@ type Make = Callable[[ActivationContext], GrainBase | MakeLater]
 
 _EMPTY: Final = inspect.Parameter.empty
 
-_USE_PARAMETER_DEFAULT: Final = object()
+_USE_PARAMETER_DEFAULT: Final = sentinel("_USE_PARAMETER_DEFAULT")
 """The provider has no value, so the parameter's default applies."""
 
 

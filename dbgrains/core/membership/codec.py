@@ -6,7 +6,6 @@ application reads them. An entry that cannot be decoded is relayed unchanged, so
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Final
 
 from dbgrains.config import GOSSIP_ENTRIES_MAX
@@ -33,7 +32,7 @@ from dbgrains.wire import gossip_pb2 as wire
 ENTRY_BYTES: Final = 256
 """Upper bound for the size of an entry, excluding its strings."""
 
-_NO_LABELS: Final[Mapping[str, str]] = MappingProxyType({})
+_NO_LABELS: Final[Mapping[str, str]] = frozendict()
 
 _STATES: Final = {state.value: state for state in MemberState}
 

@@ -17,7 +17,6 @@ import hashlib
 from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import Final
 
 from dbgrains.config import GossipConfig
@@ -42,14 +41,14 @@ class OwnerEntries:
     version: int = 0
     """The largest sequence number among the entries."""
 
-    entries: Mapping[str, StateEntry] = field(default_factory=lambda: MappingProxyType({}))
+    entries: Mapping[str, StateEntry] = frozendict()
 
 
 type State = Mapping[str, OwnerEntries]
 
 NO_ENTRIES: Final = OwnerEntries()
 
-NO_STATE: Final[State] = MappingProxyType({})
+NO_STATE: Final[State] = frozendict()
 
 
 @dataclass(frozen=True, slots=True)

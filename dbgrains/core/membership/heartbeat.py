@@ -11,7 +11,6 @@ These states are self-reported, so there is none for a dead member. `failure_det
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
-from types import MappingProxyType
 from typing import Final
 
 from dbgrains.model.topology import Member
@@ -72,7 +71,7 @@ class MemberState(Enum):
 class ActorStatistics:
     """The activation counts of a member."""
 
-    actor_count: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
+    actor_count: Mapping[str, int] = frozendict()
     """The number of activations by kind."""
 
 

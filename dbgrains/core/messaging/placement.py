@@ -6,7 +6,6 @@ Identity lookups call this for a grain that is not active anywhere. Each kind ha
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from types import MappingProxyType
 from typing import Final
 
 from dbgrains.errors import ConfigError
@@ -28,7 +27,7 @@ NEAR: Final = "near:"
 and host must share.
 """
 
-NO_LOADS: Final[Mapping[str, int]] = MappingProxyType({})
+NO_LOADS: Final[Mapping[str, int]] = frozendict()
 
 
 class MemberChooser:

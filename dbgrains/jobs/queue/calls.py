@@ -28,7 +28,7 @@ PUBLISH: Final = "dbgrains.publish"
 TOPIC_PREFIX: Final = f"{TOPIC_KIND}/"
 """The start of every topic in `key_form`."""
 
-_ACKNOWLEDGED: Final = object()
+_ACKNOWLEDGED: Final = sentinel("_ACKNOWLEDGED")
 """Key in `Turn.extensions`."""
 
 

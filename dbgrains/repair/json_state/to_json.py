@@ -25,7 +25,7 @@ type Json = Any
 
 MASK: Final = "**********"
 
-ABSENT: Final[Any] = object()
+ABSENT: Final[Any] = sentinel("ABSENT")
 """Stands for the plain form or the JSON in a position that has no value."""
 
 TAGS: Final[Mapping[str, type]] = {

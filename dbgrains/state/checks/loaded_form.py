@@ -35,7 +35,7 @@ COMPARISONS_MAX: Final = 2_000
 
 DECODED_BYTES_MAX: Final = 256_000
 
-_MISSING: Final = object()
+_MISSING: Final = sentinel("_MISSING")
 
 type Stored = tuple["VersionedCodec", object]
 

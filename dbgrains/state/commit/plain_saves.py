@@ -17,7 +17,7 @@ from dbgrains.state.tracking.save_history import ValidForm
 from dbgrains.state.tracking.saves import begin_replacement, replace_by_copy, take_changes
 from dbgrains.state.tracking.stale_reads import check_may_replace, reader_of
 
-UNCHANGED: Final[Any] = object()
+UNCHANGED: Final[Any] = sentinel("UNCHANGED")
 """The default argument of `save`: the current value, with its mutations."""
 
 

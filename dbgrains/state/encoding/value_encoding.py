@@ -5,7 +5,6 @@ It knows the stored bytes, because fields that only newer versions of the value'
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from types import MappingProxyType
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 import msgspec
@@ -15,9 +14,9 @@ from dbgrains.state.encoding.versioned import VersionedCodec
 from dbgrains.state.search.fields import FieldIndex
 from dbgrains.state.search.index_codec import SavedIndex
 
-NO_METADATA: Final[Mapping[str, bytes]] = MappingProxyType({})
+NO_METADATA: Final[Mapping[str, bytes]] = frozendict()
 
-_NO_KEYS: Final[Mapping[str, bytes | None]] = MappingProxyType({})
+_NO_KEYS: Final[Mapping[str, bytes | None]] = frozendict()
 
 
 class Encoded(NamedTuple):

@@ -18,7 +18,6 @@ the messages that it never had. So the record lists ranges. It is stored as word
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from itertools import pairwise
-from types import MappingProxyType
 from typing import Final, NamedTuple
 
 import msgspec
@@ -70,7 +69,7 @@ class DoneCalls(NamedTuple):
 
 
 _ONLY_CALL_DONE: Final = DoneCalls(highest=1)
-_NONE_UNFINISHED: Final[Mapping[Position, DoneCalls]] = MappingProxyType({})
+_NONE_UNFINISHED: Final[Mapping[Position, DoneCalls]] = frozendict()
 """Nearly all records have these two values, so they share them."""
 
 

@@ -10,10 +10,10 @@ import msgspec
 
 from dbgrains.core.activation.turns.turn import Turn
 
-UNKNOWN: Final[Any] = object()
+UNKNOWN: Final[Any] = sentinel("UNKNOWN")
 """No snapshot was taken. None cannot mean that, because it is the snapshot of an invalid value."""
 
-NO_OBJECT: Final = object()
+NO_OBJECT: Final = sentinel("NO_OBJECT")
 
 SUBMESSAGES: Final = 0
 """Stands among the ids of held parts for those inside a Protobuf message, which anything may hold unseen."""

@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeGuard
 from dbgrains.util.introspection import captured_values, module_of, source_text
 from dbgrains.workflows.functions import WorkflowFunctions
 
-UNKNOWN: Final = object()
+UNKNOWN: Final = sentinel("UNKNOWN")
 """The value of an expression that can only be evaluated in a run."""
 
 

@@ -45,7 +45,7 @@ _SCALARS: Final = (str, bytes, int, float, complex, Decimal, UUID, date, time, t
 _READING_METHODS: Final = frozenset({"get", "items", "keys", "values", "copy", "index", "count"})
 """A workflow that calls another method of a list or dict, such as `pop`, does not use it as a constant."""
 
-_UNKNOWN: Final = object()
+_UNKNOWN: Final = sentinel("_UNKNOWN")
 
 
 class CodeDigest:

@@ -13,7 +13,6 @@ covers clusters whose epochs are reset.
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
-from types import MappingProxyType
 from typing import Any, Final
 
 from redis import exceptions as redis_errors
@@ -42,7 +41,7 @@ _KNOWN_RESPONSES_MAX: Final = 64
 
 type Address = tuple[str, int]
 
-NO_ENDPOINTS: Final[Mapping[str, Address]] = MappingProxyType({})
+NO_ENDPOINTS: Final[Mapping[str, Address]] = frozendict()
 
 NAMELESS: Final = "?"
 """The host reported for a node that should be reached by hostname but has none."""

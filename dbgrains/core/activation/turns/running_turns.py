@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from types import MappingProxyType
 from typing import Any, Final
 
 import msgspec
@@ -20,7 +19,7 @@ lazy from dbgrains.core.activation.methods.deferred_reply import DeferredReply
 lazy from dbgrains.core.activation.turns.stream_source import StreamSource
 
 _EMPTY: Final[Any] = frozenset()
-_NO_STREAMS: Final[Any] = MappingProxyType({})
+_NO_STREAMS: Final[Any] = frozendict()
 """Shared empty collections. Most activations never need their own, so those are allocated on first use."""
 
 
