@@ -15,7 +15,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import MethodType, TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Self, cast, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Self, TypeForm, cast, overload
 
 from dbgrains.actor.process import Headers
 from dbgrains.actor.scheduler.turn_context import StartContext
@@ -121,12 +121,12 @@ class SyncCluster:
         return SyncSearch(thread, search, lambda grain: SyncGrain(self, cls, grain.cluster_identity.identity, {}))
 
     @overload
-    def workflow[T](self, run_id: str, result_type: type[T]) -> SyncRun[T]: ...
+    def workflow[T](self, run_id: str, result_type: TypeForm[T]) -> SyncRun[T]: ...
 
     @overload
-    def workflow(self, run_id: str, result_type: object = ...) -> SyncRun[Any]: ...
+    def workflow(self, run_id: str) -> SyncRun[Any]: ...
 
-    def workflow(self, run_id: str, result_type: object = Any) -> SyncRun[Any]:
+    def workflow(self, run_id: str, result_type: TypeForm[Any] = Any) -> SyncRun[Any]:
         """Return the run with this `id`. It has the methods of `WorkflowRun`, which block. See `Cluster.workflow`."""
         return SyncRun(self, self._started().run_with(lambda cluster: cluster.workflow(run_id, result_type)))
 
@@ -281,7 +281,7 @@ class SyncCluster:
         return f"SyncCluster({thread.cluster.name!r}, running={is_running})"
 
 
-_NOT_GIVEN: Final[Any] = object()
+_NOT_GIVEN: Final[Any] = sentinel("_NOT_GIVEN")
 
 
 if TYPE_CHECKING:

@@ -64,7 +64,7 @@ class Vehicle(Grain, transactional=False):
     The class is not transactional, because that would make each report a write.
     """
 
-    position: State[Position | None] = State(default=None)
+    position = State(Position | None, default=None)
     is_in_zone = State(bool, default=False)
 
     def __init__(self, feed: Feed) -> None:
