@@ -17,8 +17,7 @@ from dbgrains.errors import Outcome, RequestCancelledError
 from dbgrains.jobs.queue.calls import CallId
 from dbgrains.jobs.queue.job_entries import status_of
 from dbgrains.jobs.queue.rotation import URGENT, Rotation
-from dbgrains.jobs.queue.rules import JobOptions
-from dbgrains.jobs.queue.sending import may_still_run
+from dbgrains.jobs.queue.rules import JobOptions, may_still_run
 from dbgrains.jobs.queue.store import ReminderStore
 from dbgrains.model.identity import ClusterIdentity, key_form
 

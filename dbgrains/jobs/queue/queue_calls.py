@@ -50,18 +50,12 @@ from dbgrains.jobs.queue.rules import (
     after_failure,
     after_skip,
     after_success,
+    counts_as_attempt,
     is_skipped,
+    may_still_run,
     skipped_due_times,
 )
-from dbgrains.jobs.queue.sending import (
-    call_grain,
-    call_of,
-    counts_as_attempt,
-    hosted_workflow,
-    is_unsupported_call,
-    key_of,
-    may_still_run,
-)
+from dbgrains.jobs.queue.sending import call_grain, call_of, hosted_workflow, is_unsupported_call, key_of
 from dbgrains.jobs.queue.slot import RUN_JOBS
 from dbgrains.jobs.queue.stepped_jobs import held, shows_steps
 from dbgrains.jobs.queue.store import ReminderChange, StoredReminder

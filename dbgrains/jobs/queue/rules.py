@@ -26,7 +26,16 @@ from typing import Final, Literal
 import msgspec
 from msgspec.structs import replace
 
-from dbgrains.errors import ConfigError
+from dbgrains.errors import (
+    ActivationFailedError,
+    ActorFailedError,
+    ConfigError,
+    DbgrainsError,
+    MessageError,
+    Outcome,
+    RequestTimeoutError,
+)
+from dbgrains.errors.full_database import is_database_full
 from dbgrains.jobs.reminders.schedule import NEVER_US, SECOND_US, Cron, Every, Schedule
 from dbgrains.util.backoff import backoff_s
 
@@ -273,6 +282,21 @@ def after_skip(plan: Plan, progress: Progress, due_us: int, now_us: int) -> Step
     """Continue with the first due time that is not too late."""
     too_late_us = now_us - round(SKIPPED_AFTER_S * SECOND_US)
     return _next_occurrence(plan, progress, done=progress.done, due_us=due_us, after_us=too_late_us, now_us=now_us)
+
+
+def counts_as_attempt(error: BaseException) -> bool:
+    """True if the method failed or timed out. False if the grain was not reached, or its member crashed."""
+    if not isinstance(error, DbgrainsError) or is_database_full(error):
+        return False
+    if isinstance(error, RequestTimeoutError):
+        return error.outcome is Outcome.MAY_HAVE_RUN
+    has_failed = isinstance(error, ActorFailedError | ActivationFailedError | MessageError)
+    return has_failed or error.outcome in (Outcome.RAN, Outcome.REJECTED)
+
+
+def may_still_run(error: BaseException) -> bool:
+    """True if the request timed out, but its turn may be running. A retry then joins that turn: `sending.key_of`."""
+    return isinstance(error, RequestTimeoutError) and error.outcome is Outcome.MAY_HAVE_RUN
 
 
 def after_failure(

@@ -6,7 +6,6 @@ another version of the class.
 """
 
 from collections.abc import Mapping, Sequence
-from datetime import datetime
 from functools import partial
 from hashlib import sha256
 from typing import Final
@@ -19,22 +18,16 @@ from dbgrains.core.activation.idempotency.keyed_run import JOB_KEY_PREFIX
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.service import ask_in_turn
 from dbgrains.core.cluster.slots import JOB_PUBLISHER, RUN_STARTER
-from dbgrains.core.grains.codec import TypedArguments
 from dbgrains.core.grains.context import ForgetGrain
 from dbgrains.core.grains.idempotency_key import with_key
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.errors import (
-    ActivationFailedError,
-    ActorFailedError,
-    ConfigError,
     DbgrainsError,
     MessageError,
     NoMemberForKindError,
     Outcome,
-    RequestTimeoutError,
     SerializationError,
 )
-from dbgrains.errors.full_database import is_database_full
 from dbgrains.jobs.queue.calls import (
     FORGET,
     MethodMissingError,
@@ -46,21 +39,18 @@ from dbgrains.jobs.queue.calls import (
 )
 from dbgrains.jobs.queue.messages import REMINDERS_ID, CallReminded
 from dbgrains.jobs.queue.slot import REMINDERS, RUN_JOBS
+from dbgrains.jobs.reminders.methods import reminder_call
 from dbgrains.jobs.reminders.schedule import SECOND_US, from_us
 from dbgrains.model.headers import IDEMPOTENCY_HEADER, OUTBOX_HEADER, PUBLISHER_HEADER, REMINDER_HEADER, TRACKED_HEADER
 from dbgrains.model.identity import ClusterIdentity, key_form
 lazy from dbgrains.core.cluster.cluster import CoreCluster
 lazy from dbgrains.core.cluster.slots import JobPublisher
-lazy from dbgrains.core.grains.contract import GrainContract
 lazy from dbgrains.core.grains.method import CallMessage, GrainMethod
 lazy from dbgrains.jobs.queue.rules import StoredCall
 lazy from dbgrains.model.topology import Member
 
 HOSTS_ASKED_MAX: Final = 3
 """Members that are tried in turn before a call is rescheduled."""
-
-DUE: Final = "due"
-"""The name of the parameter that receives the due time."""
 
 
 async def call_grain(cluster: CoreCluster, request: CallReminded) -> None:
@@ -151,7 +141,7 @@ async def _start_run(cluster: CoreCluster, request: CallReminded, workflow: Grai
     await check_still_due(REMINDERS.require(cluster).store, key_form(request.kind, request.identity), request.headers)
     await RUN_STARTER.require(cluster).start_run(
         request.identity,
-        _reminder_call(workflow, request.due_us),
+        reminder_call(workflow, request.due_us),
         key=run_key(name, request.due_us),  # a retry for the same due time finds the same run
         timeout_s=request.timeout_s,
         headers=passed_on(request.headers),
@@ -166,10 +156,6 @@ def run_key(reminder: str, due_us: int) -> str:
 def hosted_workflow(cluster: CoreCluster, kind: str, name: str) -> GrainMethod | None:
     contract = cluster.kinds[kind].contract if kind in cluster.kinds else None
     return None if contract is None else contract.workflows.get(name)
-
-
-def _reminder_call(method: GrainMethod, due_us: int) -> CallMessage:
-    return method.call((from_us(due_us),) if takes_due(method) else ())
 
 
 def is_unsupported_call(error: BaseException) -> bool:
@@ -190,7 +176,7 @@ def call_of(cluster: CoreCluster, kind: str, method: str, due_us: int, call: Sto
             f"{found.full_name} is now a stream or @oneway, so the outcome of this stored call would be unknown. Make "
             "it an ordinary method again"
         )
-    return _reminder_call(found, due_us) if call is None else job_call(found, call)
+    return reminder_call(found, due_us) if call is None else job_call(found, call)
 
 
 def job_call(method: GrainMethod, call: StoredCall) -> CallMessage:
@@ -227,60 +213,6 @@ def key_of(headers: Mapping[str, str]) -> str:
     return f"{JOB_KEY_PREFIX}{digest.hexdigest()}"
 
 
-def takes_due(method: GrainMethod) -> bool:
-    """True if the method's first parameter is called `due`."""
-    arguments = method.arguments
-    parameters = arguments.parameters if isinstance(arguments, TypedArguments) else ()
-    return bool(parameters) and parameters[0].name == DUE
-
-
-def counts_as_attempt(error: BaseException) -> bool:
-    """True if the method failed or timed out. False if the grain was not reached, or its member crashed."""
-    if not isinstance(error, DbgrainsError) or is_database_full(error):
-        return False
-    if isinstance(error, RequestTimeoutError):
-        return error.outcome is Outcome.MAY_HAVE_RUN
-    has_failed = isinstance(error, ActorFailedError | ActivationFailedError | MessageError)
-    return has_failed or error.outcome in (Outcome.RAN, Outcome.REJECTED)
-
-
-def may_still_run(error: BaseException) -> bool:
-    """True if the request timed out, but its turn may be running. The same request then joins that turn: `key_of`."""
-    return isinstance(error, RequestTimeoutError) and error.outcome is Outcome.MAY_HAVE_RUN
-
-
 def jobs_max_of(cluster: CoreCluster, kind: str) -> int | None:
     """The `jobs_max` of a kind, if this member hosts it."""
     return cluster.kinds[kind].jobs_max if kind in cluster.kinds else None
-
-
-def check_method(contract: GrainContract, name: str, text: str) -> None:
-    """Raise ConfigError unless a reminder can call the method `name`. `text` is the prefix of the error message."""
-    method = contract.methods.get(name)
-    if method is None:
-        known = ", ".join(contract.methods) or "none"
-        why = "its name begins with an underscore" if name.startswith("_") else f"{contract.owner} has no such method"
-        raise ConfigError(f"{text}: {why}; expected one that other members can call, too: {known}")
-    if method.is_stream or method.oneway:
-        mark = "a stream" if method.is_stream else "@oneway, so its failures would be unknown"
-        raise ConfigError(f"{text}: it is {mark}; expected a method that returns when it is done")
-    if method.mode is TurnMode.FREE:
-        raise ConfigError(f"{text}: it is @reentrant, so two calls could run at once; expected a method without it")
-    check_parameters(method, text)
-
-
-def check_parameters(method: GrainMethod, text: str) -> None:
-    """Raise ConfigError if a method or workflow needs other arguments than the due time."""
-    try:
-        if takes_due(method):
-            sample = method.call((datetime.now().astimezone(),))
-            method.arguments.check(sample.payload)  # type: ignore[attr-defined]
-    except MessageError as error:
-        raise ConfigError(f"{text}: its parameter {DUE!r} must take a datetime: {error}") from error
-    arguments = method.arguments
-    needed = arguments.required_count
-    if needed > takes_due(method):
-        raise ConfigError(
-            f"{text}: it needs {needed} arguments; expected none, or `due: datetime` as the first one. Keep "
-            "what it needs in the grain's state, or use `self.outbox.call_later(delay, method, *arguments)`"
-        )

@@ -39,7 +39,6 @@ from dbgrains.interfaces.state_store import ReminderWrite
 from dbgrains.jobs.queue.calls import FORGET, CallId, calling_outbox, calling_reminder
 from dbgrains.jobs.queue.job_entries import find_job, finish_job
 from dbgrains.jobs.queue.rules import ATTEMPTS, ATTEMPTS_MAX, Missed, Next, Plan, Progress, after_success, is_unchanged
-from dbgrains.jobs.queue.sending import check_method
 from dbgrains.jobs.queue.stepped_jobs import WAKE_UP
 from dbgrains.jobs.queue.store import (
     FullReminderStore,
@@ -47,6 +46,7 @@ from dbgrains.jobs.queue.store import (
     latest_us,
     separate_databases_error,
 )
+from dbgrains.jobs.reminders.methods import check_method
 from dbgrains.jobs.reminders.schedule import LATEST, Cron, from_us, name_of_zone
 from dbgrains.jobs.reminders.times import checked_delay, checked_period, checked_timestamp
 from dbgrains.model.identity import check_name, key_form, plain

@@ -12,8 +12,9 @@ from dbgrains.core.grains.method import GrainMethod
 from dbgrains.errors import ConfigError, UnknownMessageTypeError
 from dbgrains.jobs.queue.calls import id_of, is_publish, names_of_parameters
 from dbgrains.jobs.queue.rules import Plan, StoredCall
-from dbgrains.jobs.queue.sending import check_parameters, job_call
+from dbgrains.jobs.queue.sending import job_call
 from dbgrains.jobs.queue.store import StoredReminder
+from dbgrains.jobs.reminders.methods import check_parameters
 from dbgrains.migration.checks.program_check import ProgramCheck
 from dbgrains.migration.checks.value_check import CheckedValue, RoundTrip, unreadable
 from dbgrains.migration.schemas.risks import Cause, Risk

@@ -22,7 +22,7 @@ from dbgrains.errors import (
     UnreachableError,
 )
 from dbgrains.jobs.queue.calls import MethodMissingError
-from dbgrains.jobs.queue.sending import counts_as_attempt
+from dbgrains.jobs.queue.rules import counts_as_attempt
 
 
 @pytest.mark.parametrize(
