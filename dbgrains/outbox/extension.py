@@ -22,7 +22,7 @@ from dbgrains.jobs.queue.messages import (
     QUEUE_KIND,
 )
 from dbgrains.jobs.queue.rate_waits import RateWaits
-from dbgrains.jobs.queue.service import register_messages
+from dbgrains.jobs.queue.service import ReminderService, register_messages
 from dbgrains.jobs.queue.store import CreatesReminderStore, PassesTime, latest_us
 from dbgrains.jobs.reminders.times import as_timedelta
 from dbgrains.logs.logger import get_logger
@@ -100,7 +100,8 @@ class Reminders:
 
     async def start(self, cluster: CoreCluster) -> None:
         """Start activating this member's queues. The cluster calls this when it has joined."""
-        self._attached.start()
+        runtime = self._attached
+        runtime.start(ReminderService(runtime, runtime.health))
 
     async def stop(self) -> None:
         """Stop activating queues. The cluster calls this before it leaves, and deactivates its grains later."""

@@ -6,6 +6,7 @@ from functools import partial
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.slots import JOB_TRACKER
 from dbgrains.jobs.queue.calls import job_of, parse_job_header
+from dbgrains.jobs.queue.health import JobHealth
 from dbgrains.jobs.queue.job_entries import ended_jobs
 from dbgrains.jobs.queue.runtime import ReminderRuntime
 from dbgrains.jobs.queue.slot import REMINDERS
@@ -24,12 +25,13 @@ lazy from dbgrains.model.identity import ClusterIdentity
 
 
 class JobRuntime(ReminderRuntime):
-    """Adds the parts of jobs that use a grain's state, which is a higher layer than the queue."""
+    """Adds what lies above the queue: the parts of jobs that use a grain's state, and the report on all queues."""
 
     def __init__(
         self, cluster: CoreCluster, store: ReminderStore | None, *, call_timeout_s: float, calls_max: int
     ) -> None:
         super().__init__(cluster, store, call_timeout_s=call_timeout_s, calls_max=calls_max)
+        self.health = JobHealth(self)
         if store is not None:
             tracker, hooks = _JobTracker(cluster, self.store, self.permits), internals(cluster).hooks
             JOB_TRACKER.fill(cluster, tracker)

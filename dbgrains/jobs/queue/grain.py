@@ -38,9 +38,7 @@ from dbgrains.jobs.reminders.schedule import SECOND_US, from_us
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ClusterIdentity
 lazy from dbgrains.core.activation.view import ActivationView
-lazy from dbgrains.jobs.queue.queue_calls import Call
 lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
-lazy from dbgrains.jobs.queue.tickets import Key
 
 HELD_POLL_S: Final = 0.1
 """Interval between reads while grains are held, to notice their release."""
@@ -76,9 +74,9 @@ class QueueActor:
         self._queue = 0
         self._cell: ActivationView
         self._tasks = TaskSet(log, "reminder queue failed")
-        self._starts: QueueStarts
-        self._calls: dict[Key, Call] = {}
-        """The calls in flight of `_starts`."""
+        self.is_open = False
+        self.starts: QueueStarts
+        """The waiting entries and the calls in flight, once the queue `is_open`."""
         self._clock = SetBackDetector()
         self._changes: list[ReminderChange] = []
         """Outcomes that are not written yet."""
@@ -112,13 +110,13 @@ class QueueActor:
     def _open(self, cell: ActivationView) -> None:
         self._cell, self._queue = cell, int(cell.identity)
         self._started_at = self._last_request_at = asyncio.get_running_loop().time()
-        self._starts = QueueStarts(
+        self.starts = QueueStarts(
             self._reminders, cell, spawn=self._spawn, write=self._write_later, read_soon=self._end_wait_for_entries
         )
-        self._calls = self._starts.calls
+        self.is_open = True
         self._drain = QueueDrain(
-            self._reminders.handover, cell, self._calls, self._tasks,
-            release=self._starts.abandon, wait_for_calls=self._starts.wait_for_calls,
+            self._reminders.handover, cell, self.starts.calls, self._tasks,
+            release=self.starts.abandon, wait_for_calls=self.starts.wait_for_calls,
         )  # fmt: skip
         self._spawn(self._read_forever())
         self._spawn(self._write_forever())
@@ -126,13 +124,8 @@ class QueueActor:
         log.debug("reminder queue opened", member=cell.system.id, queue=self._queue, token=cell.token)
 
     def _stop_starting(self) -> None:
-        self._starts.close()
+        self.starts.close()
         self._reminders.pacer.note_page(self._queue, is_full=False)
-
-    @property
-    def starts(self) -> QueueStarts | None:
-        """The waiting entries and the calls in flight, for reports. None until the queue has started."""
-        return getattr(self, "_starts", None)
 
     async def _stay_or_move(self, context: ActivationView, message: TendQueue) -> QueueTended:
         """Migrate the queue to the requesting member, if this member agrees that it belongs there."""
@@ -141,7 +134,7 @@ class QueueActor:
             return QueueTended(moves=False)
         identity = ClusterIdentity(QUEUE_KIND, context.identity)
         preferred = await core_cluster(context.system).lookup.locate(identity, frozenset())
-        has_long_call = any(context.system.now() - call.began_at > LONG_S for call in self._calls.values())
+        has_long_call = any(context.system.now() - call.began_at > LONG_S for call in self.starts.calls.values())
         moves = preferred is not None and preferred.id == message.member_id and not has_long_call
         if moves:
             context.deactivate()
@@ -161,7 +154,7 @@ class QueueActor:
 
     async def _read_forever(self) -> None:
         """Read new entries and those in gaps, and periodically recheck the part that was already read."""
-        loop, starts = asyncio.get_running_loop(), self._starts
+        loop, starts = asyncio.get_running_loop(), self.starts
         reread_at = loop.time() + REREAD_S
         reread_from: Place | None = None
         is_unavailable = False
@@ -211,7 +204,7 @@ class QueueActor:
         is_due = asyncio.Event()
 
         def on_signal() -> None:
-            self._starts.clear()  # a job must not run if the transaction that stored it is lost
+            self.starts.clear()  # a job must not run if the transaction that stored it is lost
             is_due.set()
 
         listener = on_possible_data_loss(self._cell.system, on_signal)
@@ -220,7 +213,7 @@ class QueueActor:
                 await is_due.wait()
                 async with self._lock:
                     is_due.clear()
-                    self._starts.clear()
+                    self.starts.clear()
                     self._retry_unwritten_jobs()
         finally:
             listener.unsubscribe()
@@ -232,7 +225,7 @@ class QueueActor:
             return 0.0
         if page.next_us is not None:
             return max(0.001, (page.next_us - self._store.now_us) / SECOND_US)
-        if self._starts.is_empty and asyncio.get_running_loop().time() - self._last_request_at > EMPTY_S:
+        if self.starts.is_empty and asyncio.get_running_loop().time() - self._last_request_at > EMPTY_S:
             self._cell.deactivate()
         return EMPTY_S
 
@@ -241,7 +234,7 @@ class QueueActor:
 
         The lock keeps outcomes from being written during the read, or the page could list a call that has just ended.
         """
-        starts, pacer = self._starts, self._reminders.pacer
+        starts, pacer = self.starts, self._reminders.pacer
         async with self._lock:
             held = self._reminders.handover.held_in(self._queue)  # before the read, which then sees their outcomes
             if (held, epoch := epoch_of(self._store)) != (starts.held, starts.epoch):
@@ -274,8 +267,8 @@ class QueueActor:
 
         A database that loses a write can bring a deleted entry back.
         """
-        if self._starts.is_empty:  # an idle queue has nothing to pass over, so its next read can serve as the check
-            self._starts.clear()
+        if self.starts.is_empty:  # an idle queue has nothing to pass over, so its next read can serve as the check
+            self.starts.clear()
             return None
         page = await self._read_page(place)
         return page.end if page is not None and page.is_full else None
@@ -288,7 +281,7 @@ class QueueActor:
             changes = []
             for reminder in page.reminders:
                 due_us = due_after_step_back(*reminder.read(), reminder.due_us, now_us)
-                if due_us != reminder.due_us and (reminder.grain, reminder.name) not in self._calls:
+                if due_us != reminder.due_us and (reminder.grain, reminder.name) not in self.starts.calls:
                     changes.append(ReminderChange(reminder, replace(reminder, due_us=due_us), due_us))
             if changes:
                 await self._store.change(self._queue, changes)
@@ -316,7 +309,7 @@ class QueueActor:
                         await self._store.change(self._queue, changes)
                     del self._changes[: len(changes)]
                     for change in changes:
-                        self._starts.release(self._calls[change.before.grain, change.before.name])
+                        self.starts.release(self.starts.calls[change.before.grain, change.before.name])
                 self._reminders.pacer.advance()
                 is_unavailable = False
             except DbgrainsError as error:
@@ -325,7 +318,7 @@ class QueueActor:
                         "failed to write reminders", queue=self._queue, count=len(self._changes), error=str(error)
                     )
                 is_unavailable = True
-                self._starts.clear()  # some may have been written, and so have moved in the queue
+                self.starts.clear()  # some may have been written, and so have moved in the queue
                 await asyncio.sleep(PAUSE_S)
                 self._retry_unwritten_jobs()
             if not self._changes:
@@ -334,7 +327,7 @@ class QueueActor:
     def _valid_in(self, epoch: int | None, change: ReminderChange) -> ReminderChange:
         """Replace the outcome of a call that has spanned a failover by a retry, because its commit may be lost."""
         entry = change.before
-        if self._calls[entry.grain, entry.name].epoch == epoch:
+        if self.starts.calls[entry.grain, entry.name].epoch == epoch:
             return change
         return ReminderChange(entry, entry, self._store.now_us)
 
@@ -346,7 +339,7 @@ class QueueActor:
         """
         cluster, now_us = self._reminders.cluster, self._store.now_us
         for number, change in enumerate(self._changes):
-            call = self._calls[change.before.grain, change.before.name]
+            call = self.starts.calls[change.before.grain, change.before.name]
             job = call.plan.call
             if change.after is not None or job is None:
                 continue

@@ -23,7 +23,7 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import PERMIT_HEADER, UNSURE_HEADER
 from dbgrains.model.identity import GROUP_KIND, encoded
 lazy from dbgrains.jobs.queue.rules import JobOptions
-lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
+lazy from dbgrains.jobs.queue.slot import ReminderAccess
 lazy from dbgrains.jobs.queue.tickets import Ticket
 
 PERMITS_MAX: Final = 256
@@ -45,7 +45,7 @@ type _Attempt = Callable[[], Awaitable[object]]
 class GroupGate(Gate):
     """For the jobs of one group that have the same of the two limits. It exists while they have tickets."""
 
-    def __init__(self, owner: GroupPermits, reminders: ReminderRuntime, options: JobOptions) -> None:
+    def __init__(self, owner: GroupPermits, reminders: ReminderAccess, options: JobOptions) -> None:
         super().__init__()
         self._owner, self._reminders, self._group = owner, reminders, options.group
         self._newest = 0, options
@@ -144,7 +144,7 @@ class GroupGate(Gate):
 class GroupPermits:
     """One per member."""
 
-    def __init__(self, reminders: ReminderRuntime) -> None:
+    def __init__(self, reminders: ReminderAccess) -> None:
         self._reminders = reminders
         self._gates = WeakValueDictionary[tuple[str, bool, bool], GroupGate]()
         self._running: dict[str, list[str]] = {}

@@ -9,13 +9,12 @@ The backlog of each group is counted from the queues' tickets instead, because a
 import asyncio
 import re
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from math import inf
 from operator import attrgetter
 from typing import Final
 
-from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.cluster.internals import internals
 from dbgrains.errors import DbgrainsError
 from dbgrains.jobs.queue.grain import QueueActor
@@ -23,8 +22,9 @@ from dbgrains.jobs.queue.group_backlogs import count_by_group
 from dbgrains.jobs.queue.messages import QUEUE_KIND, BacklogReport, JobProblem, JobProblems, ReminderRow
 from dbgrains.jobs.queue.rules import PAUSE_MAX_S
 from dbgrains.jobs.queue.sending import jobs_max_of
+from dbgrains.jobs.queue.stepped_jobs import HAS_STEPS, is_stopped, shows_steps
 from dbgrains.jobs.reminders.schedule import SECOND_US
-from dbgrains.model.identity import ClusterIdentity
+from dbgrains.model.identity import ClusterIdentity, from_key_form
 lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
 lazy from dbgrains.jobs.queue.starts import QueueStarts
 lazy from dbgrains.jobs.queue.store import StoredReminder
@@ -52,10 +52,8 @@ class JobHealth:
     entries, whose actor calls each entry's grain when it is due.
     """
 
-    def __init__(
-        self, reminders: ReminderRuntime, tasks: TaskSet, row_of: Callable[[StoredReminder], ReminderRow]
-    ) -> None:
-        self._reminders, self._tasks, self._row_of = reminders, tasks, row_of
+    def __init__(self, reminders: ReminderRuntime) -> None:
+        self._reminders = reminders
         self._report: JobProblems | None = None
         self._expires_at = -inf
         self._lock = asyncio.Lock()
@@ -63,7 +61,7 @@ class JobHealth:
     def latest(self) -> JobProblems | None:
         """The last report, without waiting. Starts a refresh if it has expired. None if there is none yet."""
         if self._has_expired and not self._lock.locked():
-            self._tasks.spawn(self._refresh(), "dbgrains job health")
+            self._reminders.run_in_background(self._refresh, "dbgrains job health")
         return self._report
 
     async def report(self) -> JobProblems:
@@ -164,14 +162,14 @@ class JobHealth:
         """The first failed and the first pending entries of a queue. Reading only a few pages keeps a report cheap."""
         store, begin = self._reminders.store, 0
         for stored in (await store.page(queue, 0, failed=True)).reminders:
-            yield stored, self._row_of(stored)
+            yield stored, row_of(stored)
         for _ in range(PAGES_MAX):
             page = await store.page(queue, begin, failed=False)
             for stored in page.reminders:
                 _, progress = stored.read()
                 if progress.over:  # finished reminders are last in their queue
                     return
-                row = self._row_of(stored)
+                row = row_of(stored)
                 # The queue is ordered by next attempt. Beyond the longest backoff, none is overdue or being retried.
                 if row.due_us > store.now_us + _BACKOFF_MAX_US:
                     return
@@ -189,8 +187,31 @@ class JobHealth:
 
     def _active_queues(self) -> list[QueueStarts]:
         found = map(self._actor_of, range(self._reminders.store.queues))
-        return [starts for actor in found if actor is not None and (starts := actor.starts) is not None]
+        return [actor.starts for actor in found if actor is not None and actor.is_open]
 
     def _actor_of(self, queue: int) -> QueueActor | None:
         cell = internals(self._reminders.cluster).hosted_kinds[QUEUE_KIND].active.get(str(queue))
         return cell.actor if cell is not None and isinstance(cell.actor, QueueActor) else None
+
+
+def row_of(stored: StoredReminder) -> ReminderRow:
+    identity = from_key_form(stored.grain)
+    plan, progress = stored.read()
+    options = None if plan.call is None else plan.call.options
+    return ReminderRow(
+        kind=identity.kind,
+        identity=identity.identity,
+        name=stored.name,
+        method=plan.method,
+        due_us=stored.due_us,
+        every_us=plan.every_us,
+        cron=plan.cron,
+        zone=plan.zone,
+        failures=progress.failures,
+        error=HAS_STEPS if shows_steps(plan, progress) and not progress.failed else progress.error,
+        failed=is_stopped(plan, progress),
+        is_handled=progress.failed and plan.on_failure is not None,
+        retry_us=0 if is_stopped(plan, progress) else progress.retry_us,
+        group="" if options is None else options.group,
+        is_urgent=options is not None and options.urgent,
+    )

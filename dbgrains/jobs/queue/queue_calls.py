@@ -67,7 +67,7 @@ from dbgrains.model.identity import ClusterIdentity, from_key_form
 from dbgrains.util.backoff import backoff_s
 lazy from dbgrains.actor.cells.cell import Cell
 lazy from dbgrains.core.activation.view import ActivationView
-lazy from dbgrains.jobs.queue.runtime import ReminderRuntime
+lazy from dbgrains.jobs.queue.slot import ReminderAccess
 
 UNREADABLE_S: Final = 60
 """Delay before an entry that this member cannot decode is read again. A newer member may have the queue by then."""
@@ -139,7 +139,7 @@ class QueueCalls:
 
     def __init__(
         self,
-        reminders: ReminderRuntime,
+        reminders: ReminderAccess,
         cell: ActivationView,
         spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
         write: Callable[[ReminderChange], None],

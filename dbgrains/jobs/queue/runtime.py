@@ -13,7 +13,7 @@ from dbgrains.concurrency.tasks import TaskSet
 from dbgrains.core.activation.turns.calling_transaction import check_may_change
 from dbgrains.core.activation.turns.open_transaction import check_direct_effect, count_direct_effect
 from dbgrains.core.activation.turns.turn import CURRENT_TURN
-from dbgrains.core.cluster.service import ask_in_turn
+from dbgrains.core.cluster.service import TypedService, ask_in_turn
 from dbgrains.errors import (
     ClusterNotRunningError,
     ConfigError,
@@ -32,7 +32,6 @@ from dbgrains.jobs.queue.capacity import OutboxCapacity
 from dbgrains.jobs.queue.failed_keys import free_key, must_give_way
 from dbgrains.jobs.queue.group_permits import GroupPermits
 from dbgrains.jobs.queue.handover import Handover
-from dbgrains.jobs.queue.health import JobHealth
 from dbgrains.jobs.queue.job_entries import (
     cancel_job,
     dropped_call_fields,
@@ -56,7 +55,6 @@ from dbgrains.jobs.queue.messages import (
 from dbgrains.jobs.queue.pacer import Pacer
 from dbgrains.jobs.queue.routing import Routing
 from dbgrains.jobs.queue.rules import JobStatus, Progress, Successor
-from dbgrains.jobs.queue.service import ReminderService, row_of
 from dbgrains.jobs.queue.stepped_jobs import is_stopped
 from dbgrains.jobs.queue.store import FullReminderStore, StagesJobs, StoredReminder, latest_us
 from dbgrains.jobs.reminders.grain_reminders import GrainReminders
@@ -99,14 +97,13 @@ class ReminderRuntime:
         """The workflows that this member hosts."""
         self.slices = Slices(cluster.system.time_budget)
         """The event-loop time budget in which this member's queues start their calls."""
-        self._service = ReminderService(self)
+        self._service: TypedService | None = None
         self._requests = asyncio.Semaphore((None if store is None else store.requests_max) or REQUESTS_MAX)
         self._is_open = False
         self._loop: asyncio.AbstractEventLoop | None = None
         """The event loop of the cluster, between `start` and `stop`."""
         self._tasks = TaskSet(log, "failed to activate reminder queue")
         self._last_number = 0
-        self.health = JobHealth(self, self._tasks, row_of)
         if store is not None:
             self.capacity = OutboxCapacity(cluster.system, store)
             self.job_slots = JobSlots(store)
@@ -332,10 +329,12 @@ class ReminderRuntime:
             await self.store.start(self.cluster.name)
             self._is_open = True
 
-    def start(self) -> None:
+    def start(self, service: TypedService) -> None:
+        """`service` responds to other processes until `close`."""
         self._loop = asyncio.get_running_loop()
         if not self.cluster.is_client:
-            self.cluster.system.registry.add(REMINDERS_ID, self._service)
+            self._service = service
+            self.cluster.system.registry.add(REMINDERS_ID, service)
             self._queues.start()
             if isinstance(store := as_given(self.store), StagesJobs):
                 self._tasks.spawn(store._move_staged_forever(self.wake_queue_of), "dbgrains staged jobs")
@@ -353,6 +352,7 @@ class ReminderRuntime:
             await self.permits.close()
             await self.pacer.close()
             await self.job_slots.close()
-            self.cluster.system.registry.remove(REMINDERS_ID)
-            await self._service.close()
+            if self._service is not None:
+                self.cluster.system.registry.remove(REMINDERS_ID)
+                await self._service.close()
             await self.store.stop()

@@ -18,6 +18,7 @@ from dbgrains.jobs.queue.group_messages import (
     ReportPermits,
     TakePermits,
 )
+from dbgrains.jobs.queue.health import JobHealth, row_of
 from dbgrains.jobs.queue.job_entries import (
     find_job,
     parse_job_id,
@@ -39,7 +40,6 @@ from dbgrains.jobs.queue.messages import (
     QueueTended,
     ReminderGivenUp,
     ReminderRetried,
-    ReminderRow,
     ReminderRows,
     ReportJobProblems,
     RetryReminder,
@@ -47,7 +47,7 @@ from dbgrains.jobs.queue.messages import (
     TendQueue,
 )
 from dbgrains.jobs.queue.sending import call_from_here
-from dbgrains.jobs.queue.stepped_jobs import HAS_STEPS, is_stopped, shows_steps
+from dbgrains.jobs.queue.stepped_jobs import is_stopped
 from dbgrains.jobs.queue.store import ListPage, Place, ReminderChange
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.headers import CAUSE_HEADER
@@ -77,9 +77,9 @@ def register_messages(cluster: CoreCluster) -> None:
 class ReminderService(TypedService):
     """Serves other members, clients and operators: calls to kinds that they do not host, and queries."""
 
-    def __init__(self, reminders: ReminderRuntime) -> None:
+    def __init__(self, reminders: ReminderRuntime, health: JobHealth) -> None:
         super().__init__("reminder service", SERVICE_REQUESTS_MAX)
-        self._reminders = reminders
+        self._reminders, self._health = reminders, health
 
     async def close(self) -> None:
         """Let the requests in progress finish first. A client cannot retry one that may have stored its job."""
@@ -127,7 +127,7 @@ class ReminderService(TypedService):
 
     @serves(Action.LOOK, "reminders")
     async def report_problems(self, request: ReportJobProblems) -> JobProblems:
-        return await self._reminders.health.report()
+        return await self._health.report()
 
     @serves(Action.OPERATE, "give up a reminder")
     async def remove(self, request: GiveUpReminder) -> ReminderGivenUp:
@@ -177,29 +177,6 @@ def _should_remove(stored: StoredReminder, request: GiveUpReminder) -> bool:
     if plan.call is not None:
         names += [plan.method, id_of(stored.grain, stored.name, plan.call).number]
     return request.name in names and (is_stopped(plan, progress) or not request.if_failed)
-
-
-def row_of(stored: StoredReminder) -> ReminderRow:
-    identity = from_key_form(stored.grain)
-    plan, progress = stored.read()
-    options = None if plan.call is None else plan.call.options
-    return ReminderRow(
-        kind=identity.kind,
-        identity=identity.identity,
-        name=stored.name,
-        method=plan.method,
-        due_us=stored.due_us,
-        every_us=plan.every_us,
-        cron=plan.cron,
-        zone=plan.zone,
-        failures=progress.failures,
-        error=HAS_STEPS if shows_steps(plan, progress) and not progress.failed else progress.error,
-        failed=is_stopped(plan, progress),
-        is_handled=progress.failed and plan.on_failure is not None,
-        retry_us=0 if is_stopped(plan, progress) else progress.retry_us,
-        group="" if options is None else options.group,
-        is_urgent=options is not None and options.urgent,
-    )
 
 
 def _context_of(headers: Headers) -> Headers:

@@ -5,6 +5,7 @@ from typing import Final, Protocol
 from dbgrains.core.cluster.extensions import Slot
 from dbgrains.core.cluster.slots import RUN_STARTER
 from dbgrains.jobs.queue.pacer import Pacer
+lazy from dbgrains.core.cluster.cluster import CoreCluster
 lazy from dbgrains.core.grains.context import ActivationContext
 lazy from dbgrains.core.grains.method import GrainMethod
 lazy from dbgrains.jobs.queue.job_slots import JobSlots
@@ -26,6 +27,7 @@ class WorkflowLoad(Protocol):
 class ReminderAccess(Protocol):
     """Part of `ReminderRuntime`, which documents it. Modules that the runtime imports use it too."""
 
+    cluster: "CoreCluster"
     call_timeout_s: float
     pacer: Pacer
     workflows: dict[str, WorkflowLoad]

@@ -180,7 +180,7 @@ async def test_calls_start_in_order(cluster: Cluster):
 
 @pytest.mark.slow
 async def test_operator_stops_self_scheduling_job(cluster: Cluster):
-    cluster.system.registry.add("asked", ReminderService(cluster.reminders._runtime))
+    cluster.system.registry.add("asked", ReminderService(cluster.reminders._runtime, cluster.reminders._runtime.health))
     await cluster.grain(Journal, "ada").go_on()
     await until(lambda: len(SEEN) > 5)
 

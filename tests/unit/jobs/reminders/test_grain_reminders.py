@@ -203,7 +203,10 @@ async def test_operator_lists_and_retries_failed(reminders: Reminders):
     options = {"method": "self.fail", "attempts": "1", "times": "1"}
     await booking(reminders).remind("r", every_s=3600, options=options)
     await booking(reminders).remind("well", every_s=3600)
-    service, ask = ReminderService(reminders._runtime), reminders._runtime.cluster.system.root.request_async
+    service, ask = (
+        ReminderService(reminders._runtime, reminders._runtime.health),
+        reminders._runtime.cluster.system.root.request_async,
+    )
     reminders._runtime.cluster.system.registry.add("asked", service)
     pid = reminders._runtime.cluster.system.pid_of("asked")
     await reminders.pass_time(timedelta(hours=1))
@@ -222,7 +225,9 @@ async def test_operator_lists_and_retries_failed(reminders: Reminders):
 async def test_drop_respects_if_failed(reminders: Reminders):
     for name in ("one", "two"):
         await booking(reminders).remind(name, every_s=3600)
-    reminders._runtime.cluster.system.registry.add("asked", ReminderService(reminders._runtime))
+    reminders._runtime.cluster.system.registry.add(
+        "asked", ReminderService(reminders._runtime, reminders._runtime.health)
+    )
     pid, ask = reminders._runtime.cluster.system.pid_of("asked"), reminders._runtime.cluster.system.root.request_async
 
     asked = [("one", True), ("one", False), ("one", False)]
