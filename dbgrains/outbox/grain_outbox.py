@@ -164,7 +164,7 @@ class GrainOutbox(Outbox):
                 before=entry.version,
                 asked=request,
             )
-        block.change_reminder(job.name, write, partial(reminders.notify_queue_of, grain, due_us))
+        block.change_reminder(job.name, write, partial(reminders.waker.wake_in_time, grain, due_us))
         return job
 
     async def _entry_of_key(self, block: OpenTransaction, call: StoredCall) -> tuple[str, StoredReminder | None]:

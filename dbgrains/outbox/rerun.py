@@ -63,7 +63,7 @@ class Rerun:
         return stored is None or stored.read()[1].running
 
     def _notify_queue(self) -> None:
-        self.reminders.notify_queue_of(self.job.grain, self.write.due_us)
+        self.reminders.waker.wake_in_time(self.job.grain, self.write.due_us)
 
     def _check_again(self) -> None:
         """An attempt may have started during the write, and a `@reentrant` reader does not wait for that."""

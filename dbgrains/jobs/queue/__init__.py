@@ -2,7 +2,7 @@
 
 `store` defines the storage protocol, and `dbgrains/backends/redis/reminders` implements it for Redis. The store divides
 its entries into queues. One `grain` per queue calls the entries that are due, and `rules` decides what follows a call,
-without I/O. `activator` keeps these grains active and spreads them over the members. `runtime` is the internal side of
+without I/O. `waker` keeps these grains active and spreads them over the members. `runtime` is the internal side of
 the public `Reminders` (`outbox/extension`), and `service` responds to other processes. `sending` makes each call, and
 `calls` identifies it.
 

@@ -273,7 +273,7 @@ class GroupLimit:
             with freeing_memory():  # a full database needs its jobs to run
                 await self._store.set(self._grain, RECORD, _PLAN, progress, due_us=expires_us, delay_us=0, keep=False)
             self._renew_us = now_us + KEEP_US // 2
-            self._reminders.activate_queue_of(self._grain)
+            self._reminders.waker.wake_if_inactive(self._grain)
         elif self._stored and not stored:
             self._stored = b"?"
             await self._store.cancel(self._grain, RECORD)

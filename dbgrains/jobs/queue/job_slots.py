@@ -19,6 +19,7 @@ from dbgrains.jobs.queue.job_entries import status_of
 from dbgrains.jobs.queue.rotation import URGENT, Rotation
 from dbgrains.jobs.queue.rules import JobOptions, may_still_run
 from dbgrains.jobs.queue.store import ReminderStore
+from dbgrains.jobs.queue.tickets import sender_of
 from dbgrains.model.identity import ClusterIdentity, key_form
 
 
@@ -73,7 +74,7 @@ class JobSlots:
             slots = self._slots.setdefault(grain.kind, _Slots(jobs_max))
             lock = self._grain_locks.setdefault(grain, asyncio.Lock()) if is_exclusive else asyncio.Lock()
             options = options or JobOptions()
-            sender = "" if job.grain == key_form(grain.kind, grain.identity) else job.grain
+            sender = sender_of(job.grain, key_form(grain.kind, grain.identity))
             path = URGENT if options.urgent else None, options.group, sender
             task = new_task(self._run(lock, slots, path, job, call), name="dbgrains job slot", context=Context())
             # Retrieve the exception, so that asyncio does not log it if no queue is waiting any more.

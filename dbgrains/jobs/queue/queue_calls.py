@@ -258,7 +258,7 @@ class QueueCalls:
         with suppress(DbgrainsError):
             self._cell.check_fence()
             await store_failure_handler(self._store, call.reminder, handler)
-            self._reminders.wake_queue_of(call.reminder.grain)
+            self._reminders.waker.wake_now(call.reminder.grain)
         # Always request a retry. If the handler was stored, that has also taken the entry out of the queue and changed
         # its version, so the retry's compare-and-set does nothing.
         self._finish(call, self._retry_after_backoff(call))

@@ -10,7 +10,7 @@ from dbgrains.jobs.queue.calls import RUN_JOB, receiver_of
 from dbgrains.jobs.queue.gates import WINDOW_MAX
 from dbgrains.jobs.queue.messages import QUEUE_KIND
 from dbgrains.jobs.queue.sending import hosted_method, jobs_max_of
-from dbgrains.jobs.queue.tickets import Flow, Limits, Work
+from dbgrains.jobs.queue.tickets import Flow, Limits, Work, sender_of
 lazy from dbgrains.core.cluster.cluster import CoreCluster
 lazy from dbgrains.jobs.queue.rules import Plan
 lazy from dbgrains.jobs.queue.slot import WorkflowLoad
@@ -41,7 +41,7 @@ class Routing:
         else:
             # An expiry must not wait for the runs that have not ended: they may need its space.
             work = "runs" if reminder.name == RUN_JOB and not plan.is_expiry else "jobs"
-            method, sender, options = job.method, "" if job.grain == reminder.grain else reminder.grain, job.options
+            method, sender, options = job.method, sender_of(reminder.grain, job.grain), job.options
         if (topology := self._cluster.member_list.topology) is not self._topology:
             self._topology, self._known = topology, {}
         has_limit = options is not None and bool(options.concurrency or options.per_second)

@@ -26,7 +26,6 @@ from dbgrains.errors import (
     UnreachableError,
 )
 from dbgrains.interfaces.capabilities import as_given, completed
-from dbgrains.jobs.queue.activator import QueueActivator
 from dbgrains.jobs.queue.calls import CallId, id_of, running_job
 from dbgrains.jobs.queue.capacity import OutboxCapacity
 from dbgrains.jobs.queue.failed_keys import free_key, must_give_way
@@ -57,6 +56,7 @@ from dbgrains.jobs.queue.routing import Routing
 from dbgrains.jobs.queue.rules import JobStatus, Progress, Successor
 from dbgrains.jobs.queue.stepped_jobs import is_stopped
 from dbgrains.jobs.queue.store import FullReminderStore, StagesJobs, StoredReminder, latest_us
+from dbgrains.jobs.queue.waker import QueueWaker
 from dbgrains.jobs.reminders.grain_reminders import GrainReminders
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import ulid
@@ -108,8 +108,8 @@ class ReminderRuntime:
             self.capacity = OutboxCapacity(cluster.system, store)
             self.job_slots = JobSlots(store)
             self.permits = GroupPermits(self)
-            self._queues = QueueActivator(cluster, store, self._tasks)
-            self.handover = Handover(cluster, self._queues.wake)
+            self.waker = QueueWaker(cluster, store, self._tasks)
+            self.handover = Handover(cluster, self.waker.wake_queue)
             self.routing = Routing(cluster, calls_max, self.workflows)
             self.pacer = Pacer(cluster, store, call_timeout_s)
 
@@ -121,19 +121,7 @@ class ReminderRuntime:
 
     def of(self, context: ActivationContext) -> GrainReminders:
         """The reminders of the grain with this context."""
-        return GrainReminders(context, self.store, self.activate_queue_of)
-
-    def activate_queue_of(self, grain: str) -> None:
-        """Call after storing an entry with `grain`, because its queue is inactive if it was empty."""
-        self._queues.activate_queue_of(grain)
-
-    def wake_queue_of(self, grain: str) -> None:
-        """Like `activate_queue_of`, for an entry that should not wait for the queue's next poll."""
-        self._queues.wake_queue_of(grain)
-
-    def notify_queue_of(self, grain: str, due_us: int) -> None:
-        """Call after storing a job with `grain`, so that it starts on time."""
-        self._queues.notify_queue_of(grain, due_us)
+        return GrainReminders(context, self.store, self.waker.wake_if_inactive)
 
     # --- the outbox ---------------------------------------------------------------------------------------
 
@@ -173,9 +161,9 @@ class ReminderRuntime:
                 error.mark_as_write()
                 raise
         if due_us is None and not delay_us:
-            self.wake_queue_of(grain)
+            self.waker.wake_now(grain)
         else:
-            self.notify_queue_of(grain, self.store.now_us + delay_us if due_us is None else due_us)
+            self.waker.wake_in_time(grain, self.store.now_us + delay_us if due_us is None else due_us)
         return job
 
     async def _store_keyed(
@@ -236,9 +224,9 @@ class ReminderRuntime:
         return store._staging_statement(call.grain, plan.as_text(), self.new_progress().as_text())
 
     def _expect_job(self, grain: str) -> None:
-        """An active queue polls the store, so it notices the commit sooner than the `QueueActivator` would."""
+        """An active queue polls the store, so it notices the commit sooner than the `QueueWaker` would."""
         if self._loop is not None:
-            self.activate_queue_of(grain)
+            self.waker.wake_if_inactive(grain)
 
     async def job_status(self, job: CallId) -> JobStatus | None:
         async with self._request():
@@ -335,15 +323,15 @@ class ReminderRuntime:
         if not self.cluster.is_client:
             self._service = service
             self.cluster.system.registry.add(REMINDERS_ID, service)
-            self._queues.start()
+            self.waker.start()
             if isinstance(store := as_given(self.store), StagesJobs):
-                self._tasks.spawn(store._move_staged_forever(self.wake_queue_of), "dbgrains staged jobs")
+                self._tasks.spawn(store._move_staged_forever(self.waker.wake_now), "dbgrains staged jobs")
 
     async def stop(self) -> None:
         self._loop = None
         await self._tasks.close()
         if self._store is not None:
-            await self._queues.stop()
+            await self.waker.stop()
 
     async def close(self) -> None:
         if self._is_open:

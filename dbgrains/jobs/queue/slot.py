@@ -12,6 +12,7 @@ lazy from dbgrains.jobs.queue.job_slots import JobSlots
 lazy from dbgrains.jobs.queue.messages import CallReminded
 lazy from dbgrains.jobs.queue.rules import Expiry
 lazy from dbgrains.jobs.queue.store import FullReminderStore
+lazy from dbgrains.jobs.queue.waker import QueueWaker
 lazy from dbgrains.jobs.reminders.grain_reminders import GrainReminders
 lazy from dbgrains.model.identity import ClusterIdentity
 
@@ -30,14 +31,13 @@ class ReminderAccess(Protocol):
     cluster: "CoreCluster"
     call_timeout_s: float
     pacer: Pacer
+    waker: "QueueWaker"
     workflows: dict[str, WorkflowLoad]
     job_slots: "JobSlots"
 
     @property
     def store(self) -> FullReminderStore: ...
     def of(self, context: ActivationContext) -> GrainReminders: ...
-    def activate_queue_of(self, grain: str) -> None: ...
-    def wake_queue_of(self, grain: str) -> None: ...
     def new_number(self) -> str: ...
 
 

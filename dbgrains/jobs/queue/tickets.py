@@ -79,3 +79,8 @@ class Ticket(msgspec.Struct, eq=False):
     """None while it waits."""
     deadline: float | None = None
     """Of its request, if that must time out before the earlier ones in its mailbox: see `gates.Mailbox`."""
+
+
+def sender_of(stored_with: str, receiver: str) -> str:
+    """The `Flow.sender` of a job, from two grains in `key_form`. A job that is stored with its receiver has none."""
+    return "" if stored_with == receiver else stored_with

@@ -84,7 +84,7 @@ async def _set_expiry(context: ActivationView, forget_after: timedelta, due_us: 
     # The reminder fires once. Its plan records the period, for `confirm_expiry` and for imports.
     plan = Plan(FORGET, every_us=delay_us, times=1).as_text()
     await reminders.store.set(grain, FORGET, plan, due_us=due_us, delay_us=delay_us, keep=False)
-    reminders.activate_queue_of(grain)
+    reminders.waker.wake_if_inactive(grain)
 
 
 def _interval_s(forget_after: timedelta) -> float:

@@ -209,7 +209,7 @@ class StoredKeys:
         reminders = self._reminders
         if reminders is not None and self._writer.keeps(reminders.store):
             sweep = ReminderWrite(due_us=due_ms * 1000, at_us=due_ms * 1000, plan=_SWEEP_PLAN)
-            return Changes(reminders={KEYS: sweep}, saved=partial(reminders.activate_queue_of, self.grain))
+            return Changes(reminders={KEYS: sweep}, saved=partial(reminders.waker.wake_if_inactive, self.grain))
         changes = Changes()
         if reminders is not None:
             changes.external.append(partial(self.schedule_sweep, due_ms))
@@ -218,7 +218,7 @@ class StoredKeys:
     async def schedule_sweep(self, due_ms: int) -> None:
         reminders = REMINDERS.for_system(self._writer.context.system)
         await reminders.store.set(self.grain, KEYS, _SWEEP_PLAN, due_us=due_ms * 1000, delay_us=0, keep=False)
-        reminders.activate_queue_of(self.grain)
+        reminders.waker.wake_if_inactive(self.grain)
 
     def now_ms(self) -> int:
         """The database's time, if the cluster has reminders."""

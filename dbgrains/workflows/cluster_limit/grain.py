@@ -300,7 +300,7 @@ class LimitGrain(Grain, kind=LIMIT_KIND, transactional=False):
         assert session is not None
         assert session.transaction is not None
         session.transaction.add(
-            Changes(saved=partial(reminders.wake_queue_of, key_form(LIMIT_KIND, self.context.identity)))
+            Changes(saved=partial(reminders.waker.wake_now, key_form(LIMIT_KIND, self.context.identity)))
         )
 
     @property

@@ -163,7 +163,7 @@ class RunStore:
         self.deactivate_at_us: int | None = None
         """The time from which this activation must serve no request, because its write lets a queue delete the run."""
         self._advance = StoredCall(self.name.key_form, "advance")
-        self._activate_queue = partial(self.reminders.activate_queue_of, self._advance.grain)
+        self._activate_queue = partial(self.reminders.waker.wake_if_inactive, self._advance.grain)
 
     @property
     def now_us(self) -> int:
@@ -283,7 +283,7 @@ class RunStore:
                         raise
 
     def _wake_queue(self) -> None:
-        self.reminders.wake_queue_of(self._advance.grain)
+        self.reminders.waker.wake_now(self._advance.grain)
 
     def _jobs_to_unwatch(self, watches: Sequence[tuple[str, str]]) -> dict[str, ReminderWrite]:
         """The jobs that notify other runs that this one no longer awaits them."""

@@ -27,7 +27,7 @@ from dbgrains import (
 )
 from dbgrains.backends.postgres.reminders import MOVED_MAX
 from dbgrains.backends.postgres.search_path import configured_path, first_schema
-from dbgrains.jobs.queue import activator as queue_activator
+from dbgrains.jobs.queue import waker
 from dbgrains.testing.postgres_server import binaries
 from tests.support.postgres_servers import new_postgres
 from tests.support.waiting import until
@@ -222,7 +222,7 @@ async def test_failure_options_apply(url):
 
 @pytest.mark.thorough
 async def test_client_starts_workflow(url, monkeypatch):
-    monkeypatch.setattr(queue_activator, "TEND_S", 3600)  # only the client can make the idle member poll
+    monkeypatch.setattr(waker, "WAKE_INTERVAL_S", 3600)  # only the client can make the idle member poll
     async with Cluster("shop", kinds=[Diary], postgres=url) as cluster:
 
         def handle_request():

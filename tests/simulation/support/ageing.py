@@ -51,7 +51,7 @@ CACHES = {
     "LocationCache",
     "OutboxCapacity._new_jobs",
     "PublishKeys._keys",
-    "QueueActivator._active_until",
+    "QueueWaker._active_until",
     "Rendezvous._owners",
     "_lru_cache_wrapper",
 }
@@ -73,7 +73,7 @@ SLOW_POLLS = {
     "dbgrains.extensions.rebalancing.balancer.ROUND_S": 30,
     "dbgrains.pubsub.upkeep.TICK_S": 30,
     "dbgrains.jobs.queue.memory.POLL_S": 15,
-    "dbgrains.jobs.queue.activator.TEND_S": 25,
+    "dbgrains.jobs.queue.waker.WAKE_INTERVAL_S": 25,
     "dbgrains.state.write_behind.SWEEP_S": 5,
     "dbgrains.workflows.runs.hosting.CHECK_S": 30,
 }

@@ -319,7 +319,7 @@ async def test_changed_parameters_are_not_mixed_up(changed: type[Grain], given: 
     async with Cluster("two", kinds=[changed]) as two:
         store = two.reminders.store
         await store.set(stored.grain, stored.name, stored.plan, due_us=None, delay_us=0, keep=False)
-        two.reminders._runtime.activate_queue_of(stored.grain)
+        two.reminders._runtime.waker.wake_if_inactive(stored.grain)
         await two.reminders.pass_time(timedelta(days=1))
         [kept] = await store.of_grain(stored.grain)
 

@@ -1,8 +1,10 @@
-"""QueueActivator: keeps the grains of the reminder queues active, and spreads them over the members.
+"""QueueWaker: keeps the grains of the reminder queues active, and spreads them over the members.
 
-A member periodically sends `TendQueue` to the queues that have entries and that the identity lookup would place on it.
-That activates the queue, or asks it to move here from another member. After it has stored a job that is due, it sends
-the same message as a *wake*, so that the queue does not wait for its next poll. A lost wake only delays the job.
+A *wake* is the message `TendQueue`. Each wake activates its queue, if necessary. A member sends it on two occasions:
+
+* Periodically, to the queues that have entries and that the identity lookup would place on it. A queue on another
+  member then moves here.
+* After it has stored an entry, so that the queue does not wait for its next poll. A lost wake only delays the job.
 """
 
 import asyncio
@@ -25,8 +27,8 @@ from dbgrains.model.identity import ClusterIdentity, shard_of
 lazy from dbgrains.core.cluster.cluster import CoreCluster
 lazy from dbgrains.jobs.queue.store import ReminderStore
 
-TEND_S: Final = 5.0
-"""Interval at which a member checks that its queues are active. It also checks when the membership changes."""
+WAKE_INTERVAL_S: Final = 5.0
+"""Interval at which a member wakes its own queues. It also does when the membership changes."""
 
 SETTLED_S: Final = 1.0
 """Members that start together wait until none has joined for this long. Otherwise the first would get all queues."""
@@ -45,7 +47,7 @@ SOON_US: Final = 250_000
 """An entry that is due within this time could be late if its queue waited for the next poll."""
 
 PAUSE_PER_ENTRY_S: Final = 0.000_25
-"""The pause after a round of wakes, for each entry that it has announced."""
+"""The pause after a round of wakes, for each entry that it has covered."""
 
 PAUSE_MAX_S: Final = 0.03
 """Above 4,000 jobs per second, each pause would be longer than the last. A member is then saturated, and each read and
@@ -55,14 +57,14 @@ write of a queue costs as much as five jobs.
 log = get_logger(__name__)
 
 
-class QueueActivator:
-    """Activates queues for one member: its own periodically, and any queue in which it has just stored an entry."""
+class QueueWaker:
+    """Wakes queues for one member: its own periodically, and any queue in which it has just stored an entry."""
 
     def __init__(self, cluster: CoreCluster, store: ReminderStore, tasks: TaskSet) -> None:
         self._cluster, self._store, self._tasks = cluster, store, tasks
         self._periodic_task: asyncio.Task[None] | None = None
         self._active_until: dict[int, float] = {}
-        """For recently activated queues, the time until which they stay active."""
+        """For recently woken queues, the time until which they stay active."""
         self._new_entries: dict[int, int] = {}
         """By queue, the number of entries that were stored since its last wake."""
         self._unanswered: set[int] = set()
@@ -70,44 +72,47 @@ class QueueActivator:
         self._is_waking = False
 
     def start(self) -> None:
-        self._periodic_task = new_task(self._activate_forever(), name="dbgrains reminders")
+        self._periodic_task = new_task(self._wake_periodically(), name="dbgrains reminders")
 
     async def stop(self) -> None:
         await cancel_and_wait(self._periodic_task)
 
-    async def _activate_forever(self) -> None:
+    async def _wake_periodically(self) -> None:
         cluster = self._cluster
         if cluster.provider is not None:
-            # Wait until members have stopped joining. Otherwise the first to start would activate all queues.
+            # Wait until members have stopped joining. Otherwise the first to start would get all queues.
             await cluster.member_list.settled(SETTLED_S, SETTLED_MAX_S)
         while True:
             change = cluster.member_list.on_next_change()  # before the round, so that no change during it is missed
             try:
-                await self._activate_own_queues()
+                await self._wake_own_queues()
             except DbgrainsError as error:
                 log.debug("failed to activate reminder queues", error=str(error))
             except Exception as error:  # noqa: BLE001 - retried in the next round
                 log.error("failed to activate reminder queues", **failure_fields(error))
-            await asyncio.wait((change,), timeout=TEND_S)
+            await asyncio.wait((change,), timeout=WAKE_INTERVAL_S)
             change.cancel()
 
-    async def _activate_own_queues(self) -> None:
-        """Activate the queues that belong on this member."""
+    async def _wake_own_queues(self) -> None:
+        """Wake the queues that belong on this member."""
         cluster = self._cluster
         own = []
         for queue in range(self._store.queues):
             preferred = await cluster.lookup.locate(ClusterIdentity(QUEUE_KIND, str(queue)), frozenset())
             if preferred is not None and preferred.id == cluster.member_id:
                 own.append(queue)
-        used = await self._store.used(own or [0])  # even without queues, because this synchronizes the store's clock
+        if not own:
+            await self._store.used([0])  # only to synchronize this member with the store's clock
+            return
+        used = await self._store.used(own)
         results = await asyncio.gather(
-            *(self._activate_here(queue) for queue in own if queue in used), return_exceptions=True
+            *(self._wake_here(queue) for queue in own if queue in used), return_exceptions=True
         )
         for error in results:
             if isinstance(error, BaseException):
                 raise error
 
-    async def _activate_here(self, queue: int) -> None:
+    async def _wake_here(self, queue: int) -> None:
         cluster = self._cluster
         message = TendQueue(cluster.member_id)
         reply: QueueTended = await cluster.request(str(queue), QUEUE_KIND, message)
@@ -122,23 +127,23 @@ class QueueActivator:
 
     # --- after an entry was stored ------------------------------------------------------------------------
 
-    def notify_queue_of(self, grain: str, due_us: int) -> None:
+    def wake_in_time(self, grain: str, due_us: int) -> None:
         """Wake the queue of an entry that is due soon. A later entry only needs an active queue, which polls."""
         if due_us <= self._store.now_us + SOON_US:
-            self.wake_queue_of(grain)
+            self.wake_now(grain)
         else:
-            self.activate_queue_of(grain)
+            self.wake_if_inactive(grain)
 
-    def activate_queue_of(self, grain: str) -> None:
-        """Activate the queue of a grain that has just stored an entry. Empty queues are inactive."""
+    def wake_if_inactive(self, grain: str) -> None:
+        """Wake the queue of a grain that has just stored an entry, unless it is active. An empty queue may not be."""
         if self._cluster.system.now() >= self._active_until.get(shard_of(grain, self._store.queues), 0.0):
-            self.wake_queue_of(grain)
+            self.wake_now(grain)
 
-    def wake_queue_of(self, grain: str) -> None:
-        """Make the queue read its new entries now instead of after its next poll."""
-        self.wake(shard_of(grain, self._store.queues))
+    def wake_now(self, grain: str) -> None:
+        """Wake the queue of a grain, so that it reads its new entries without waiting for its next poll."""
+        self.wake_queue(shard_of(grain, self._store.queues))
 
-    def wake(self, queue: int) -> None:
+    def wake_queue(self, queue: int) -> None:
         self._new_entries[queue] = self._new_entries.get(queue, 0) + 1
         self._start_waking()
 
@@ -152,7 +157,7 @@ class QueueActivator:
     async def _wake_in_rounds(self) -> None:
         """Send one wake to each queue with new entries, and pause in proportion to their number.
 
-        A lone job is announced immediately. As the rate of jobs rises, more of them arrive during each pause, which
+        A lone job gets its wake immediately. As the rate of jobs rises, more of them arrive during each pause, which
         lengthens the next one. So a busy queue still reads its entries in batches.
         """
         try:
@@ -162,7 +167,7 @@ class QueueActivator:
                     self._send_wake(queue)
                 await asyncio.sleep(min(entries * PAUSE_PER_ENTRY_S, PAUSE_MAX_S))
         except ClusterNotRunningError:
-            self._active_until.clear()  # the members find the entries within TEND_S
+            self._active_until.clear()  # the members find the entries within WAKE_INTERVAL_S
         finally:
             self._is_waking = False
 
@@ -177,7 +182,7 @@ class QueueActivator:
 
     def _on_wake_answered(self, queue: int, reply: asyncio.Future[object]) -> None:
         self._unanswered.discard(queue)
-        if not reply.cancelled() and (error := reply.exception()) is not None:  # it is activated within TEND_S
+        if not reply.cancelled() and (error := reply.exception()) is not None:  # the periodic wake retries
             self._active_until[queue] = 0.0
             log.debug("failed to activate reminder queue", queue=queue, error=str(error))
         if queue in self._new_entries:
