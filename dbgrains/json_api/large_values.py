@@ -9,18 +9,14 @@ import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
-from typing import Final
 
 from google.protobuf.message import Message
 
 from dbgrains.core.grains.reference import GrainCalls
+from dbgrains.json_api.method import PROTOBUF_QUICK_BYTES_MAX, JsonMethod
 from dbgrains.serialization.plain import as_shown
 from dbgrains.serialization.references import in_name_of
 lazy from dbgrains.core.grains.method import CallMessage
-lazy from dbgrains.json_api.method import JsonMethod
-
-PROTOBUF_QUICK_BYTES_MAX: Final = 4096
-"""Messages up to this size take a few milliseconds at most, and are converted inline."""
 
 
 class _Thread:

@@ -20,7 +20,6 @@ from dbgrains.core.grains.method import CallMessage, GrainMethod
 from dbgrains.core.grains.protobuf import request_class
 from dbgrains.core.grains.reference import GrainCalls
 from dbgrains.errors import Outcome, SerializationError
-from dbgrains.json_api.large_values import PROTOBUF_QUICK_BYTES_MAX
 from dbgrains.serialization.nesting import DEPTH_MAX, PAST_THE_LIMIT, TOO_DEEP, is_json_deeper, is_past_the_limit
 from dbgrains.serialization.nodes import MismatchError, Node
 from dbgrains.serialization.protobuf_input import check_json
@@ -29,6 +28,9 @@ from dbgrains.serialization.references import in_name_of
 from dbgrains.serialization.transcoding import json_transcoder
 from dbgrains.serialization.tree import node_of
 from dbgrains.serialization.web import describable, json_reader, shown_json
+
+PROTOBUF_QUICK_BYTES_MAX: Final = 4096
+"""Messages up to this size take a few milliseconds at most, and are converted inline."""
 
 _FIELD: Final = re.compile(r"(?:missing required|contains unknown) field `(.*)`$")
 """Extracts the name of a missing or unknown argument from a msgspec error."""

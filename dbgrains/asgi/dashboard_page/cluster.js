@@ -9,7 +9,7 @@ import { expandableList, sortRows, table } from "./tables.js";
 import { duration, grain, heading, member as memberLabel, nameOf, number, rate, time } from "./texts.js";
 import { isWorkflow, runLink } from "./workflows.js";
 
-const EVENTS_MAX = 300; // as in management/client/survey.py
+const EVENTS_MAX = 300; // as in management/client/events.py
 
 export function clusterPage(view) {
   return [

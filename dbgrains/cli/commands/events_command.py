@@ -11,7 +11,8 @@ import typer
 from dbgrains.cli.observer import Address, observing
 from dbgrains.cli.options import AsJson, inspects_cluster
 from dbgrains.cli.output import EXIT_PROBLEM_FOUND, carry_out, say, show_json
-from dbgrains.management.client.survey import SharedEvent, Survey
+from dbgrains.management.client.events import SharedEvent
+from dbgrains.management.client.survey import Survey
 
 POLL_INTERVAL_S: Final = 1.5
 

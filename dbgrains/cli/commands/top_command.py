@@ -30,8 +30,8 @@ from dbgrains.cli.output import (
 from dbgrains.errors import DbgrainsError
 from dbgrains.extensions.eviction.usage import NEAR_FRACTION
 from dbgrains.management.client.bottlenecks import Bottleneck
+from dbgrains.management.client.events import LostMember
 from dbgrains.management.client.explanation import duration
-from dbgrains.management.client.lost_members import LostMember
 from dbgrains.management.client.shared_response import SharedResponse
 from dbgrains.management.client.survey import ClusterView, MemberView, Survey
 from dbgrains.model.identity import is_system_kind

@@ -2,7 +2,7 @@
 
     inspector       sends a request to one member or to all; start here
     survey          the whole cluster: members, kinds, call rates, waiting turns, events
-    lost_members    the members that failed, derived from those events
+    events          merges those events, and finds the members that failed
     bottlenecks     the grains that others wait for, derived from those turns
     explanation     the reason why one grain does not respond, and the grains that it waits for
     grain_state     the declared state of one grain

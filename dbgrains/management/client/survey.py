@@ -16,7 +16,7 @@ import msgspec
 from dbgrains.concurrency.tasks import new_task
 from dbgrains.errors import AccessDeniedError, DbgrainsError, RequestTimeoutError
 from dbgrains.management.client.bottlenecks import LONG_S, Bottleneck, by_age, find_bottlenecks
-from dbgrains.management.client.lost_members import LostMember, find_lost_members
+from dbgrains.management.client.events import EVENTS_MAX, LostMember, SharedEvent, find_lost_members, shared_events
 from dbgrains.management.client.shared_response import SharedResponse
 from dbgrains.management.member import messages
 from dbgrains.management.member.messages import (
@@ -44,14 +44,6 @@ LATE_RESPONSE_S: Final = 15.0
 GRAINS_MAX: Final = 10
 METHODS_MAX: Final = 200
 
-EVENTS_MAX: Final = 300
-
-SAME_EVENT_S: Final = 60.0
-"""Equal events that different members report within this time are merged."""
-
-
-TELLERS_MAX: Final = 3
-"""The number of reporting members listed for an event. With 100 members, full lists were most of the page's data."""
 
 START_METHODS: Final = ("start", "start_and_wait")
 """The methods of a run's own grain that start the run."""
@@ -113,20 +105,6 @@ class Placed(msgspec.Struct, frozen=True):
 
     member_id: str
     row: GrainRow | TurnRow | TopicRow
-
-
-class SharedEvent(msgspec.Struct, frozen=True):
-    """An event that one or more members reported."""
-
-    at: float
-    what: str
-    about: str
-    text: str
-    times: int
-    told_by: list[str]
-    """The first `TELLERS_MAX` members that reported it."""
-
-    tellers: int = 1
 
 
 class WorkflowView(msgspec.Struct, frozen=True):
@@ -372,38 +350,6 @@ def _without_kinds(report: ActivityReport, internal: set[str]) -> ActivityReport
         running=running,
         running_count=report.running_count - (len(report.running) - len(running)),  # the list may be truncated
     )
-
-
-def shared_events(events: dict[str, list[EventRow]]) -> list[SharedEvent]:
-    """Merge the events of all members, newest first. An event that several members report appears once."""
-    # An occurrence is its first report and the ordered set of its reporters. The same event can occur repeatedly.
-    # `latest` points to its last item in `occurrences`, to which further reporters are added.
-    latest: dict[tuple[str, str], tuple[EventRow, dict[str, None]]] = {}
-    occurrences: list[tuple[EventRow, dict[str, None]]] = []
-    reported = [(event, reporter) for reporter, rows in events.items() for event in rows]
-    for event, reporter in sorted(reported, key=lambda pair: pair[0].at):
-        key = (event.what, event.about)
-        if key in latest:
-            first_report, reporters = latest[key]
-            # Only reports from different members are merged.
-            is_new = event.at - first_report.at > SAME_EVENT_S or reporter in reporters
-            if not is_new:
-                reporters[reporter] = None
-                continue
-        latest[key] = event, {reporter: None}
-        occurrences.append(latest[key])
-    return [
-        SharedEvent(
-            event.at,
-            event.what,
-            event.about,
-            event.text,
-            event.times,
-            list(reported_by)[:TELLERS_MAX],
-            len(reported_by),
-        )
-        for event, reported_by in reversed(occurrences[-EVENTS_MAX:])
-    ]
 
 
 def _member_view(member: Member, response: Response) -> MemberView:

@@ -6,6 +6,7 @@ compared with the stored one. Nothing here does I/O.
 """
 
 import asyncio
+import atexit
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import contextmanager
@@ -535,3 +536,42 @@ def require_execution(what: str) -> Execution:
 
 def _as_retry(attempt: AttemptId) -> str:
     return f"{attempt.name} #{attempt.count}, attempt {attempt.attempt}"
+
+
+class OpenExecutions:
+    """Keeps each execution reachable until it is closed.
+
+    An event loop may end before its member has stopped, as in a simulated crash. Its executions are then closed by the
+    next event loop that runs a workflow, or when the process exits.
+    """
+
+    def __init__(self) -> None:
+        self._by_loop: dict[asyncio.AbstractEventLoop, dict[Execution, None]] = {}
+
+    def add(self, loop: asyncio.AbstractEventLoop, execution: Execution) -> None:
+        if loop not in self._by_loop:
+            self._by_loop[loop] = {}
+            ended = [loop for loop in list(self._by_loop) if loop.is_closed()]
+            loop.call_soon(self._close_all, ended, context=Context())
+        self._by_loop[loop][execution] = None
+
+    def close(self, loop: asyncio.AbstractEventLoop, execution: Execution) -> None:
+        self._by_loop.get(loop, {}).pop(execution, None)
+        execution.close()
+
+    def close_at_exit(self) -> None:
+        if ended := [loop for loop, held in list(self._by_loop.items()) if held and not loop.is_running()]:
+            loop = asyncio.new_event_loop()
+            loop.call_soon(self._close_all, ended)
+            loop.call_soon(loop.stop)
+            loop.run_forever()
+            loop.close()
+
+    def _close_all(self, loops: list[asyncio.AbstractEventLoop]) -> None:
+        for loop in loops:
+            for execution in self._by_loop.pop(loop, ()):
+                execution.close()
+
+
+OPEN_EXECUTIONS: Final = OpenExecutions()
+atexit.register(OPEN_EXECUTIONS.close_at_exit)

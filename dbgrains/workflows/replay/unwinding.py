@@ -5,17 +5,14 @@ The collector throws GeneratorExit into a suspended coroutine, in any thread and
 """
 
 import asyncio
-import atexit
 import inspect
 import sys
-from contextvars import Context
 from threading import Lock
 from types import AsyncGeneratorType, CoroutineType
 from typing import Final
 lazy import ctypes
 
 from dbgrains.workflows.replay.cpython import await_chain
-lazy from dbgrains.workflows.replay.execution import Execution
 lazy from dbgrains.workflows.replay.loop import WorkflowLoop
 
 CANCELLATIONS_MAX: Final = 10
@@ -77,42 +74,3 @@ def _finalize(awaitable: object) -> None:
 
 def _has_not_started(work: object) -> bool:
     return isinstance(work, CoroutineType) and inspect.getcoroutinestate(work) == inspect.CORO_CREATED
-
-
-class OpenExecutions:
-    """Keeps each execution reachable until it is closed.
-
-    An event loop may end before its member has stopped, as in a simulated crash. Its executions are then closed by the
-    next event loop that runs a workflow, or when the process exits.
-    """
-
-    def __init__(self) -> None:
-        self._by_loop: dict[asyncio.AbstractEventLoop, dict[Execution, None]] = {}
-
-    def add(self, loop: asyncio.AbstractEventLoop, execution: Execution) -> None:
-        if loop not in self._by_loop:
-            self._by_loop[loop] = {}
-            ended = [loop for loop in list(self._by_loop) if loop.is_closed()]
-            loop.call_soon(self._close_all, ended, context=Context())
-        self._by_loop[loop][execution] = None
-
-    def close(self, loop: asyncio.AbstractEventLoop, execution: Execution) -> None:
-        self._by_loop.get(loop, {}).pop(execution, None)
-        execution.close()
-
-    def close_at_exit(self) -> None:
-        if ended := [loop for loop, held in list(self._by_loop.items()) if held and not loop.is_running()]:
-            loop = asyncio.new_event_loop()
-            loop.call_soon(self._close_all, ended)
-            loop.call_soon(loop.stop)
-            loop.run_forever()
-            loop.close()
-
-    def _close_all(self, loops: list[asyncio.AbstractEventLoop]) -> None:
-        for loop in loops:
-            for execution in self._by_loop.pop(loop, ()):
-                execution.close()
-
-
-OPEN_EXECUTIONS: Final = OpenExecutions()
-atexit.register(OPEN_EXECUTIONS.close_at_exit)

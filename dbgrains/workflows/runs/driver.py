@@ -36,10 +36,9 @@ from dbgrains.workflows.records import (
     Ticket,
     Timer,
 )
-from dbgrains.workflows.replay.execution import STALLED, Execution
+from dbgrains.workflows.replay.execution import OPEN_EXECUTIONS, STALLED, Execution
 from dbgrains.workflows.replay.journal_usage import FULL
 from dbgrains.workflows.replay.loop import call_outside_task
-from dbgrains.workflows.replay.unwinding import OPEN_EXECUTIONS
 from dbgrains.workflows.runs import transitions
 from dbgrains.workflows.runs.host import WorkflowHost, stay_s
 from dbgrains.workflows.runs.restart import next_round

@@ -15,10 +15,11 @@ from playwright.async_api import expect
 from dbgrains import Cluster, Topics
 from dbgrains.errors import RequestTimeoutError
 from dbgrains.jobs.queue.messages import BacklogReport, GroupBacklog, JobProblems, ReminderRow
+from dbgrains.management.client.events import shared_events
 from dbgrains.management.client.explanation import GrainView
 from dbgrains.management.client.history import Point
 from dbgrains.management.client.reminders import RemindersView
-from dbgrains.management.client.survey import merged, shared_events
+from dbgrains.management.client.survey import merged
 from dbgrains.management.member.messages import (
     ActivationReport,
     ActivityReport,

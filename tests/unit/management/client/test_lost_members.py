@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dbgrains.management.client.lost_members import find_lost_members
-from dbgrains.management.client.survey import SharedEvent
+from dbgrains.management.client.events import SharedEvent, find_lost_members
 from dbgrains.management.member.event_log import LEFT_SILENTLY
 
 NOW = 10_000.0

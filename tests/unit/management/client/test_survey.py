@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 from dbgrains import Cluster, Grain, GrainError
+from dbgrains.management.client.events import shared_events
 from dbgrains.management.client.inspector import Inspector
-from dbgrains.management.client.survey import shared_events
 from dbgrains.management.member.call_meter import MeasuredCall, SecondOfCalls, summarize
 from dbgrains.management.member.messages import ActivityReport, EventRow, ReportActivity
 from tests.support.waiting import until

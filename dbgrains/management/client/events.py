@@ -1,4 +1,4 @@
-"""Find the members that failed recently, from the events that the other members report.
+"""Merges the events that the members report, and finds the members that failed recently in them.
 
 A failed member is no longer in the member list, so the list looks healthy although its grains were just interrupted.
 """
@@ -9,10 +9,32 @@ from typing import Final
 import msgspec
 
 from dbgrains.management.member.event_log import LEFT_SILENTLY
-lazy from dbgrains.management.client.survey import SharedEvent
+from dbgrains.management.member.messages import EventRow
+
+EVENTS_MAX: Final = 300
+
+SAME_EVENT_S: Final = 60.0
+"""Equal events that different members report within this time are merged."""
+
+TELLERS_MAX: Final = 3
+"""The number of reporting members listed for an event. With 100 members, full lists were most of the page's data."""
 
 SHOWN_S: Final = 600.0
 """A failed member is shown for this long."""
+
+
+class SharedEvent(msgspec.Struct, frozen=True):
+    """An event that one or more members reported."""
+
+    at: float
+    what: str
+    about: str
+    text: str
+    times: int
+    told_by: list[str]
+    """The first `TELLERS_MAX` members that reported it."""
+
+    tellers: int = 1
 
 
 class LostMember(msgspec.Struct, frozen=True):
@@ -25,6 +47,38 @@ class LostMember(msgspec.Struct, frozen=True):
     reason: str
     is_replaced: bool
     """True if another member has joined since."""
+
+
+def shared_events(events: dict[str, list[EventRow]]) -> list[SharedEvent]:
+    """Merge the events of all members, newest first. An event that several members report appears once."""
+    # An occurrence is its first report and the ordered set of its reporters. The same event can occur repeatedly.
+    # `latest` points to its last item in `occurrences`, to which further reporters are added.
+    latest: dict[tuple[str, str], tuple[EventRow, dict[str, None]]] = {}
+    occurrences: list[tuple[EventRow, dict[str, None]]] = []
+    reported = [(event, reporter) for reporter, rows in events.items() for event in rows]
+    for event, reporter in sorted(reported, key=lambda pair: pair[0].at):
+        key = (event.what, event.about)
+        if key in latest:
+            first_report, reporters = latest[key]
+            # Only reports from different members are merged.
+            is_new = event.at - first_report.at > SAME_EVENT_S or reporter in reporters
+            if not is_new:
+                reporters[reporter] = None
+                continue
+        latest[key] = event, {reporter: None}
+        occurrences.append(latest[key])
+    return [
+        SharedEvent(
+            event.at,
+            event.what,
+            event.about,
+            event.text,
+            event.times,
+            list(reported_by)[:TELLERS_MAX],
+            len(reported_by),
+        )
+        for event, reported_by in reversed(occurrences[-EVENTS_MAX:])
+    ]
 
 
 def find_lost_members(events: Iterable[SharedEvent], present: Collection[str], now: float) -> list[LostMember]:
