@@ -31,12 +31,13 @@ from dbgrains.core.grains.reference import GrainReference, attribute_of, bind_he
 from dbgrains.core.grains.search import Loops, Page, Search, StateOf, ValuePage
 from dbgrains.core.grains.streams import buffered_items
 from dbgrains.errors import ClusterNotRunningError, ConfigError, StreamLostError
-from dbgrains.extensions.django.hooks import headers_of_blocking_call
+from dbgrains.extensions.django.hooks import is_django_configured
 from dbgrains.model.identity import ClusterIdentity, check_name
 from dbgrains.process.request_scope import is_in_request, lasting_context
 from dbgrains.serialization.classes import MAPPINGS
 from dbgrains.workflows.method import Workflow
 from dbgrains.workflows.records import RunState
+lazy from dbgrains.extensions.django.turns import headers_of_blocking_call
 
 
 class SyncCluster:
@@ -337,7 +338,7 @@ class SyncGrain[G](_Reference):
 
     def _call(self, name: str, /, *args: object, **kwargs: object) -> Any:
         thread = self._cluster._started()
-        headers = headers_of_blocking_call()
+        headers = headers_of_blocking_call() if is_django_configured() else None
         result = thread.run_with(lambda cluster: getattr(self._reference(cluster, headers), name)(*args, **kwargs))
         codec = self._contract.methods[name].result
         read = self._cluster._to_sync if codec is not None and codec.has_references else _unchanged

@@ -32,6 +32,7 @@ log = get_logger(__name__)
 
 
 def turn_context(cluster: CoreCluster, pool_size: int, single_thread: bool) -> Context:
+    """A copy of the current context, in which `sync_to_async` uses the thread of its turn."""
     version: str = import_module("asgiref").__version__
     if tuple(map(int, re.findall(r"\d+", version))) < ASGIREF_MIN:
         hint = "upgrade asgiref to {}.{}.{} or newer".format(*ASGIREF_MIN)
