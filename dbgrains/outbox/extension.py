@@ -6,11 +6,13 @@ Each member has one, which `Cluster` usually adds automatically. It holds the op
 import asyncio
 from collections.abc import Iterable
 from datetime import timedelta
-from typing import Final
+from typing import Final, cast
 
 from dbgrains.actor.props import Props
 from dbgrains.config import REQUEST_TIMEOUT_S_MAX, check_count, check_part
 from dbgrains.config.durations import check_seconds
+from dbgrains.core.cluster.extensions import Slot
+from dbgrains.core.cluster.internals import internals
 from dbgrains.core.grains.kind import ClusterKind, SystemKind
 from dbgrains.errors import ConfigError, DbgrainsError
 from dbgrains.interfaces.capabilities import capability, storage_of
@@ -23,12 +25,12 @@ from dbgrains.jobs.queue.messages import (
 )
 from dbgrains.jobs.queue.rate_waits import RateWaits
 from dbgrains.jobs.queue.service import ReminderService, register_messages
+from dbgrains.jobs.queue.slot import REMINDERS
 from dbgrains.jobs.queue.store import CreatesReminderStore, PassesTime, latest_us
 from dbgrains.jobs.reminders.times import as_timedelta
 from dbgrains.logs.logger import get_logger
 from dbgrains.model.identity import GROUP_KIND
-from dbgrains.outbox.installation import install_reminders
-from dbgrains.outbox.runtime import JobRuntime
+from dbgrains.outbox.runtime import REMINDERS_RUNTIME, JobRuntime
 lazy from dbgrains.core.cluster.cluster import CoreCluster
 lazy from dbgrains.jobs.queue.store import ReminderStore
 
@@ -225,3 +227,16 @@ def _store_for(cluster: CoreCluster) -> ReminderStore | None:
         f"cluster {cluster.name!r}: {type(cluster.lookup).__name__} has no database for reminders; expected "
         "Reminders(RedisReminderStore(url)), or one MemoryReminderStore that all members of this process share"
     )
+
+
+REMINDERS_EXTENSION: Final[Slot[Reminders]] = Slot(REMINDERS.name, REMINDERS.missing)
+"""The object that applications see as `cluster.reminders`."""
+
+
+def install_reminders(cluster: CoreCluster, extension: Reminders, runtime: JobRuntime | None = None) -> None:
+    """Fill the slots. A custom extension that sets `cluster.reminders` serves as its own runtime."""
+    runtime = runtime or cast("JobRuntime", extension)
+    REMINDERS_EXTENSION.fill(cluster, extension)
+    REMINDERS_RUNTIME.fill(cluster, runtime)
+    REMINDERS.fill(cluster, runtime)
+    internals(cluster).hooks.on_open.append(runtime.open)

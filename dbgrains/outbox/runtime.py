@@ -2,7 +2,9 @@
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import Final
 
+from dbgrains.core.cluster.extensions import Slot
 from dbgrains.core.cluster.internals import internals
 from dbgrains.core.cluster.slots import JOB_TRACKER
 from dbgrains.jobs.queue.calls import job_of, parse_job_header
@@ -45,6 +47,10 @@ class JobRuntime(ReminderRuntime):
     def outbox_of(self, context: ActivationContext) -> GrainOutbox:
         """The outbox of the grain with this context."""
         return GrainOutbox(self, context)
+
+
+REMINDERS_RUNTIME: Final[Slot[JobRuntime]] = Slot(REMINDERS.name, REMINDERS.missing)
+"""The object in `REMINDERS` with its full type, which includes the outboxes."""
 
 
 class _JobTracker:
