@@ -1,4 +1,4 @@
-"""The small capabilities that `api/defaults` plugs into every cluster. They do not import each other.
+"""The small capabilities that `cluster/defaults` plugs into every cluster. They do not import each other.
 
 rebalancing   moves grains to members with less load
 eviction      deactivates idle grains before their number makes a member fail
