@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Collection
-from itertools import chain
+from itertools import batched, chain
 from pathlib import Path
 
 from dbgrains.backup.databases import ExportBackend
@@ -25,8 +25,8 @@ class EntriesInDatabase:
         async for grains in store.grains(""):
             new = sorted(grain for grain in set(grains) - seen if from_key_form(grain).kind not in self._skipped_kinds)
             seen.update(new)
-            for first in range(0, len(new), BATCH_SIZE):
-                found = await throttled(asyncio.gather(*map(store.of_grain, new[first : first + BATCH_SIZE])))
+            for grains in batched(new, BATCH_SIZE):
+                found = await throttled(asyncio.gather(*map(store.of_grain, grains)))
                 for entry in chain(*found):
                     yield entry
 

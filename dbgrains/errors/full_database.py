@@ -51,8 +51,5 @@ def _has_mark(message: object) -> bool:
 @contextmanager
 def freeing_memory() -> Iterator[None]:
     """Let a full database accept the state writes of the block, which store a little in order to delete more."""
-    token = FREES_MEMORY.set(True)
-    try:
+    with FREES_MEMORY.set(True):
         yield
-    finally:
-        FREES_MEMORY.reset(token)

@@ -29,8 +29,3 @@ class LogThrottle:
         self._passed += 1
         suppressed, self._suppressed = self._suppressed, 0
         return suppressed
-
-    @property
-    def suppressed(self) -> int:
-        """The number of events that were suppressed since the last one passed."""
-        return self._suppressed

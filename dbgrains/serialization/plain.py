@@ -147,17 +147,11 @@ unpacked: Final = msgspec.msgpack.Decoder(ext_hook=read_extension).decode
 
 def as_shown(decode: Callable[..., object], *arguments: Any) -> Any:
     """Return `decode(*arguments)`, with every value in its form for web clients."""
-    token = FOR_WEB.set(True)
-    try:
+    with FOR_WEB.set(True):
         return decode(*arguments)
-    finally:
-        FOR_WEB.reset(token)
 
 
 def as_stored[T](decode: Callable[..., T], *arguments: Any) -> T:
     """Return `decode(*arguments)`, with `WAS_STORED`."""
-    token = WAS_STORED.set(True)
-    try:
+    with WAS_STORED.set(True):
         return decode(*arguments)
-    finally:
-        WAS_STORED.reset(token)

@@ -50,11 +50,8 @@ def _is_generated_client(cls: Any) -> bool:
 
 def in_name_of(caller: object, decode: Callable[..., object], *arguments: Any) -> Any:
     """Return `decode(*arguments)`. `caller.grain` creates the grain references in the value."""
-    token = _CALLER.set(caller)
-    try:
+    with _CALLER.set(caller):
         return decode(*arguments)
-    finally:
-        _CALLER.reset(token)
 
 
 def reference(cls: Any, plain: object) -> Any:

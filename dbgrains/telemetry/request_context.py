@@ -127,11 +127,8 @@ def request_values(values: Mapping[str, str] | None = None, /, **more: str) -> I
             f"request_values: {len(headers)} values ({names:.200}) with {size} bytes; expected at most {VALUES_MAX} "
             f"with {VALUES_BYTES_MAX} bytes, because each call carries them. Send more as arguments"
         )
-    token = _CURRENT.set(CurrentRequest(headers, current.kind, current.identity, current.method))
-    try:
+    with _CURRENT.set(CurrentRequest(headers, current.kind, current.identity, current.method)):
         yield
-    finally:
-        _CURRENT.reset(token)
 
 
 def _header_name(name: object) -> str:

@@ -13,6 +13,7 @@ members have joined.
 """
 
 import asyncio
+from itertools import batched
 from typing import Final, NamedTuple
 
 from dbgrains.core.cluster.extensions import NodePlugin
@@ -88,10 +89,8 @@ class AlwaysRunning(NodePlugin):
                 continue
             active = node.activator.kinds[name].active
             due = [identity for identity in kind.always if identity not in active and self._is_due(name, identity)]
-            for first in range(0, len(due), CONCURRENCY_MAX):
-                await asyncio.gather(
-                    *(self._activate(name, identity) for identity in due[first : first + CONCURRENCY_MAX])
-                )
+            for identities in batched(due, CONCURRENCY_MAX):
+                await asyncio.gather(*(self._activate(name, identity) for identity in identities))
 
     def _is_due(self, kind: str, identity: str) -> bool:
         failures = self._failures.get(ClusterIdentity(kind, identity))

@@ -172,8 +172,6 @@ class QueueDrain:
         self._handover, self._node, self._number = handover, handover.node, handover.next_number()
         self._calls, self._tasks, self._release, self._wait_for_calls = calls, tasks, release, wait_for_calls
         self._queue, self._now = int(cell.identity), cell.system.now
-        self.has_started = False
-        """True once the queue must start no more calls."""
         self._may_move = asyncio.Event()
         """Set once the queue has no calls left, or all members know of them."""
         self._is_abandoned = False
@@ -181,7 +179,6 @@ class QueueDrain:
 
     async def run(self) -> None:
         """Return as soon as another activation of the queue can start without repeating a call."""
-        self.has_started = True
         Context().run(self._node.activator.finish_jobs, self._finish(), self._receivers)
         await self._may_move.wait()
 

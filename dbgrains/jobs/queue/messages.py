@@ -15,7 +15,6 @@ QUEUE_KIND: Final = "dbgrains.reminders"
 """The kind of the grains that process the queues. Its identities are the queue numbers."""
 
 REMINDERS_ID: Final = "$reminders"
-ROWS_MAX: Final = 500
 
 
 class TendQueue(msgspec.Struct, frozen=True):

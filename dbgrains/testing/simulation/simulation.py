@@ -119,7 +119,7 @@ class Simulation:
         """The database that members connect to."""
         self.registry = stage.registry(self.timeline)
         self.registry.is_cut_off = lambda process: self.network.is_blocked(process.name, ALL_PROCESSES)
-        self.table = TokenTable(self.timeline)
+        self.table = TokenTable()
         self.topics = MemorySubscriberStore(wall=lambda: EPOCH_S + self.now)
         """The store for `Topics` that have none. Faults do not affect it."""
         self.members: list[SimulatedMember] = []

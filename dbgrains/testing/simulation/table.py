@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from dbgrains.interfaces.state_store import StoredValues
-from dbgrains.testing.simulation.timeline import Timeline
 
 LATENCY_S: Final = 0.001
 
@@ -30,11 +29,10 @@ class Row:
 class TokenTable:
     """A key-value table that enforces fencing tokens. Faults never make it unreachable."""
 
-    def __init__(self, timeline: Timeline) -> None:
+    def __init__(self) -> None:
         self.rows: dict[str, Row] = {}
         self.refused = 0
         """Number of writes rejected for a stale token."""
-        self._timeline = timeline
 
     async def read(self, key: str, token: int = 0) -> Any:
         """Return the value. Passing `token` also claims the row, which fences off older activations."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -26,7 +28,6 @@ def test_zero_limit_suppresses_all() -> None:
     throttle = LogThrottle(0, 1.0)
 
     assert [throttle.admit(float(now)) for now in range(5)] == [None] * 5
-    assert throttle.suppressed == 5
 
 
 @given(st.lists(st.floats(0, 3), max_size=60), st.integers(0, 5), st.floats(0.01, 5))
@@ -39,5 +40,6 @@ def test_events_pass_or_are_counted(pauses: list[float], count_max: int, interva
             passed += 1
             told += suppressed
 
-    assert passed + told + throttle.suppressed == len(pauses)
+    throttle.count_max = 1  # so that one more event reports the rest
+    assert passed + told + throttle.admit(math.inf) == len(pauses)
     assert passed <= count_max * (1 + now / interval_s + 1e-6)
