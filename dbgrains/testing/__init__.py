@@ -6,7 +6,7 @@ Each is imported on first use, because some tools need pytest or an extra. The m
     cluster_fixture                    several members in one process; start here
     redis_server                       a real Redis server
     postgres_server                    a real PostgreSQL server
-    fake_consul, fake_kubernetes       fake registries with fault injection, built on `fake_server`
+    fake_consul                        a fake registry with fault injection, built on `fake_server`
     member_process                     members as subprocesses that can be killed or paused
     faulty_lookup                      fault injection for the identity lookup of a `cluster_fixture`
     virtual_clock                      an event loop that runs in virtual time

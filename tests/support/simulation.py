@@ -15,6 +15,7 @@ from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.testing import cluster_fixture, virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
 from dbgrains.testing.simulation.simulation import SimulatedClient, SimulatedMember, Simulation, Stage
+from tests.support.clocks import VirtualClock
 
 
 def plain_stage(*kinds: Any) -> Stage:
@@ -72,12 +73,12 @@ def on_memory_database(scenario: Callable[[Cluster, MemoryDatabase], Coroutine[A
     """Run `scenario` in virtual time with one member and its database, whose hooks can fail single operations."""
 
     async def main() -> None:
-        database = MemoryDatabase(virtual_clock.VirtualClock().wall)
+        database = MemoryDatabase(VirtualClock().wall)
         seed = random.randrange(2**32)  # with a seed, the fixture creates the actor system itself
         async with cluster_of(1, kinds=kinds, site=MemorySite(database), config=ClusterConfig(), seed=seed) as fixture:
             async with asyncio.timeout(120):
                 await scenario(fixture.members[0], database)
 
     # On the real clock, the lease would expire whenever a busy machine needs that long for the scenario.
-    with patch.object(cluster_fixture, "ActorSystem", partial(ActorSystem, clock=virtual_clock.VirtualClock())):
+    with patch.object(cluster_fixture, "ActorSystem", partial(ActorSystem, clock=VirtualClock())):
         virtual_clock.run(main())

@@ -21,10 +21,10 @@ from dbgrains import (
 )
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.backends.memory.identity import MemoryIdentityStorage
-from dbgrains.testing.fake_kubernetes import FakeKubernetes
 from dbgrains.testing.waiting import until
 from tests.multiprocess.support.commands import run
 from tests.support.fake_ecs import fake_ecs
+from tests.support.fake_kubernetes import FakeKubernetes
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.timeout(300)]
 

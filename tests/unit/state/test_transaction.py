@@ -32,6 +32,7 @@ from dbgrains import (
 from dbgrains.backends.memory.database import MemoryDatabase
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
+from tests.support.clocks import VirtualClock
 from tests.support.topics import subscribe_as_stored
 
 BODIES = []
@@ -150,7 +151,7 @@ def in_virtual_time(test):
     @functools.wraps(test)
     def run(**parameters):
         async def scenario():
-            site = MemorySite(MemoryDatabase(virtual_clock.VirtualClock().wall))
+            site = MemorySite(MemoryDatabase(VirtualClock().wall))
             async with cluster_of(1, kinds=[Wallet], site=site, topics=True) as cluster:
                 await test(Bank(cluster.members[0], site.database), **parameters)
 
@@ -699,7 +700,7 @@ def test_cancel_after_commit_undoes_nothing():
                 self.book.value.balance -= 30
 
     async def scenario():
-        site = MemorySite(MemoryDatabase(virtual_clock.VirtualClock().wall))
+        site = MemorySite(MemoryDatabase(VirtualClock().wall))
 
         async def slow_down():
             site.database.on_request = lambda _: asyncio.sleep(0.05)

@@ -10,7 +10,7 @@ from dbgrains.actor.context import Context
 from dbgrains.actor.pid import PID
 from dbgrains.actor.system import ActorSystem
 from dbgrains.testing import virtual_clock
-from dbgrains.testing.virtual_clock import VirtualClock
+from tests.support.clocks import VirtualClock
 
 
 class Diary:

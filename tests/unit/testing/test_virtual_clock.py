@@ -8,7 +8,8 @@ import time
 import pytest
 
 from dbgrains.testing import virtual_clock
-from dbgrains.testing.virtual_clock import DeadlockError, VirtualClock
+from dbgrains.testing.virtual_clock import DeadlockError
+from tests.support.clocks import VirtualClock
 
 
 def test_hour_passes_instantly():

@@ -11,8 +11,8 @@ import pytest
 from dbgrains.testing.conformance.cluster_provider import ClusterProviderConformance
 from dbgrains.testing.conformance.ordered_provider import OrderedProviderConformance
 from dbgrains.testing.fake_consul import FakeConsul
-from dbgrains.testing.fake_kubernetes import FakeKubernetes
 from tests.conformance.support.provider_factories import FakeServerFactory, RealServerFactory
+from tests.support.fake_kubernetes import FakeKubernetes
 
 pytestmark = pytest.mark.slow
 

@@ -20,11 +20,11 @@ from dbgrains.cli.observer import Address
 from dbgrains.errors import ConfigError, StorageAuthError, StorageConfigError
 from dbgrains.testing.conformance.cluster_provider import LEASE, ProviderScene
 from dbgrains.testing.conformance.ordered_provider import ids
-from dbgrains.testing.fake_kubernetes import VERBS, FakeKubernetes
 from dbgrains.testing.fake_server import Trouble
 from dbgrains.testing.waiting import until
 from tests.architecture.source import ROOT
 from tests.conformance.support.provider_factories import FakeServerFactory
+from tests.support.fake_kubernetes import VERBS, FakeKubernetes
 
 pytestmark = pytest.mark.thorough
 

@@ -17,10 +17,10 @@ from dbgrains.config import TlsConfig
 from dbgrains.interfaces.plugins import ClusterProvider
 from dbgrains.testing.conformance.cluster_provider import ProviderScene
 from dbgrains.testing.fake_consul import FakeConsul
-from dbgrains.testing.fake_kubernetes import FakeKubernetes
 from dbgrains.testing.redis_server import DebianRedis
 from tests.conformance.support.provider_factories import FakeServerFactory
 from tests.support.certificates import files_in, write_without_key_identifiers
+from tests.support.fake_kubernetes import FakeKubernetes
 from tests.support.redis_servers import needs_redis
 
 

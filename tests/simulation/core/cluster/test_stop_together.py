@@ -19,6 +19,7 @@ from dbgrains import (
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.simulation.ordered_membership import OrderedRegistry
 from dbgrains.testing.simulation.simulation import Simulation, Stage
+from tests.support.clocks import VirtualClock
 from tests.support.parameters import thorough_after_first
 
 LOOKUPS = {
@@ -192,7 +193,7 @@ def test_hooks_that_wait_together_all_finish(count, longest_s):
             finished.append(self.context.identity)
 
     async def scenario():
-        async with Cluster("site", kinds=[Upload], system=ActorSystem(clock=virtual_clock.VirtualClock())) as cluster:
+        async with Cluster("site", kinds=[Upload], system=ActorSystem(clock=VirtualClock())) as cluster:
             await asyncio.gather(*(cluster.grain(Upload, number).open() for number in range(count)))
 
     virtual_clock.run(scenario())

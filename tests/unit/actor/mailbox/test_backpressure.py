@@ -13,13 +13,14 @@ from dbgrains.actor.timer_wheel import EXPIRED_PER_STEP
 from dbgrains.config import WaitingLineConfig
 from dbgrains.errors import OverloadedError, QueueTimeoutError
 from dbgrains.testing import virtual_clock
+from tests.support.clocks import VirtualClock
 
 
 class BlockedQueue:
     """A line before a queue that stays full until the test takes calls out, in virtual time."""
 
     def __init__(self, **config: int) -> None:
-        self.system = ActorSystem(clock=virtual_clock.VirtualClock())
+        self.system = ActorSystem(clock=VirtualClock())
         self.system.waiting_lines.config = WaitingLineConfig(**config)
         self.refused: dict[str, tuple[float, OverloadedError]] = {}
         self.line: WaitingLine[str] = WaitingLine(

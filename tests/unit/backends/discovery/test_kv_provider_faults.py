@@ -25,6 +25,7 @@ from dbgrains.model.identity import ulid
 from dbgrains.model.topology import Member
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.conformance.cluster_provider import LEASE, RecordingServices
+from tests.support.clocks import VirtualClock
 from tests.support.parameters import thorough_after_first
 
 SEEDS = int(os.environ.get("DBGRAINS_REGISTRY_SEEDS", "8"))
@@ -152,7 +153,7 @@ async def live(slot: int, server: MemoryRegistry, draw: random.Random) -> None:
         await server.may_be_joined.wait()
         id = f"m{slot}.{ulid(int(loop.time() * 1000), draw.getrandbits(80))}"
         services = RecordingServices("c", Member(id, f"127.0.0.1:{slot + 1}", frozenset("k")))
-        services.clock = virtual_clock.VirtualClock(rate=draw.uniform(0.96, 1.04), offset_s=draw.uniform(0, 1e5))
+        services.clock = VirtualClock(rate=draw.uniform(0.96, 1.04), offset_s=draw.uniform(0, 1e5))
         services.random, services.uses_views = random.Random(draw.random()), True
         connection = FaultyRegistry(server, draw)
         provider = RegistryProvider(connection)
@@ -229,7 +230,7 @@ async def cut_off_for(seconds: float, *, uses_views: bool) -> tuple[RecordingSer
     server, members, providers = MemoryRegistry(Judge()), [], []
     for number in (1, 2):
         services = RecordingServices("c", Member(f"m{number}.{ulid(number, number)}", f"127.0.0.1:{number}"))
-        services.clock, services.uses_views = virtual_clock.VirtualClock(), uses_views
+        services.clock, services.uses_views = VirtualClock(), uses_views
         connection = FaultyRegistry(server, random.Random(number))
         provider = RegistryProvider(connection)
         await provider.start(services)  # type: ignore[arg-type]
@@ -267,7 +268,7 @@ class QuickRegistry(FaultyRegistry):
 
 def process(server: MemoryRegistry, number: int, lease: LeaseConfig) -> tuple[RegistryProvider, Any]:
     services = RecordingServices("c", Member(f"m{number}.{ulid(number, number)}", f"127.0.0.1:{number}"))
-    services.clock, services.random, services.uses_views = virtual_clock.VirtualClock(), random.Random(number), True
+    services.clock, services.random, services.uses_views = VirtualClock(), random.Random(number), True
     services.config = replace(services.config, lease=lease)
     return RegistryProvider(QuickRegistry(server, services.random)), services
 

@@ -14,7 +14,7 @@ from dbgrains.config import ClusterConfig
 from dbgrains.errors import OverloadedError, RequestTimeoutError
 from dbgrains.testing import cluster_fixture, virtual_clock
 from dbgrains.testing.cluster_fixture import cluster_of
-from dbgrains.testing.virtual_clock import VirtualClock
+from tests.support.clocks import VirtualClock
 
 CAPACITY = 25
 USERS = 200

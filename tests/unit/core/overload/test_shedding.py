@@ -20,6 +20,7 @@ from dbgrains.errors import OverloadedError, StorageUnavailableError
 from dbgrains.telemetry.metrics import METRICS
 from dbgrains.testing import virtual_clock
 from dbgrains.testing.cluster_fixture import MemorySite, cluster_of
+from tests.support.clocks import VirtualClock
 
 CAPACITY = 50
 GRAINS = 100
@@ -84,7 +85,7 @@ def in_virtual_time(test):
 
 class BusyDatabase(MemoryDatabase):
     def __init__(self):
-        super().__init__(virtual_clock.VirtualClock().wall)
+        super().__init__(VirtualClock().wall)
         self.disks, self.write_s = asyncio.Semaphore(1), 1 / CAPACITY
         self.failing_writes = 0
 

@@ -9,6 +9,7 @@ import pytest
 
 from dbgrains import ActorSystem, Cluster, Grain, GrainError, State, StateList, StateMap
 from dbgrains.testing import virtual_clock
+from tests.support.clocks import VirtualClock
 
 HOLDERS = []
 
@@ -79,7 +80,7 @@ class Subscribed(Cart):
 def active_after(kind, cls, *minutes):
     async def scenario():
         counts = []
-        async with Cluster("shop", kinds=[kind], system=ActorSystem(clock=virtual_clock.VirtualClock())) as cluster:
+        async with Cluster("shop", kinds=[kind], system=ActorSystem(clock=VirtualClock())) as cluster:
             with suppress(GrainError):
                 await cluster.grain(cls, "ada").add()
             for wait in minutes:
