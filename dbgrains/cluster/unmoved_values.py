@@ -1,4 +1,4 @@
-"""Finds the values that `RedisGrainState` of 0.10.0 or earlier has left in Redis, although the state is elsewhere.
+"""Finds the values that the former `RedisGrainState` has left in Redis, although the state is elsewhere.
 
 A `State` that replaces it reads only the state store, and would start at its default. Nothing is moved automatically,
 because old members may still write to Redis. For the same reason an empty result is not remembered: only the operator's

@@ -1,4 +1,4 @@
-"""Holds the jobs that 0.10.0 or earlier has left half-way through `outbox.step`, `wait` or `sleep`.
+"""Holds the jobs with steps, an older format: they are half-way through `outbox.step`, `wait` or `sleep`.
 
 No code of this release can finish such a job. Running it would repeat its finished steps, and failing it would run its
 `on_failure` handler. So when it is due, its entry is *held*: it keeps its attempts, gets the error `HAS_STEPS`, and
