@@ -10,35 +10,35 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Self
 
 from dbgrains.actor.propagation import Propagation, Propagator
-from dbgrains.actor.system import ActorSystem
 from dbgrains.config import ClusterConfig, RemoteConfig, check_flag, check_list, check_part, check_settings, described
 from dbgrains.core.activation.methods.interceptor import Interceptor
-from dbgrains.core.activation.methods.producer import prepare_kind
-from dbgrains.core.cluster.access import Access
 from dbgrains.core.cluster.extensions import EXTENSION_SHARE, core_cluster
-from dbgrains.core.cluster.internals import ClusterInternals
 from dbgrains.core.cluster.lifecycle import ClusterState, JoinedAgain, OneTimeEvent, StopReason
-from dbgrains.core.cluster.node import Node
 from dbgrains.core.grains.kind import ClusterKind, HasClusterKind, kinds_by_name, message_classes
 from dbgrains.core.grains.reference import GrainCalls
-from dbgrains.core.membership.block_list import ClusterBlockList
-from dbgrains.core.membership.gossip import Gossip
 from dbgrains.core.messaging.client import MessagingClient
 from dbgrains.core.messaging.grain_client import GrainRequests
 from dbgrains.errors import AlreadyStartedError, ClusterNotRunningError, ConfigError, DbgrainsError
 from dbgrains.interfaces.plugins import StrictLookup
-from dbgrains.remote.remote import Remote
-from dbgrains.remote.serializer import Serializers
-from dbgrains.remote.transport.health import Health
+lazy from dbgrains.actor.system import ActorSystem
+lazy from dbgrains.core.activation.methods.producer import prepare_kind
+lazy from dbgrains.core.cluster.access import Access
+lazy from dbgrains.core.cluster.internals import ClusterInternals
+lazy from dbgrains.core.cluster.node import Node
 lazy from dbgrains.core.grains.contract import GrainContract
 lazy from dbgrains.core.grains.method import GrainMethod
+lazy from dbgrains.core.membership.block_list import ClusterBlockList
+lazy from dbgrains.core.membership.gossip import Gossip
 lazy from dbgrains.core.membership.member_list import MemberList
 lazy from dbgrains.core.messaging.dispatcher import Dispatcher
 lazy from dbgrains.interfaces.plugins import ClusterProvider, ExtensionOf, IdentityLookup
 lazy from dbgrains.interfaces.state_store import StateStore
 lazy from dbgrains.model.identity import ClusterIdentity
 lazy from dbgrains.model.topology import Member
+lazy from dbgrains.remote.remote import Remote
+lazy from dbgrains.remote.serializer import Serializers
 lazy from dbgrains.remote.transport import Transport
+lazy from dbgrains.remote.transport.health import Health
 
 
 class CoreCluster(MessagingClient, GrainCalls):

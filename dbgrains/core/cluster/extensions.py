@@ -14,12 +14,12 @@ from typing import Any, Final
 from dbgrains.actor.process import Process
 from dbgrains.concurrency.tasks import ends_task
 from dbgrains.core.activation.protocols import AroundJob, BeforeReminder
-from dbgrains.core.cluster.node import Node
 from dbgrains.errors import ConfigError
 from dbgrains.errors.failure_text import failure_fields, repr_of
 from dbgrains.logs.logger import get_logger
 lazy from dbgrains.actor.system import ActorSystem
 lazy from dbgrains.core.cluster.cluster import CoreCluster
+lazy from dbgrains.core.cluster.node import Node
 lazy from dbgrains.core.membership.member_list import TopologyChanged
 lazy from dbgrains.core.messaging.dispatcher import Dispatcher
 lazy from dbgrains.interfaces.plugins import ExtensionOf
@@ -41,7 +41,7 @@ def core_cluster(system: ActorSystem) -> CoreCluster:
 class Hooks:
     """Callbacks of capabilities. Each list is called in order."""
 
-    node_plugins: list[Callable[[Node], NodePlugin]] = field(default_factory=list)
+    node_plugins: "list[Callable[[Node], NodePlugin]]" = field(default_factory=list)  # quoted, so `Node` stays lazy
     """Called with each new incarnation before it starts."""
 
     services: dict[str, Process] = field(default_factory=dict)

@@ -31,11 +31,11 @@ from dbgrains.pubsub.receiver.acknowledgement import AckSender, MessageAck
 from dbgrains.pubsub.receiver.batch_results import MAY_HAVE_RUN
 from dbgrains.pubsub.rules import Position
 from dbgrains.pubsub.slot import PUBSUB
-from dbgrains.pubsub.topics import Topics
 from dbgrains.state.commit.changes import Changes, HandledCall
 from dbgrains.state.receipts.call_numbers import CallNumbers, MessageCall
 from dbgrains.state.receipts.handled_ranges import HandledRanges
 from dbgrains.state.receipts.receipt import Duplicate, Receipt
+lazy from dbgrains.pubsub.topics import Topics
 lazy from dbgrains.state.commit.transaction import Transaction
 lazy from dbgrains.state.session import StateSession
 
