@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Protocol
 
+from dbgrains.cluster.preload import preload
 from dbgrains.config import check_text
 from dbgrains.config.durability import Durability, check_durability
 from dbgrains.core.cluster.cluster import CoreCluster
@@ -63,6 +64,7 @@ def install_builtins(cluster: CoreCluster) -> None:
     """Plug in the capabilities that need no configuration. Call it after the extensions have added their kinds."""
     internals(cluster).hooks.node_plugins += [Versioning, AlwaysRunning, Balancer, Evictor, LossCheck, StoreCheck]
     internals(cluster).hooks.labels.append(lambda: code_labels(cluster.kinds.values()))
+    internals(cluster).hooks.on_open.append(partial(preload, cluster))
     install_database_health(cluster)
     install_operator_service(cluster)
     host_service = HostService(cluster)

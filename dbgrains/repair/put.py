@@ -31,6 +31,7 @@ from dbgrains.logs.logger import get_logger
 from dbgrains.management.member.operator import NAME_LENGTH_MAX
 lazy from dbgrains.core.activation.activation import GrainCell
 lazy from dbgrains.core.grains.context import GrainBase
+lazy from dbgrains.repair.json_state.states import states_of
 lazy from dbgrains.repair.repair import Repair
 lazy from dbgrains.state.access.locked import locked_state
 
@@ -75,8 +76,6 @@ class PutState(EditState, frozen=True, tag=True):
 
         Returns whether anything was written, or the reason why the grain was skipped.
         """
-        from dbgrains.repair.json_state.states import states_of  # members start without the JSON modules
-
         async with locked_state(cell, cls, grain, self.fingerprint) as locked:
             try:
                 written_states = await Repair(self, locked, states_of(cls, cell)).apply()
