@@ -119,7 +119,8 @@ async def main(database: dict[str, str]) -> None:
         for number, member in enumerate(members):
             await use(member, str(number))
     # Python's own lazy imports, such as those of `traceback`, change with its version.
-    print(*(name for name in sys.modules.keys() - at_start if name.partition(".")[0] not in sys.stdlib_module_names))
+    late = [name for name in sys.modules.keys() - at_start if name.partition(".")[0] not in sys.stdlib_module_names]
+    sys.stdout.write(" ".join(late))
 
 
 if __name__ == "__main__":
