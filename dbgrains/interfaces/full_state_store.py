@@ -56,17 +56,17 @@ class FullStateStore(_Required):
         )
 
     @default
-    async def _reread_record(self, activation: FencedContext) -> StoredValues:
+    async def reread_record(self, activation: FencedContext) -> StoredValues:
         """Read the record of a running activation."""
         return await (self.open(activation) if capability(self, ReadableStore) is None else self.look(activation))
 
     @default
     async def _read_version(self, activation: FencedContext) -> int:
-        """The version that `_reread_record` would return. A database reads it without the values."""
-        return (await self._reread_record(activation)).version
+        """The version that `reread_record` would return. A database reads it without the values."""
+        return (await self.reread_record(activation)).version
 
     @default
-    async def _look_at_values(
+    async def look_at_values(
         self, grains: Sequence[FencedContext], names: Sequence[str]
     ) -> Sequence[Mapping[str, bytes] | None]:
         """For each grain, those of the named values that it has. None for a grain without data."""
@@ -90,13 +90,13 @@ class FullStateStore(_Required):
         return None
 
     @default
-    def _indexes_or_error(self, kind: str) -> IndexedStore:
+    def indexes_or_error(self, kind: str) -> IndexedStore:
         if (store := capability(self, IndexedStore)) is None:
             raise ConfigError(f"grains of kind {kind!r}: {self!r} has no indexes")
         return store
 
     @default
-    def _paged_or_error(self, kind: str) -> PagedIndexStore:
+    def paged_or_error(self, kind: str) -> PagedIndexStore:
         if (store := capability(self, PagedIndexStore)) is None:
             raise ConfigError(
                 f"grains of kind {kind!r}: descending=True and count() need the methods find_descending and "
@@ -105,7 +105,7 @@ class FullStateStore(_Required):
         return store
 
     @default
-    def _transactions_or_error(self, grain: str) -> TransactionalStore:
+    def transactions_or_error(self, grain: str) -> TransactionalStore:
         if (store := capability(self, TransactionalStore)) is None:
             raise ConfigError(
                 f"state of {grain}: tx.connection() needs a state store that shares its transactions, and {self!r} has "

@@ -150,7 +150,7 @@ class Reminders:
             stop_us = until_us if next_us is None else min(next_us, until_us)
             skipped_us = max(0, stop_us - store.now_us)
             if is_idle_time:
-                store._idle_us = self._attached.store._idle_us + skipped_us
+                store.idle_us = self._attached.store.idle_us + skipped_us
             store.pass_time(skipped_us)
             if stop_us != next_us:  # the clock is at `until_us`, and nothing is due there
                 return

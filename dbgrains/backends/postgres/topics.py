@@ -351,7 +351,7 @@ class PostgresSubscriberStore:
             name="PostgresSubscriberStore",
         )
 
-    def _database_check(self) -> DatabaseCheck:
+    def database_check(self) -> DatabaseCheck:
         return DatabaseCheck("postgres", (self._pool or self._new_pool()).check_writable)
 
     def __repr__(self) -> str:

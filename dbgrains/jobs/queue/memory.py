@@ -52,7 +52,7 @@ class ReminderTable:
         self.queues = queues
         self.passed_us = 0
         """The offset that `pass_time` has added to the clock. Callers include it in `now_us`."""
-        self._idle_us = 0
+        self.idle_us = 0
         """The part of that offset that waiting workflow runs count as idle time, after which they leave memory."""
         self.entries: dict[_Key, StoredReminder] = {}
         self._at: dict[_Key, int] = {}
@@ -67,7 +67,7 @@ class ReminderTable:
     def copy(self) -> ReminderTable:
         """A snapshot, for a simulated database that loses its latest writes."""
         clone = ReminderTable(self.queues)
-        clone.passed_us, clone._idle_us = self.passed_us, self._idle_us
+        clone.passed_us, clone.idle_us = self.passed_us, self.idle_us
         clone.entries, clone._at = dict(self.entries), dict(self._at)
         clone._waiting = [list(queue) for queue in self._waiting]
         clone._failed = [dict(queue) for queue in self._failed]
@@ -255,11 +255,11 @@ class MemoryReminderStore(FullReminderStore):
             self._boot_time_s = boot_time_s
         return round((self._wall_minus_loop_s + now) * 1_000_000) + self.table.passed_us
 
-    def _latest_us(self, queue: int) -> int | None:
+    def latest_us(self, queue: int) -> int | None:
         return self.now_us
 
     @property
-    def _passed_us(self) -> int:
+    def passed_us(self) -> int:
         return self.table.passed_us
 
     @property
@@ -267,12 +267,12 @@ class MemoryReminderStore(FullReminderStore):
         return False
 
     @property
-    def _idle_us(self) -> int:
-        return self.table._idle_us
+    def idle_us(self) -> int:
+        return self.table.idle_us
 
-    @_idle_us.setter
-    def _idle_us(self, microseconds: int) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
-        self.table._idle_us = microseconds
+    @idle_us.setter
+    def idle_us(self, microseconds: int) -> None:  # pyright: ignore[reportIncompatibleVariableOverride]
+        self.table.idle_us = microseconds
 
     async def next_us(self) -> int | None:
         return self.table.next_us

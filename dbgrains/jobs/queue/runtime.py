@@ -221,7 +221,7 @@ class ReminderRuntime:
         if (loop := self._loop) is not None:
             loop.call_soon_threadsafe(self._expect_job, call.grain, context=Context())
         _, plan = new_job(call.grain, call, number="")  # the database numbers the job
-        return store._staging_statement(call.grain, plan.as_text(), self.new_progress().as_text())
+        return store.staging_statement(call.grain, plan.as_text(), self.new_progress().as_text())
 
     def _expect_job(self, grain: str) -> None:
         """An active queue polls the store, so it notices the commit sooner than the `QueueWaker` would."""
@@ -312,7 +312,7 @@ class ReminderRuntime:
         if self.cluster.is_client:
             store = as_given(self._store)
             if isinstance(store, StagesJobs):
-                await store._locate_staging_table()
+                await store.locate_staging_table()
         elif not self._is_open:
             await self.store.start(self.cluster.name)
             self._is_open = True
@@ -325,7 +325,7 @@ class ReminderRuntime:
             self.cluster.system.registry.add(REMINDERS_ID, service)
             self.waker.start()
             if isinstance(store := as_given(self.store), StagesJobs):
-                self._tasks.spawn(store._move_staged_forever(self.waker.wake_now), "dbgrains staged jobs")
+                self._tasks.spawn(store.move_staged_forever(self.waker.wake_now), "dbgrains staged jobs")
 
     async def stop(self) -> None:
         self._loop = None

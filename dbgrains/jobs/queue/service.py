@@ -188,7 +188,7 @@ def _context_of(headers: Headers) -> Headers:
 class ListsByCursor(Protocol):
     """A built-in ReminderStore whose `page` has to read all entries before its offset."""
 
-    async def _page_after(self, queue: int, place: Place, *, failed: bool) -> tuple[list[StoredReminder], Place | None]:
+    async def page_after(self, queue: int, place: Place, *, failed: bool) -> tuple[list[StoredReminder], Place | None]:
         """The entries after `place`, in the order of `page`, and the cursor for the next page, if there is one."""
         ...
 
@@ -200,5 +200,5 @@ async def read_page(store: ReminderStore, request: ListReminders) -> tuple[ListP
     given = as_given(store)
     if place is None or not isinstance(given, ListsByCursor):
         return await store.page(queue, request.begin, failed=request.failed), None
-    entries, after = await given._page_after(queue, place, failed=request.failed)
+    entries, after = await given.page_after(queue, place, failed=request.failed)
     return ListPage(entries, 0 if after is None else request.begin + len(entries)), after

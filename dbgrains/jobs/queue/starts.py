@@ -50,7 +50,7 @@ class QueueStarts:
         self._cell, self._queue, self._now = cell, int(cell.identity), cell.system.now
         self._spawn, self._read_soon = spawn, read_soon
         self._sender = QueueCalls(reminders, cell, spawn, write, self._put_back)
-        self.backlog = Backlog(self._pacer.scheduler, self._store._rank_of, self._now, read_soon)
+        self.backlog = Backlog(self._pacer.scheduler, self._store.rank_of, self._now, read_soon)
         self.calls: dict[Key, Call] = {}
         self._call_ended = asyncio.Event()
         self.held: set[ClusterIdentity] = set()

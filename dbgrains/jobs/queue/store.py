@@ -203,7 +203,11 @@ else:
 
 
 class FullReminderStore(_Required):
-    """A ReminderStore with a default or a refusal for each optional member. See `interfaces/capabilities`."""
+    """A ReminderStore with a default or a refusal for each optional member. See `interfaces/capabilities`.
+
+    The underscore marks the shortcuts that read plans without `get` or `of_grain`. A wrapper that changes the stored
+    text must not forward them.
+    """
 
     requests_max: int | None = None
     """The limit on a member's concurrent requests, if it differs from the usual one."""
@@ -231,12 +235,12 @@ class FullReminderStore(_Required):
         return [stored for stored in found if stored is not None]
 
     @default
-    def _rank_of(self, grain: str, name: str) -> tuple[str, str]:
+    def rank_of(self, grain: str, name: str) -> tuple[str, str]:
         """Sorts the entries with one scheduled time as `due` does."""
         return grain, name
 
     @default
-    async def _some_names(self, grain: str) -> Sequence[str]:
+    async def some_names(self, grain: str) -> Sequence[str]:
         """The names of a grain's entries. Any may be missing, as when it has more than `NAMES_MAX`."""
         return ()
 
@@ -250,16 +254,16 @@ class FullReminderStore(_Required):
         return counts
 
     @default
-    def _latest_us(self, queue: int) -> int | None:
+    def latest_us(self, queue: int) -> int | None:
         """A time that the queue's clock has not passed yet. None if finding one would take a request."""
         return None
 
     @property
-    def _passed_us(self) -> int:
+    def passed_us(self) -> int:
         """The total time by which tests have set the clock forward."""
         return 0
 
-    _idle_us: int = 0
+    idle_us: int = 0
     """The part of that time which `Cluster.pass_time` has skipped. All members that share the clock share this too."""
 
 
@@ -270,17 +274,17 @@ class StagesJobs(Protocol):
     It is not part of `FullReminderStore`, because a staged job would bypass the `set` of a wrapper that forwards it.
     """
 
-    async def _locate_staging_table(self) -> None:
+    async def locate_staging_table(self) -> None:
         """A client's substitute for `start`: check a configured schema, because the table may be in another one.
 
         A client does not need access to the database, so this never fails.
         """
 
-    def _staging_statement(self, grain: str, plan: str, progress: str) -> str:
+    def staging_statement(self, grain: str, plan: str, progress: str) -> str:
         """The SQL that stages a job. It does no I/O, and needs no `start`."""
         ...
 
-    async def _move_staged_forever(self, on_moved: Callable[[str], None]) -> None:
+    async def move_staged_forever(self, on_moved: Callable[[str], None]) -> None:
         """Move committed jobs into their queues, and call `on_moved` with the grain of each."""
 
 
@@ -301,10 +305,10 @@ class PassesTime(ReminderStore, Protocol):
     """A ReminderStore whose clock a test can set forward: `Reminders.pass_time`."""
 
     @property
-    def _idle_us(self) -> int: ...
+    def idle_us(self) -> int: ...
 
-    @_idle_us.setter
-    def _idle_us(self, microseconds: int) -> None: ...
+    @idle_us.setter
+    def idle_us(self, microseconds: int) -> None: ...
 
     @property
     def has_clock_per_member(self) -> bool:
@@ -337,14 +341,14 @@ async def latest_us(store: FullReminderStore, grain: str) -> int:
 
     `now_us` lags by the time that the latest response took, so a delay that is added to it would end early.
     """
-    return store._latest_us(shard_of(grain, store.queues)) or await exact_time_us(store, grain)
+    return store.latest_us(shard_of(grain, store.queues)) or await exact_time_us(store, grain)
 
 
 def current_us(store: FullReminderStore, grain: str) -> int:
     """The store's time without a request. It prefers the upper bound, so that a reminder finds its due time reached."""
-    return store._latest_us(shard_of(grain, store.queues)) or store.now_us
+    return store.latest_us(shard_of(grain, store.queues)) or store.now_us
 
 
 def database_time_us(store: FullReminderStore) -> int:
     """`now_us` without the time that tests have skipped."""
-    return store.now_us - store._passed_us
+    return store.now_us - store.passed_us

@@ -417,7 +417,7 @@ class GrainReminders:
         if len(block.reminders) >= _FEW_CHANGES and name not in block.reminders:
             if block._stored_reminders is None:
                 block._stored_reminders = set(
-                    await resending(self._context, partial(self._store._some_names, self._grain))
+                    await resending(self._context, partial(self._store.some_names, self._grain))
                 )
             if name in (block._stored_reminders or ()) and name not in block.reminders:
                 return True

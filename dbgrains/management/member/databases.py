@@ -87,7 +87,7 @@ def checks_of(cluster: CoreCluster) -> list[DatabaseCheck]:
     stores += [extension._store for extension in cluster.extensions if isinstance(extension, Topics)]
     if isinstance(reminders := REMINDERS.get(cluster), ReminderRuntime):
         stores.append(reminders._store)
-    return [store._database_check() for store in stores if isinstance(store, CheckedStore)]
+    return [store.database_check() for store in stores if isinstance(store, CheckedStore)]
 
 
 async def run_checks(checks: Sequence[DatabaseCheck], timeout_s: float) -> list[DatabaseStatus]:

@@ -128,16 +128,16 @@ class Finder:
         build, now = self._builds.get((kind, names)), asyncio.get_running_loop().time()
         if build is None or (not build.progress.is_running and now >= build.started_at + interval_s):
             build = self._builds[kind, names] = IndexBuild(
-                self._cluster, self._store._indexes_or_error(kind), kind, indexes, names
+                self._cluster, self._store.indexes_or_error(kind), kind, indexes, names
             )
             self._tasks.spawn(build.run(), "dbgrains index build")
         return build
 
     def _check_supported(self, indexes: ClassIndexes, search: FindGrains) -> None:
         what = f"grains of kind {search.kind!r}"
-        self._store._indexes_or_error(search.kind)
+        self._store.indexes_or_error(search.kind)
         if search.descending or search.counts:
-            self._store._paged_or_error(search.kind)
+            self._store.paged_or_error(search.kind)
         if indexes.base_versions.get(search.name) != search.version:
             raise ClusterStateError(
                 f"{what}: member {self._cluster.member_id} has a version of their class without this index"
@@ -155,7 +155,7 @@ class Finder:
         # deployment, because old members have saved more grains until then.
         agreed, sample = self._samples.get(index, (False, None))
         if sample is None or sample.has_failed or agreed != hosts_agree:
-            sample = IndexSample(self._cluster, self._store._indexes_or_error(kind), indexes, index)
+            sample = IndexSample(self._cluster, self._store.indexes_or_error(kind), indexes, index)
             self._samples[index] = hosts_agree, sample
             self._tasks.spawn(sample.take(), "dbgrains index sample")
         now = asyncio.get_running_loop().time
@@ -198,7 +198,7 @@ class Finder:
     async def _is_complete(self, index: Index) -> bool:
         """True if the store has recorded a finished build of `index` in its version."""
         return (
-            await self._store._indexes_or_error(index.kind).find(index, KeyRange(index.beginning, index.end), 1)
+            await self._store.indexes_or_error(index.kind).find(index, KeyRange(index.beginning, index.end), 1)
             is not None
         )
 
@@ -206,12 +206,12 @@ class Finder:
         """The result of a search; None unless the index is complete in the version that the search names."""
         kind, index, entries = search.kind, search.index, KeyRange(search.first, search.until)
         if search.counts:
-            total = await self._store._paged_or_error(kind).count_entries(index, entries)
+            total = await self._store.paged_or_error(kind).count_entries(index, entries)
             return None if total is None else FoundGrains([], total)
         read = (
-            self._store._paged_or_error(kind).find_descending
+            self._store.paged_or_error(kind).find_descending
             if search.descending
-            else self._store._indexes_or_error(kind).find
+            else self._store.indexes_or_error(kind).find
         )
         found = await read(index, entries, search.count)
         return None if found is None else FoundGrains(list(found))

@@ -27,7 +27,7 @@ async def read_here(cluster: CoreCluster, request: ReadValues, bytes_max: int | 
     """Read the first grains of the request that fit into `bytes_max`, and at least one."""
     store = declared_state_store(cluster)
     grains = [ClusterIdentity(request.kind, identity) for identity in request.identities[:GRAINS_MAX]]
-    found = await store._look_at_values([StateReader(grain, cluster.system, store) for grain in grains], request.names)
+    found = await store.look_at_values([StateReader(grain, cluster.system, store) for grain in grains], request.names)
     if bytes_max is not None:
         for count, values in enumerate(found):
             bytes_max -= sum(map(len, (values or {}).values()))

@@ -74,7 +74,7 @@ class Driver:
         self._timer: asyncio.TimerHandle | None = None
         self._is_stopped = False
         self._idle_us_at_commit = 0
-        """The store's `_idle_us` when the run last advanced."""
+        """The store's `idle_us` when the run last advanced."""
 
     @asynccontextmanager
     async def locked(self) -> AsyncIterator[Record]:
@@ -319,7 +319,7 @@ class Driver:
         if execution is not None:
             change = self._with_new_state(change, execution, finished)
         await self._write(change, finished)
-        self._idle_us_at_commit = self._store.reminders.store._idle_us
+        self._idle_us_at_commit = self._store.reminders.store.idle_us
 
         if execution is not None:
             self._act_on_decisions(execution, change)
@@ -541,7 +541,7 @@ class Driver:
         shares the clock, and `Cluster.pass_time` need not wait for deactivations, which a pending `result` delays.
         """
         record = self._store.record
-        skipped_us = self._store.reminders.store._idle_us - self._idle_us_at_commit
+        skipped_us = self._store.reminders.store.idle_us - self._idle_us_at_commit
         return record.state == "waiting" and skipped_us >= stay_s(record) * SECOND_US
 
     @property

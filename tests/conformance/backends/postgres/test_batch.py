@@ -313,7 +313,7 @@ async def test_rival_batches_store_each_key_once(store, jobs):
 
 
 async def test_staged_job_can_be_removed(jobs, admin):
-    await admin.execute(jobs._staging_statement("k/0", CALL, "{}"))
+    await admin.execute(jobs.staging_statement("k/0", CALL, "{}"))
 
     await finish(jobs, *await jobs.of_grain("k/0"))
 

@@ -32,7 +32,7 @@ class BuiltInSuite(ReminderStoreSuite):
             return [(entry.grain, entry.name) for _, entry in (await store.due(0, Place(due_us, last), 100)).due]
 
         listed = await until(partial(due_after, None))
-        assert listed == sorted(keys, key=lambda key: store._rank_of(*key))
+        assert listed == sorted(keys, key=lambda key: store.rank_of(*key))
         for index in (0, 17, len(keys) - 1):
             await store.cancel(*listed[index])
             assert await due_after(listed[index]) == listed[index + 1 :]
