@@ -4,7 +4,7 @@
     tracked_objects, changed_keys   the map entries and list items that a transaction has handed out, or changed
     plain_saves, pending_saves      `save` and `save_later` of one value
     pending_writes                  adds the values of `save_later` to a write
-    value_in_memory, value_save     what the outcome of a write does to a value
+    value_in_memory                 what the outcome of a write does to a value
     changes, writer, write_lock     the content of a write, and how it is sent
     sql_transaction                 the application's own SQL in a transaction
     writer_state, lost_reply_guard  a write whose reply was lost, and the saves that are rejected after it

@@ -23,7 +23,7 @@ from dbgrains.interfaces.state_store import (
 from dbgrains.jobs.queue.rules import Plan
 from dbgrains.pubsub.rules import Position
 from dbgrains.state.commit.changed_keys import ChangedKeys
-from dbgrains.state.commit.value_save import SaveKind, ValueSave
+from dbgrains.state.commit.value_in_memory import SaveKind, ValueSave
 from dbgrains.state.encoding.value_encoding import Encoded
 
 

@@ -15,8 +15,7 @@ from typing import Final, NamedTuple
 from dbgrains.core.activation.turns.turn import CURRENT_TURN, Turn
 from dbgrains.core.grains.reentrancy import TurnMode
 from dbgrains.state.commit.changes import Changes, changes_for
-from dbgrains.state.commit.value_in_memory import ValueInMemory
-from dbgrains.state.commit.value_save import SaveKind, ValueSave
+from dbgrains.state.commit.value_in_memory import SaveKind, ValueInMemory, ValueSave
 from dbgrains.state.commit.writer import StateWriter
 from dbgrains.state.encoding.value_encoding import Encoded
 from dbgrains.state.tracking.held_parts import restart_if_grain_holds_part

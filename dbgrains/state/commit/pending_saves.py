@@ -11,8 +11,7 @@ from dbgrains.errors import DbgrainsError, StateError, StorageUnavailableError
 from dbgrains.state.checks.call_record import record_of
 from dbgrains.state.commit.changes import Changes
 from dbgrains.state.commit.plain_saves import encode_save, start_in_place
-from dbgrains.state.commit.value_in_memory import ValueInMemory
-from dbgrains.state.commit.value_save import SaveKind
+from dbgrains.state.commit.value_in_memory import SaveKind, ValueInMemory
 from dbgrains.state.session import StateSession
 from dbgrains.state.tracking.outdated_objects import check_may_mutate
 from dbgrains.state.tracking.save_history import ValidForm

@@ -3,8 +3,7 @@
 from collections.abc import Iterable
 
 from dbgrains.state.commit.changes import Changes, changes_for
-from dbgrains.state.commit.value_in_memory import ValueInMemory
-from dbgrains.state.commit.value_save import SaveKind
+from dbgrains.state.commit.value_in_memory import SaveKind, ValueInMemory
 from dbgrains.state.encoding.value_encoding import Encoded
 from dbgrains.state.tracking.save_history import ValidForm
 from dbgrains.state.tracking.saves import take_deferred_changes, undo_readers_mutation

@@ -8,8 +8,7 @@ from typing import Any, Final
 
 from dbgrains.serialization.classes import MAPPINGS
 from dbgrains.state.commit.changes import Changes, changes_for
-from dbgrains.state.commit.value_in_memory import ValueInMemory
-from dbgrains.state.commit.value_save import SaveKind, ValueSave
+from dbgrains.state.commit.value_in_memory import SaveKind, ValueInMemory, ValueSave
 from dbgrains.state.encoding.value_encoding import Encoded
 from dbgrains.state.session import StateSession
 from dbgrains.state.tracking.outdated_objects import check_may_mutate

@@ -1,4 +1,4 @@
-"""ValueInMemory: the object of a state value, and how applied and failed writes change it.
+"""The object of a state value (`ValueInMemory`), and how each save of it (`ValueSave`) changes it.
 
 * `save(other)` makes `other` the value only once the write is applied.
 * After a failed save, the method still sees its changes. Before the next turn the value is rolled back to the stored
@@ -9,13 +9,25 @@
 Start with `apply_save` and `roll_back`. Writes begin in `plain_saves`, `pending_saves` or `draft`.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from enum import Enum, auto
 
-from dbgrains.state.commit.value_save import SaveKind, ValueSave
 from dbgrains.state.encoding.value_encoding import ValueOwner
 from dbgrains.state.tracking.held_parts import restart_if_grain_holds_part
 from dbgrains.state.tracking.saves import apply_replacement
 from dbgrains.state.tracking.tracked_value import TrackedValue
+from dbgrains.state.tracking.value_watch import TrackedSave
+
+
+class SaveKind(Enum):
+    """How the saved object relates to the object that the grain sees."""
+
+    MUTATION = auto()
+    """`items.value.append(x)`, then `items.save()`. Other calls already see `x`, and their saves include it."""
+    REPLACEMENT = auto()
+    """`count.save(5)`, or the commit of a transaction. Other calls see 5 only once the write is applied."""
+    SAME_VALUE = auto()
+    """`count.save(0)` while the value is 0. It is the same object, but no later save includes this assignment."""
 
 
 class ValueInMemory[T, S: ValueOwner = ValueOwner](TrackedValue[T, S]):
@@ -135,3 +147,63 @@ class ValueInMemory[T, S: ValueOwner = ValueOwner](TrackedValue[T, S]):
             state=self.name,
             help="to apply such changes to the new value, assign it to `.value`, and then call `save()`",
         )
+
+
+class ValueSave[T](TrackedSave, eq=False):
+    """One save of a value, from the `save` call until its outcome is known.
+
+    It is a struct because each write creates one, and a struct is smaller and faster to create than a dataclass.
+    """
+
+    of: ValueInMemory[T]
+    value: T
+    kind: SaveKind
+    number: int
+    replacements_at_start: int
+    changes_at_start: int
+    payload: bytes | None = None
+    """The bytes to write. None deletes the stored value."""
+    index: Mapping[str, bytes | None] = {}
+    """The value's key by index name. Empty if the state has no index."""
+    is_conflicting: bool = False
+    """True if a transaction or a `save_later` changed the value after it was read. Writing it would undo that."""
+    is_rolled_back: bool = False
+    """True if its transaction failed after the write was sent. The grain then sees the value from before it."""
+    stays_pending: bool = False
+    """True if another write only includes this value, whose `save_later` still covers later changes."""
+
+    @property
+    def is_overtaken(self) -> bool:
+        """True if a save that started later, and so includes this mutation, was applied while this one waited."""
+        return self.kind is SaveKind.MUTATION and self.number < self.of.history.last_applied
+
+    @property
+    def is_stale(self) -> bool:
+        """True if it would undo a change that its call has not read."""
+        if self.reader is None or self.is_overtaken:
+            return False
+        history = self.of.history
+        if self.kind is SaveKind.MUTATION:  # its object had all earlier changes, but not those that were being written
+            return history.last_replaced > self.changes_at_start
+        return self.reader.is_older_than(history.changes)
+
+    @property
+    def is_in_place(self) -> bool:
+        """True if it writes the current object, which other calls may see and save too."""
+        return self.kind is not SaveKind.REPLACEMENT
+
+    @property
+    def is_replaced(self) -> bool:
+        """True if another save or a rollback has replaced the value's object since this save started."""
+        return self.of.history.replacements != self.replacements_at_start
+
+    @property
+    def will_replace(self) -> bool:
+        """True if the value gets another object once this save is applied."""
+        is_applied = self.number <= self.of.history.last_applied
+        return not is_applied and (self.is_rolled_back or self.kind is SaveKind.REPLACEMENT or self.is_replaced)
+
+    def failed(self) -> None:
+        """Record that the write was rejected or got no reply."""
+        history = self.of.history
+        history.last_failed = max(history.last_failed, self.number)

@@ -17,8 +17,7 @@ from dbgrains.interfaces.state_store import (
     Write,
 )
 from dbgrains.state.commit.changes import Changes, is_metadata
-from dbgrains.state.commit.value_in_memory import ValueInMemory
-from dbgrains.state.commit.value_save import SaveKind
+from dbgrains.state.commit.value_in_memory import SaveKind, ValueInMemory
 
 
 class Clean:
