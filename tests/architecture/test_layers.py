@@ -9,6 +9,7 @@ from importlinter.cli import EXIT_STATUS_SUCCESS, lint_imports
 from tests.architecture.source import ROOT, listed
 
 CYCLE_MAX = 15
+IN_CYCLES_MAX = 99
 
 
 @pytest.mark.gate
@@ -39,3 +40,4 @@ def test_import_cycles_stay_small():
     largest = max(({other for other in below[module] if module in below[other]} for module in imports), key=len)
 
     assert len(largest) <= CYCLE_MAX, listed("pass a helper what it uses, or move a definition down:", sorted(largest))
+    assert sum(module in below[module] for module in imports) <= IN_CYCLES_MAX, "more modules are in import cycles"
