@@ -61,7 +61,7 @@ class FullStateStore(_Required):
         return await (self.open(activation) if capability(self, ReadableStore) is None else self.look(activation))
 
     @default
-    async def _read_version(self, activation: FencedContext) -> int:
+    async def read_version(self, activation: FencedContext) -> int:
         """The version that `reread_record` would return. A database reads it without the values."""
         return (await self.reread_record(activation)).version
 
@@ -81,7 +81,7 @@ class FullStateStore(_Required):
         return found
 
     @default
-    async def _walk(self, identity: FencedContext, name: str, cursor: bytes, count: int) -> NamesPage | None:
+    async def walk_keys(self, identity: FencedContext, name: str, cursor: bytes, count: int) -> NamesPage | None:
         """Read about `count` keys of a map, in any order. None if the caller must use `scan` instead.
 
         An empty or unknown `cursor` starts at the beginning. A key that exists throughout is returned at least once.

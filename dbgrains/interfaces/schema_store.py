@@ -24,10 +24,10 @@ class SchemaStore(Protocol):
 
 
 class _StoresSchemas(Protocol):
-    def _schema_store(self) -> SchemaStore | None: ...
+    def schema_store(self) -> SchemaStore | None: ...
 
 
 def schema_store_of(store: object) -> SchemaStore | None:
     """The schemas beside the data of a state store or an identity storage."""
     found = capability(store, _StoresSchemas)
-    return None if found is None else found._schema_store()
+    return None if found is None else found.schema_store()

@@ -51,13 +51,13 @@ class BatchingStorage(Protocol):
 class VersionStorage(Protocol):
     """A ValueStorage that reads the version of a record without its values."""
 
-    async def _read_version(self, shard: int, key: str) -> int: ...
+    async def read_version(self, shard: int, key: str) -> int: ...
 
 
 class WalkingStorage(Protocol):
     """A ValueStorage that reads the keys of a map without their order."""
 
-    async def _walk(self, shard: int, key: str, name: str, cursor: bytes, count: int) -> NamesPage | None: ...
+    async def walk_keys(self, shard: int, key: str, name: str, cursor: bytes, count: int) -> NamesPage | None: ...
 
 
 class SeveralStorage(Protocol):
@@ -92,10 +92,10 @@ class DatabaseStateStore(FullStateStore):
         # `open` does not write here: fencing uses the activation records.
         return await self._storage.open(*_shard_and_key(self._storage, identity))
 
-    async def _read_version(self, activation: FencedContext) -> int:
+    async def read_version(self, activation: FencedContext) -> int:
         if self._versions is None:
             return (await self.look(activation)).version
-        return await self._versions._read_version(*_shard_and_key(self._storage, activation))
+        return await self._versions.read_version(*_shard_and_key(self._storage, activation))
 
     async def look_many(
         self, grains: Sequence[ClusterIdentity], names: Sequence[str]
@@ -129,7 +129,7 @@ class DatabaseStateStore(FullStateStore):
         located = [(*_shard_and_key(self._storage, part), part) for part in parts]
         return await cast("SeveralStorage", self._storage).write_several(located)
 
-    def _schema_store(self) -> SchemaStore | None:
+    def schema_store(self) -> SchemaStore | None:
         return schema_store_of(self._storage)
 
     def keeps(self, reminders: object) -> bool:
@@ -145,10 +145,10 @@ class DatabaseStateStore(FullStateStore):
             *_shard_and_key(self._storage, activation), name, key_range, count, backwards=backwards
         )
 
-    async def _walk(self, identity: FencedContext, name: str, cursor: bytes, count: int) -> NamesPage | None:
+    async def walk_keys(self, identity: FencedContext, name: str, cursor: bytes, count: int) -> NamesPage | None:
         if self._walking is None:
             return None
-        return await self._walking._walk(*_shard_and_key(self._storage, identity), name, cursor, count)
+        return await self._walking.walk_keys(*_shard_and_key(self._storage, identity), name, cursor, count)
 
     async def count(self, activation: FencedContext, name: str, key_range: KeyRange) -> int:
         return await self._storage.count(*_shard_and_key(self._storage, activation), name, key_range)

@@ -73,7 +73,7 @@ class RedisStateRecords(RedisStorageBase):
             number(state_key, version), values, write_id, index_versions, as_text(fields.get(b"m", b"")).split()
         )
 
-    async def _read_version(self, shard: int, key: str) -> int:
+    async def read_version(self, shard: int, key: str) -> int:
         """Read only a grain's version. `open` explains the fields."""
         state_key = self._keys[shard].state(key)
         version, unnamed_version = await self._command("HMGET", state_key, "V", "v")
@@ -258,7 +258,7 @@ class RedisStateRecords(RedisStorageBase):
         found = await self._run("scan", self._keys[shard].map(name, key), arguments)
         return list(zip(found[::2], found[1::2], strict=True))
 
-    async def _walk(self, shard: int, key: str, name: str, cursor: bytes, count: int) -> NamesPage | None:
+    async def walk_keys(self, shard: int, key: str, name: str, cursor: bytes, count: int) -> NamesPage | None:
         found = await self._run("walk", self._keys[shard].map(name, key), (cursor, count))
         return NamesPage(found[1:], found[0] or None) if found else None
 

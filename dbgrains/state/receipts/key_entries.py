@@ -83,8 +83,8 @@ def erased_unless_marked(entry: bytes, mark: bytes) -> bytes:
 async def walk_names(
     store: FullStateStore, grain: FencedContext, cursor: bytes, count: int, *, until: bytes | None = None
 ) -> NamesPage:
-    """The next names of a grain's entries, as in `FullStateStore._walk`. Names from `until` on are omitted."""
-    if (page := await store._walk(grain, KEYS, cursor, count)) is not None:
+    """The next names of a grain's entries, as in `FullStateStore.walk_keys`. Names from `until` on are omitted."""
+    if (page := await store.walk_keys(grain, KEYS, cursor, count)) is not None:
         return page if until is None else NamesPage([name for name in page.names if name < until], page.cursor)
     first = cursor.removeprefix(_ORDERED) if cursor.startswith(_ORDERED) else b""
     entries = await store.scan(grain, KEYS, KeyRange(first, until), count)
