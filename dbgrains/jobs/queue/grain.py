@@ -29,7 +29,7 @@ from dbgrains.core.cluster.timeline import epoch_of, pinned
 from dbgrains.errors import DbgrainsError
 from dbgrains.jobs.queue.calls import is_publish, skips_duplicates
 from dbgrains.jobs.queue.handover import QueueDrain
-from dbgrains.jobs.queue.messages import QUEUE_KIND, QueueTended, TendQueue
+from dbgrains.jobs.queue.messages import QUEUE_KIND, WAKE_TO_READ, QueueTended, TendQueue
 from dbgrains.jobs.queue.rules import due_after_step_back
 from dbgrains.jobs.queue.starts import PAUSE_S, QueueStarts
 from dbgrains.jobs.queue.store import PAGE_MAX, DuePage, Place, ReminderChange
@@ -94,9 +94,11 @@ class QueueActor:
         message = context.message
         match message:
             case TendQueue():
-                if not message.member_id:  # an entry was just stored
-                    self._end_wait_for_entries()
-                return await self._stay_or_move(context, message)
+                self._last_request_at = asyncio.get_running_loop().time()
+                if message != WAKE_TO_READ:
+                    return await self._stay_or_move(context, message)
+                self._end_wait_for_entries()
+                return QueueTended(moves=False)
             case Started():
                 self._open(context)
             case Stopping():
@@ -129,8 +131,7 @@ class QueueActor:
 
     async def _stay_or_move(self, context: ActivationView, message: TendQueue) -> QueueTended:
         """Migrate the queue to the requesting member, if this member agrees that it belongs there."""
-        now = self._last_request_at = asyncio.get_running_loop().time()
-        if message.member_id in ("", context.system.id) or now - self._started_at < MOVED_AFTER_S:
+        if message.member_id == context.system.id or self._last_request_at - self._started_at < MOVED_AFTER_S:
             return QueueTended(moves=False)
         identity = ClusterIdentity(QUEUE_KIND, context.identity)
         preferred = await core_cluster(context.system).lookup.locate(identity, frozenset())

@@ -76,7 +76,7 @@ class Handover:
     """The holds that this member knows of, including its own."""
 
     def __init__(self, cluster: CoreCluster, wake: Callable[[int], None]) -> None:
-        """`wake` activates a queue."""
+        """`wake` is `QueueWaker.wake_queue`."""
         self._cluster, self._wake = cluster, wake
         self.next_number: Callable[[], int] = itertools.count().__next__
         self._holds: dict[tuple[int, str, int], _Recorded] = {}

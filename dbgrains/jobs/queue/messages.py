@@ -18,13 +18,18 @@ REMINDERS_ID: Final = "$reminders"
 
 
 class TendQueue(msgspec.Struct, frozen=True):
-    """Activate the grain of a queue. Sent by the member that should host it, or after a reminder was set."""
+    """A wake: see `waker`. The name of this class is on the wire."""
 
     member_id: str
+    """The member that should host the queue. Empty in `WAKE_TO_READ`."""
+
+
+WAKE_TO_READ: Final = TendQueue(member_id="")
+"""The wake after an entry was stored. The queue reads now, and stays on its member."""
 
 
 class QueueTended(msgspec.Struct, frozen=True):
-    """The response to `TendQueue`. `moves`: the queue is deactivating, so that the sender can activate it."""
+    """The response to a wake. `moves`: the queue is deactivating, so that the sender can host it."""
 
     moves: bool
 

@@ -19,6 +19,7 @@ from dbgrains.errors.failure_text import failure_fields
 from dbgrains.jobs.queue.memory import MemoryReminderStore
 from dbgrains.jobs.queue.messages import (
     QUEUE_KIND,
+    WAKE_TO_READ,
     QueueTended,
     TendQueue,
 )
@@ -176,7 +177,7 @@ class QueueWaker:
         if isinstance(self._store, MemoryReminderStore) and queue not in self._active_until:
             cluster.warn_if_state_outlives("reminders and jobs")
         self._active_until[queue] = self._cluster.system.now() + ACTIVE_S
-        request = cluster.begin_request(str(queue), QUEUE_KIND, TendQueue(""), None, None)
+        request = cluster.begin_request(str(queue), QUEUE_KIND, WAKE_TO_READ, None, None)
         self._unanswered.add(queue)
         request.asyncio_future.add_done_callback(partial(self._on_wake_answered, queue))
 
