@@ -12,7 +12,7 @@ from dbgrains.backup.throttle import throttled
 from dbgrains.jobs.queue.store import StoredReminder
 from dbgrains.model.identity import ClusterIdentity, from_key_form, key_form
 from dbgrains.state.reader import StateReader
-from dbgrains.state.receipts.job_journal import JobRecords, job_records_among
+from dbgrains.state.receipts.job_journal import PREFIX, JobRecords, job_records_among
 
 
 class EntriesInDatabase:
@@ -40,7 +40,7 @@ class EntriesInExport:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._records: JobRecords | None = None
+        self._record_names: dict[ClusterIdentity, list[str]] | None = None
 
     async def __aiter__(self) -> AsyncIterator[StoredReminder]:
         for grain in read_export(self._path):
@@ -55,7 +55,9 @@ class EntriesInExport:
                 )
 
     async def records_of(self, receiver: ClusterIdentity) -> JobRecords:
-        """The records of all grains, because a job has only one receiver."""
-        if self._records is None:
-            self._records = job_records_among(name for grain in read_export(self._path) for name in grain.values)
-        return self._records
+        if self._record_names is None:  # one pass for all receivers, because the file has no index
+            self._record_names = {}
+            for part in read_export(self._path):
+                if names := [name for name in part.values if name.startswith(PREFIX)]:
+                    self._record_names.setdefault(ClusterIdentity(part.kind, part.identity), []).extend(names)
+        return job_records_among(self._record_names.get(receiver, ()))
