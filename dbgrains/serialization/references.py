@@ -50,8 +50,11 @@ def _is_generated_client(cls: Any) -> bool:
 
 def in_name_of(caller: object, decode: Callable[..., object], *arguments: Any) -> Any:
     """Return `decode(*arguments)`. `caller.grain` creates the grain references in the value."""
-    with _CALLER.set(caller):
+    token = _CALLER.set(caller)  # faster than `with`, and every call decodes
+    try:
         return decode(*arguments)
+    finally:
+        _CALLER.reset(token)
 
 
 def reference(cls: Any, plain: object) -> Any:
