@@ -73,7 +73,7 @@ def begin_around(handler: MethodHandler, around: Around) -> None:
 
 
 def end_around(handler: MethodHandler, around: Around) -> None:
-    handler.temporary = tuple(error_type for error_type in handler.temporary if error_type is not around)
+    handler.temporary = tuple(other for other in handler.temporary if other is not around)
     set_invoke(handler, handler.own_invoke)
 
 
