@@ -148,6 +148,8 @@ class WorkerPool:
         """The current nesting depth of `begin`."""
         self._inline_turns_pending = 0
         """The number of turns from `begin` that their workers have not taken over yet."""
+        self.ahead_s = 0.0
+        """The time that posted requests have run ahead of the ready queue since a worker last woke up."""
         self.is_closed = False
 
     def schedule(self, cell: Runnable) -> None:
@@ -160,6 +162,13 @@ class WorkerPool:
     def may_begin(self) -> bool:
         """True if a turn may start inline. Otherwise it must be scheduled."""
         return self._inline_turns_pending < BEGUN_MAX and self._nested < NESTED_MAX and not self.is_closed
+
+    @property
+    def may_run_ahead(self) -> bool:
+        """True if a posted request may start inline. It overtakes no ready cell, and after one time slice the rest of
+        a burst is queued, where load shedding and deadlines apply.
+        """
+        return not self._ready and self.ahead_s < SLICE_S and self.may_begin
 
     def next_context(self) -> contextvars.Context:
         """The context in which the next `begin` will run its handler."""
@@ -384,6 +393,7 @@ class WorkerPool:
                 # that it reaches the turn's own await. `uncancel` keeps it from being counted twice.
                 worker.task.uncancel()
                 worker.task.cancel(*cancelled.args)
+            self.ahead_s = 0.0
             turn = worker.take_over_inline_turn()
             if turn is not None:
                 self._inline_turns_pending -= 1
