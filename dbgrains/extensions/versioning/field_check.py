@@ -129,7 +129,7 @@ class FieldChecks:
         node = self._node
         if not self._is_started:
             return
-        for member_id in [field for field in self._introduced if node.topology.get(field) is not None]:
+        for member_id in [known for known in self._introduced if node.topology.get(known) is not None]:
             self._introduced.pop(member_id)[1].cancel()
         members = (*node.topology.members, *(member for member, _ in self._introduced.values()))
         newer = [member for member in members if is_older(node.member.id, member.id)]
