@@ -309,3 +309,19 @@ async def test_shedding_stops_if_store_is_only_slow():
         shop.site.database.disks, shop.site.database.write_s = asyncio.Semaphore(1000), 0.3
 
         assert set(await load) == {"ok"}
+
+
+@in_virtual_time
+async def test_burst_of_remote_calls_lets_other_tasks_run():
+    async with a_shop() as shop:
+        pricers = [shop.client.grain(StatefulPricer, str(number)) for number in range(50)]
+        await asyncio.gather(*(pricer.quote(0) for pricer in pricers))
+        started.clear()
+
+        burst = asyncio.gather(*(pricer.quote() for pricer in pricers))
+        counts = {0}
+        while not burst.done():
+            await asyncio.sleep(0)
+            counts.add(len(started))
+
+        assert counts == set(range(51))
